@@ -57,7 +57,7 @@ async def run_task(
         found = await complete(
             link, task, job, partial(user.attend, link, wait),
             lambda _, reply: user.tell(reply["warnings"], reply["notes"]),
-            lambda text: user.tell((), [Note(text)]),
+            lambda text: user.tell((), [Note(text)]), lambda text: user.tell([text], ()),
         )  # fmt: skip
     if found is not None:
         user.tell(missed_bound(with_retries(found), task.request.max_wrong), ())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
 from collections.abc import Callable, Iterator, Sequence, Sized
 from contextlib import suppress
@@ -97,7 +98,13 @@ def start_task(
     from p2pfleet.jobs.results.unfinished import EarlierTasks, keyed_limits, nearest_mark
 
     source.state.output, request = output, replace(request, kind=TASK_PREFIX + task.kind)
-    task.check(source.items, source.sheet, source.header)
+    tokens, announce = (
+        task.check(source.items, source.sheet, source.header) or 0,
+        converter.announce,
+    )
+    converter = dataclasses.replace(
+        converter, announce=lambda model: announce(model._replace(tokens=tokens))
+    )
     found = find_model(source.model, task, converter, source.precision)
     earlier, origin = EarlierTasks(data_dir), _origin(source, output)
     title = request.name or job_title(task.kind, found)
@@ -112,6 +119,7 @@ def start_task(
     run = Run(task.kind, os.fsencode(data_dir), hashed(options))
     reusable = EarlierRows(run, folders if request.resume else (), output)
     parts = Preparation(request, source.items, folder, progress, source.state.changes, reusable)
+    parts.long_rows.postpones = in_parts(request) and not (detached or dry_run or origin.once)
     searched = [data_dir, *(one.path for one in folders)]
     dates, keyless = partial(nearest_mark, searched, origin.paths), False
 
@@ -127,6 +135,7 @@ def start_task(
             and earlier.may_resume_keyless(name, parts.source, parts.origin)
         ):
             keyless = True  # only parts of the same sizes resume it
+            parts.long_rows.postpones = False
             return Reuse()
         once = request.max_wrong is None  # one wrong result could otherwise spoil many rows
         if not (again or elsewhere or (request.resume and earlier.has_model(model.digest))):
@@ -153,7 +162,8 @@ def start_task(
                 task, found, source.items, into, count, unfinished=unfinished, sheet=source.sheet,
                 header=source.header, limit=source.limit, state=source.state,
                 sample=dry_run and not _counts_all_rows(request),
-                cuts=cuts if in_parts(request) and not dry_run else None,
+                cuts=cuts if in_parts(request) and not (dry_run or parts.whole) else None,
+                long_rows=parts.long_rows,
                 plan=None if dry_run else plan, link=partial(link_equal, data_dir / "packs"),
                 marks=dates if request.resume and not dry_run else None,
             )  # fmt: skip

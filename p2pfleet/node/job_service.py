@@ -19,6 +19,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Malformed, P2pfleetError, option, suggest, usage_error
 from p2pfleet.core.model.ids import Digest, JobId, Millis
 from p2pfleet.core.model.job import BlobRef, Limits, PrivateTable
+from p2pfleet.core.model.memory import ONE_COPY
 from p2pfleet.core.rules.jobs_record import jobs_key
 from p2pfleet.core.state.job.job import FAILURES_KEPT, REMOVED, Ended
 from p2pfleet.core.state.node.outlook import outlook
@@ -227,11 +228,15 @@ class JobService:
         peers = members.candidates()
         offers = [members.offers[peer][1] for peer in peers if peer in members.offers]
         line = Line.of(upload_mbit, await trio.to_thread.run_sync(self.uploads.rate))
+
+        def limits(*wanted: str) -> list[int]:
+            able = (one for one in offers if set(wanted) <= set(one.accepts))
+            return sorted(one.limits.memory_bytes >> 20 for one in able)
+
         return {
             "connected": len(peers),
-            "memory_mb": sorted(
-                one.limits.memory_bytes >> 20 for one in offers if set(needs) <= set(one.accepts)
-            ),
+            "memory_mb": limits(*needs),
+            "one_copy_mb": limits(*needs, ONE_COPY),
             "upload_mbit": line.upload_mbit,
             "source": line.source,
             "model_seconds": line.upload_s(MODEL_COPIES * model_bytes),

@@ -196,7 +196,7 @@ def _described(group: Group, asked: Limits, published: bool, weights_bytes: int)
         "weights_mb": weights_bytes >> 20,
         "mib": group.most >> 20,
         "seconds": group.most // 1000,
-        "memory_mb": asked.memory_bytes >> 20,
+        "memory_mb": asked.memory_mb,
         "cpu_s": asked.cpu_ms / 1000,
         "output_mb": asked.output_bytes >> 20,
         "use_memory": option("memory_mb", group.most >> 20),

@@ -37,12 +37,12 @@ def family(pid: int) -> list[psutil.Process]:
 
 
 @contextmanager
-def limited(limit: int = LIMIT_BYTES) -> Iterator[Path]:
+def limited(limit: int = LIMIT_BYTES, name: str = "host") -> Iterator[Path]:
     """Make a memory cgroup of version 1 or 2 with the limit, and yield its list of processes."""
     own = dict(line.split(":")[1:] for line in Path("/proc/self/cgroup").read_text().split())
     first = "memory" in own
     parent = Path(f"/sys/fs/cgroup/memory{own['memory']}" if first else f"/sys/fs/cgroup{own['']}")
-    group = parent / f"p2pfleet-host-{os.getpid()}"
+    group = parent / f"p2pfleet-{name}-{os.getpid()}"
     group.mkdir()
     try:
         (group / ("memory.limit_in_bytes" if first else "memory.max")).write_text(str(limit))

@@ -1,8 +1,10 @@
 """Convert models of published sizes with random weights under a cap of 12 GB, and run them.
 
-    python -m tests.bench.real_sizes convert NAME FOLDER
+    python -m tests.bench.real_sizes convert NAME FOLDER [PRECISION]
+    python -m tests.bench.real_sizes run FOLDER [TOKENS]
 
-``convert`` leaves the converted model in FOLDER, and needs root for its cgroup.
+``convert`` leaves the converted model in FOLDER. ``run`` has a volunteer with the defaults of 16 GB
+compute one prompt or window, which the publisher audits. Each has a cgroup, so both need root.
 """
 
 from __future__ import annotations
@@ -17,12 +19,18 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from huggingface_hub import snapshot_download
+from msgspec.structs import asdict
 
-from p2pfleet.jobs.convert import Converter
-from tests.bench.host import limited
+from p2pfleet.config.machine_share import share_of
+from p2pfleet.jobs.convert import Converter, proof
+from p2pfleet.jobs.convert.preflight import USUAL_MACHINE_MB
+from tests.bench.host import family, limited
+from tests.bench.large_model import Watch
 from tests.e2e.local import COMMAND
+from tests.e2e.small_network import small_network
 
 CAP_BYTES = 12 * 10**9
+SPEECH = Path(proof.__file__).with_name("speech.opus")
 _DECODER = {
     "head_dim": 128, "num_attention_heads": 32, "num_key_value_heads": 8, "dtype": "bfloat16",
     "bos_token_id": 1, "eos_token_id": 2,
@@ -97,5 +105,43 @@ def convert(name, folder, precision="int4"):
     return {"peak_gb": round(peak / 1e9, 1), "cpu_s": round(sum(os.times()[2:4]) - sum(began[2:4]))}
 
 
+def run(folder, tokens=40):
+    with (
+        TemporaryDirectory(prefix="p2pfleet-bench-") as work,
+        limited(CAP_BYTES, "publisher") as own,
+        limited(CAP_BYTES, "volunteer") as theirs,
+        small_network(Path(work, "net")) as net,
+    ):
+        volunteer = net.volunteer(**asdict(share_of(8, USUAL_MACHINE_MB)), foreground=True)
+        for members, node in (own, net.owner), (theirs, volunteer):
+            for process in family(node.client.call("status")["pid"]):
+                members.write_text(str(process.pid))
+        (rows := Path(work, "rows.txt")).write_text(" ".join(["river"] * (int(tokens) - 30)))
+        words = ["generate", folder, rows, "--max-tokens", "8", "--anew"]
+        if Path(folder, "preprocessor_config.json").exists():
+            words = ["transcribe", folder, SPEECH, "--anew"]
+        words += ["--output", output := Path(work, "out.jsonl"), "--own-cores", "0", "--json"]
+        words += ["--data-dir", net.owner.data_dir, "--network", net.folder / "network.toml"]
+        watch, peak = Watch(volunteer), 0
+        command = [*COMMAND, *words, "--wait-for-peers"]
+        with (
+            (report := Path(work, "report")).open("w") as file,
+            subprocess.Popen(command, stdout=file) as process,
+        ):
+            while process.poll() is None:
+                time.sleep(2)
+                watch.look(0)
+                peak = max(peak, held_bytes(own))
+        records, row = net.records(), json.loads(output.read_bytes().splitlines()[0])
+        found = {
+            "limit_mb": json.loads(report.read_bytes())["terms"]["memory_mb"],
+            "publisher_peak_mb": peak // 10**6,
+            "volunteer": watch.figures(),
+            **{key: row.get(key) for key in ("prompt_tokens", "completion_tokens", "error")},
+        }
+    assert records == {volunteer.peer: (1, 0)}, (records, found)
+    return found
+
+
 if __name__ == "__main__":
-    print(json.dumps({"convert": convert}[sys.argv[1]](*sys.argv[2:])))
+    print(json.dumps({"convert": convert, "run": run}[sys.argv[1]](*sys.argv[2:])))

@@ -136,10 +136,11 @@ class ForkedChild:
 
     def peak_memory(self) -> int | None:
         """Return its peak, without what it inherited from the server and with its weights."""
-        if self._terms.image_bytes:  # merging distorts the peak of its address space
+        merges = self._terms.image_bytes > 0
+        if merges and not self._terms.packed_bytes:
             return None
         server = self._server.pid if self._server.alive else None
-        peak = self._peak.read(pid_of(self._pidfd), server)
+        peak = self._peak.read(pid_of(self._pidfd), server, merges)
         return None if peak is None else peak + self._terms.weights_bytes
 
     def freeze(self, frozen: bool) -> None:

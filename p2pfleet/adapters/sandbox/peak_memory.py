@@ -43,12 +43,15 @@ class PeakMemory:
         self._address_space = 0
         self._private = 0
 
-    def read(self, pid: int | None, forked_from: int | None = None) -> int | None:
+    def read(
+        self, pid: int | None, forked_from: int | None = None, merges: bool = False
+    ) -> int | None:
         """Return the peak so far in bytes, or ``None`` if the system does not tell.
 
         Args:
             pid: The child.
             forked_from: The fork server. What it holds does not count towards a child's limit.
+            merges: That distorts the peak of the address space, so only the readings count.
         """
         if pid is None:
             return None
@@ -57,7 +60,7 @@ class PeakMemory:
             # This approximates the peak, since onnxruntime keeps what it has allocated.
             return None if psutil.LINUX else used_bytes(pid)
         private = now.private
-        if now.peak > self._address_space:
+        if now.peak > self._address_space and not merges:
             self._address_space = now.peak
             private += now.peak - now.total
         self._private = max(self._private, private)

@@ -27,7 +27,7 @@ from p2pfleet.adapters.sandbox.weights import Blobs, LocateBlob, ReadBlob, Share
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
-from p2pfleet.core.model.memory import UNSHARED, Family, Sharing
+from p2pfleet.core.model.memory import ONE_COPY, UNSHARED, Family, Sharing
 from p2pfleet.core.model.needs import EVERY_NEED
 from p2pfleet.ports.sandbox import (
     Backend,
@@ -87,7 +87,7 @@ LINUX = Backend(
         SandboxProperty("CPU limit", True, "a process timer and RLIMIT_CPU"),
         SandboxProperty("memory limit", True, "RLIMIT_DATA and RLIMIT_AS"),
     ),
-    accepts=EVERY_NEED,
+    accepts=EVERY_NEED | {ONE_COPY},
     since=ENGINE_SINCE,
     available=HAS_NAMESPACES,
     open=open_sandbox,
@@ -135,11 +135,12 @@ class SandboxPool(Sandbox):
         self, family: Hashable | None, model: bytes, limits: Limits, options: RunOptions = PLAIN
     ) -> ChildJob:
         """Start a child that merges its packed weights with its family's; see the port."""
-        terms = self._config.terms(limits, len(model), options)
+        packed_bytes = family.sharing.packed_bytes if isinstance(family, Family) else 0
+        terms = self._beside(packed_bytes).terms(limits, len(model), options)
         if isinstance(family, Family):
-            if terms.memory_bytes - family.sharing.packed_bytes < _LEAST_OWN_BYTES:
+            if terms.memory_bytes - packed_bytes < _LEAST_OWN_BYTES:
                 raise ExecutionFault("memory", "the model needs more memory than its limit")
-            terms = terms._replace(packed_bytes=family.sharing.packed_bytes)
+            terms = terms._replace(packed_bytes=packed_bytes)
         if family is not None:
             terms = with_image(terms)
         job, child = await self._start(family, model, terms, options.weights)
@@ -148,12 +149,17 @@ class SandboxPool(Sandbox):
             job.shares = True
         return job
 
+    def _beside(self, packed_bytes: int) -> SandboxConfig:
+        """Return the caps for a family, whose packed weights take the place of others."""
+        most = self._config.memory_bytes + packed_bytes
+        return msgspec.structs.replace(self._config, memory_bytes=most)
+
     async def sharing(self, model: bytes, limits: Limits, options: RunOptions) -> Sharing:
         """Have a child read from the graph how much of the weights is packed; see the port."""
         if not options.weights or len(model) > _SURVEY_BYTES // 8:
             return UNSHARED
         try:
-            terms = self._config.terms(limits, len(model), options)
+            terms = self._beside(options.weights_bytes).terms(limits, len(model), options)
             room = terms.memory_bytes - _LEAST_OWN_BYTES
             packed_bytes, visible = await self._survey(model, terms)
         except ExecutionFault:

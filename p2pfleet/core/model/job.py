@@ -54,6 +54,11 @@ class Limits(Packed, frozen=True):
     cpu_ms: Annotated[int, Meta(ge=1, le=24 * 3600 * 1000)]
     output_bytes: Annotated[int, Meta(ge=1, le=2**32)]
 
+    @property
+    def memory_mb(self) -> int:
+        """The memory limit in MiB, rounded up."""
+        return -(-self.memory_bytes >> 20)
+
 
 class Exact(Packed, frozen=True, tag="exact"):
     """Outputs are compared byte for byte."""

@@ -2,8 +2,36 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable
+from collections.abc import Container, Hashable, Iterable
 from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from p2pfleet.core.model.job import Limits
+
+ONE_COPY: Final = "one_copy"
+"""Among the needs of an offer: the node holds packed weights in place of those they were made from.
+No job declares it."""
+COPIED_CACHES: Final = 4
+"""Reading a prompt takes about so many times its KV cache if each call copies that."""
+SMALL_CACHE_BYTES: Final = 256 * 2**20
+"""Up to this size a job allows for those copies, so that volunteers of release 0.5.0 can run it."""
+
+
+def stating_packed(limits: Limits, packed_bytes: int) -> Limits:
+    """Return ``limits`` of whole MiB with one byte less for each MiB of packed weights in them.
+
+    A further field would make the manifest unreadable for older nodes.
+    """
+    return replace(limits, memory_bytes=limits.memory_bytes - (packed_bytes >> 20))
+
+
+def as_held(limits: Limits, accepts: Container[str]) -> Limits:
+    """Return what a job's ``limits`` count as on a node that ``accepts`` these needs."""
+    packed_mb = -limits.memory_bytes % 2**20
+    if ONE_COPY not in accepts or 2 * packed_mb >= limits.memory_mb:
+        return limits
+    return replace(limits, memory_bytes=(limits.memory_mb - packed_mb) << 20)
 
 
 class Sharing(NamedTuple):

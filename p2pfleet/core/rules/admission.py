@@ -195,7 +195,7 @@ def beyond(asked: Limits, most: Limits) -> str:
     """Return why the limits ``asked`` exceed the owner's limits ``most``; empty if they do not."""
     if asked.memory_bytes > most.memory_bytes:
         return (
-            f"a unit may take {asked.memory_bytes >> 20} MiB of memory, "
+            f"a unit may take {asked.memory_mb} MiB of memory, "
             f"more than the {most.memory_bytes >> 20} MiB that the owner allows"
         )
     if asked.cpu_ms > most.cpu_ms:

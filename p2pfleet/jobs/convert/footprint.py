@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -13,13 +14,15 @@ from p2pfleet.adapters.models import Repository, hub_spec
 from p2pfleet.adapters.models.layout import DEFAULT_FILES, SAFETENSORS
 from p2pfleet.adapters.models.reading import MAX_FOLDED_BYTES
 from p2pfleet.adapters.sandbox.config import PREPACKED_MAX_BYTES
-from p2pfleet.jobs.convert.precision import PRECISIONS, converted_bytes
+from p2pfleet.jobs.convert.precision import PRECISIONS, converted_bytes, text_config
 
 MIB: Final = 2**20
 SLOT_BYTES: Final = 768 * MIB
 """What a slot usually needs beside separate weights."""
 PACKED_INT4: Final = 0.65
 """The share of 4-bit weights of which onnxruntime makes a packed copy."""
+CACHE_MARGIN: Final = 1.5
+"""A fitted limit also has the attention scores of a long text, and a margin."""
 LOAD_FACTOR: Final = 3
 """A model in one file takes so many times its size while it loads."""
 
@@ -35,6 +38,8 @@ class Footprint(NamedTuple):
         generates: Whether it is a language model.
         precision: The one that the user chose.
         smaller: The size at each lower precision that it can be given, the highest first.
+        token_bytes: The size of its KV cache for one token.
+        tokens: The length of a usual row with its answer; 0 if that is unknown.
     """
 
     spec: str
@@ -44,6 +49,8 @@ class Footprint(NamedTuple):
     generates: bool = False
     precision: str | None = None
     smaller: Mapping[str, int] = {}
+    token_bytes: int = 0
+    tokens: int = 0
 
     @classmethod
     def of_checkpoint(
@@ -56,7 +63,8 @@ class Footprint(NamedTuple):
             one: converted_bytes(config, size, one) for one in offered[: 3 if generates else 1]
         }
         weights, download = sizes.pop(offered[0]), _missing_bytes(repository, files, size)
-        return cls(repository.spec, download, weights, True, generates, precision, sizes)
+        cache = token_bytes(config) if generates else 0
+        return cls(repository.spec, download, weights, True, generates, precision, sizes, cache)
 
     @classmethod
     def of_onnx(
@@ -74,15 +82,19 @@ class Footprint(NamedTuple):
             size, smaller = converted_bytes({}, size, str(precision)), {}
         elif re.search("q4|int4", file):
             precision = "int4"
-        return cls(repository.spec, download, size, converts, generates, precision, smaller)
+        cache = token_bytes(_config(repository)) if generates else 0
+        return cls(repository.spec, download, size, converts, generates, precision, smaller, cache)
 
     @property
     def disk_bytes(self) -> int:
         """The download, the converted model, and the job's copy of that in the data folder."""
         return self.download_bytes + (1 + self.converts) * self.weights_bytes
 
-    def unit_bytes(self, precision: str = "") -> int:
-        """Return the memory limit that its job will have, also at one of the ``smaller``."""
+    def unit_bytes(self, precision: str = "", once: bool = False) -> int:
+        """Return the memory limit that its job will have, also at one of the ``smaller``.
+
+        With ``once``, return what that counts as on Linux, which holds packed weights only once.
+        """
         weights = self.smaller.get(precision, self.weights_bytes)
         if weights <= MAX_FOLDED_BYTES and not self.generates:
             return LOAD_FACTOR * weights
@@ -90,7 +102,8 @@ class Footprint(NamedTuple):
         packed = PACKED_INT4 if stored == "int4" else 0.0
         if stored == "float32" and self.generates and weights <= PREPACKED_MAX_BYTES:
             packed = 1.0
-        return round(weights * (1 + packed)) + SLOT_BYTES
+        cache = round(self.token_bytes * self.tokens * CACHE_MARGIN)
+        return round(weights * (1 if once else 1 + packed)) + SLOT_BYTES + cache
 
 
 def checkpoint_bytes(repository: Repository, files: Sequence[str]) -> int:
@@ -104,11 +117,8 @@ def checkpoint_bytes(repository: Repository, files: Sequence[str]) -> int:
 
 def parameters(config: Mapping[str, Any]) -> int:
     """Count the weights in a transformer's matrices; 0 if ``config`` does not give their sizes."""
-
-    def number(*names: str, default: int = 0) -> int:
-        values = (config.get(name) for name in names)
-        return next((one for one in values if isinstance(one, int) and 0 < one < 2**32), default)
-
+    config = text_config(config)
+    number = partial(_number, config)
     width, heads = number("hidden_size", "n_embd"), number("num_attention_heads", default=1)
     head = number("head_dim", default=width // heads)
     attention = 2 * width * head * (heads + number("num_key_value_heads", default=heads))
@@ -119,6 +129,23 @@ def parameters(config: Mapping[str, Any]) -> int:
     tables = 1 if config.get("tie_word_embeddings", True) else 2
     layers = number("num_hidden_layers", "n_layer")
     return tables * number("vocab_size") * width + layers * (attention + block)
+
+
+def token_bytes(config: Mapping[str, Any]) -> int:
+    """Return the size of the KV cache for one token; 0 if ``config`` does not give it."""
+    config = text_config(config)
+    number, kinds = partial(_number, config), config.get("layer_types")
+    layers = number("num_hidden_layers", "n_layer") - number("num_kv_shared_layers")
+    if isinstance(kinds, list):
+        layers = sum("attention" in str(one) and "linear" not in str(one) for one in kinds[:layers])
+    heads = number("num_attention_heads", default=1)
+    head = number("head_dim", default=number("hidden_size", "n_embd") // heads)
+    return 2 * 4 * max(0, layers) * number("num_key_value_heads", default=heads) * head
+
+
+def _number(config: Mapping[str, Any], *names: str, default: int = 0) -> int:
+    values = (config.get(name) for name in names)
+    return next((one for one in values if isinstance(one, int) and 0 < one < 2**32), default)
 
 
 def _config(repository: Repository) -> Mapping[str, Any]:

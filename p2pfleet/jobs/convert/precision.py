@@ -26,8 +26,16 @@ def check_precision(precision: object) -> None:
         )
 
 
+def text_config(config: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return config.json with the settings of a multimodal model's language model at the top."""
+    inner = config.get("text_config")
+    stated = inner.items() if isinstance(inner, dict) else ()
+    return {**config, **{key: value for key, value in stated if value is not None}}
+
+
 def converted_bytes(config: Mapping[str, Any], file_bytes: int, precision: str) -> int:
     """Estimate a converted model's size from config.json and the size of its safetensors files."""
+    config = text_config(config)
     is_half = (config.get("dtype") or config.get("torch_dtype")) in ("bfloat16", "float16")
     weights = file_bytes / (2 if is_half else 4)
     sizes = config.get("vocab_size"), config.get("hidden_size")

@@ -1,4 +1,4 @@
-"""The client's side of a task's end: compute void rows again before the table is read."""
+"""The client's side of a task's end: compute void rows again, and then the long ones."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from p2pfleet.core.errors import P2pfleetError, option
+from p2pfleet.core.rules.terms import FIRST_PART_ANSWERS
 from p2pfleet.jobs.parts.preparation import Preparation
 from p2pfleet.jobs.results.row_text import counted
 from p2pfleet.jobs.tasks import PreparedTask
@@ -30,17 +31,24 @@ async def complete(
     wait: Callable[[], Awaitable[JobView | None]],
     published: Callable[[PreparedTask, SubmitReply], None],
     note: Callable[[str], None],
+    warn: Callable[[str], None],
 ) -> JobView | None:
-    """Like :meth:`Preparation.alongside`, and then repeat the void rows until none is left.
+    """Like :meth:`Preparation.alongside`, and then repeat the void rows and add the long ones.
 
-    They are retried from their stored inputs, or else the user's input is read again. If neither is
-    possible, they stay without a result. ``wait`` returns ``None`` if the user has left.
+    Void rows are retried from their stored inputs, or else the user's input is read again. If
+    neither is possible, they stay without a result. ``wait`` returns ``None`` if the user has left.
     """
     found = await task.alongside(link, job, wait, published)
     while found is not None:
         view = await JOB.call(link, job=job)  # a key may have been caught as the job ended
-        if not view.get("withdrawn") or with_retries(view)["state"] != "completed":
+        if with_retries(view)["state"] != "completed":
             return view
+        if not view.get("withdrawn"):
+            if (reply := await _publish_long_rows(link, task, view, note, warn)) is None:
+                return view
+            published(task.first, reply)
+            found = await task.alongside(link, job, wait, published)
+            continue
         rows = counted(view["withdrawn"], task.first.noun)
         why = f"the results of {rows} rest only on volunteers that were caught giving wrong results"
         if limit := _spent_limit(task, view):
@@ -61,6 +69,30 @@ async def complete(
                 continue
         found = await wait()
     return None
+
+
+async def _publish_long_rows(
+    link: Link,
+    task: Preparation,
+    view: JobView,
+    note: Callable[[str], None],
+    warn: Callable[[str], None],
+) -> SubmitReply | None:
+    """Begin the next pass for rows that were left for last; ``None`` if there is none."""
+    if not task.long_rows.waiting:
+        return None
+    left = f"no result for {counted(task.long_rows.waiting, 'long prompt')}"
+    if not await task.can_read_again():
+        warn(f"{left}, because the input has changed. Run the task again.")
+        return None
+    waiting, count = task.long_rows.found, task.long_rows.next_pass()
+    note(f"the shorter prompts are done; publishing {counted(count, 'long prompt')}")
+    try:
+        return await task.read_again(link, view.get("reused", 0), count <= FIRST_PART_ANSWERS)
+    except P2pfleetError as error:
+        task.submitted, task.long_rows.found = True, waiting  # the last pass still stands
+        warn(f"{left}. {error.message} {error.advice}")
+        return None
 
 
 def _spent_limit(task: Preparation, view: JobView) -> str:

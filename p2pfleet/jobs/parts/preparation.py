@@ -29,6 +29,7 @@ from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.task_record import Origin
 from p2pfleet.jobs.tasks import PreparedTask
+from p2pfleet.jobs.tasks.long_rows import LongRows
 from p2pfleet.jobs.tasks.row_keys import ModelKey
 from p2pfleet.ports.control import ControlMethod, Link
 from p2pfleet.runtime.replies.jobs import JOB, SubmitReply
@@ -80,6 +81,8 @@ class Preparation:
         part_items: The most items in a further part, if the project's host limits them.
         submitted: The last part was published.
         passes: How often reading the input has begun.
+        long_rows: Those that the current pass leaves to the next.
+        whole: The current pass makes only one part.
     """
 
     def __init__(
@@ -91,7 +94,7 @@ class Preparation:
         changes: Callable[[], list[str]],
         earlier: EarlierRows,
     ) -> None:
-        self.earlier = earlier
+        self.earlier, self.long_rows, self.whole = earlier, LongRows(), False
         self.request, self.source, self._preparer = request, _signature(source), folder / "lock"
         self._ready = queue.SimpleQueue[PreparedTask | BaseException | None]()
         self._taken, self._stopping = threading.Semaphore(0), False
@@ -122,6 +125,7 @@ class Preparation:
 
     def _begin_pass(self) -> None:
         self.passes += 1
+        self.long_rows.found.clear()
         run = partial(contextvars.copy_context().run, self._run, self._build)
         self._thread = threading.Thread(target=run, daemon=True)
         self._thread.start()
@@ -130,16 +134,23 @@ class Preparation:
         """Whether a further pass over the input would give the same rows."""
         return not self.origin.once and not await trio.to_thread.run_sync(self._changes)
 
-    async def read_again(self, link: Link, reused: int) -> None:
+    async def read_again(self, link: Link, reused: int, whole: bool = False) -> SubmitReply:
         """Begin a pass that publishes the rows without a result. Call :meth:`alongside` next.
 
-        Only ``reused`` of the other rows count as those of earlier runs.
+        Only ``reused`` of the other rows count as those of earlier runs. If a ``whole`` pass
+        fails, the task stays as it was. The reply has the warnings that are new.
         """
+        self.whole, told = whole, self._told.copy()
         self._taken, self._reused, self.submitted = threading.Semaphore(0), reused, False
         self._waiting.clear()
         self._begin_pass()
         await trio.to_thread.run_sync(self._await_first, trio.from_thread.check_cancelled)
-        await self.submit(link)
+        reply = await self.submit(link)
+        return {
+            **reply,
+            "notes": [],
+            "warnings": [one for one in reply["warnings"] if one not in told],
+        }
 
     @property
     def first(self) -> PreparedTask:

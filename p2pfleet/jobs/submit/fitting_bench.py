@@ -17,6 +17,7 @@ import trio
 from p2pfleet.adapters.sandbox.config import own_memory
 from p2pfleet.core.errors import option
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
+from p2pfleet.core.model.memory import Family, stating_packed
 from p2pfleet.jobs.submit.limits import BY_FAULT, CPU, MEMORY, MIB, OUTPUT, Resource, Usage
 from p2pfleet.jobs.submit.request import VOLUNTEER_CPU_S, VOLUNTEER_MEMORY_MB, SubmitRequest
 from p2pfleet.jobs.submit.ringers import Bench
@@ -37,6 +38,8 @@ CPU_OVERRUN: Final = 3
 DECODING_FACTOR: Final = 8
 """A graph that decodes, as Whisper's does, can take so many times as long for a hard input."""
 KEEP_SPARE_S: Final = 15.0
+ROOMY_BYTES: Final = 4 * 2**30
+"""Beside the weights, this holds the cache of a long document."""
 
 
 def spare_memory() -> int:
@@ -84,6 +87,7 @@ class FittingBench(Bench):
         most = msgspec.structs.replace(most, memory_bytes=own_memory(most.memory_bytes, options))
         self._most = most
         self._ceiling = min(most.memory_bytes, spare_memory())
+        self._family: Family | None = None
         self._load = self._loaded
         self._running: Limits | None = None
         self._warm: WarmChild | None = None
@@ -119,11 +123,25 @@ class FittingBench(Bench):
         if other is not None and other._loaded_with() == self._loaded_with():
             self.child, self.limits, self._running = other.child, other.limits, other.limits
             self._ceiling, self.exceeded = other._ceiling, other.exceeded
-            self._warm = other._warm
+            self._warm, self._family = other._warm, other._family
             return
         if other is not None:
             other.kill()
+        await self._hold_once_if_tight()
         self.child = await self._loaded()
+
+    async def _hold_once_if_tight(self) -> None:
+        """Load as in a family if two copies of the weights leave little. That is slower."""
+        if self._ceiling >= min(self._most.memory_bytes, self.usage.weights_bytes + ROOMY_BYTES):
+            return
+        if self._model.packed_bytes(self.options):
+            sharing = await self._sandbox.sharing(self._model.read(), self._most, self.options)
+            self._family = Family(self, sharing) if sharing.packed_bytes else None
+            self._ceiling = min(self._most.memory_bytes, self._ceiling + sharing.packed_bytes)
+
+    def published(self, request: SubmitRequest) -> Limits:
+        """Return the limits of a fitted ``request`` as the manifest states them."""
+        return stating_packed(limits_of(request), self._model.packed_bytes(self.options))
 
     def borrow(self, warm: WarmChild, earlier: Usage) -> None:
         """Instead of starting, go on in a pool's child from the usage of an ``earlier`` trial."""
@@ -135,7 +153,7 @@ class FittingBench(Bench):
 
     def release(self) -> WarmChild | None:
         """Give up the child if it is alive. The caller must kill it; the bench is used no more."""
-        self._released = self.child.peak_memory() is not None
+        self._released = self._family is None and self.child.peak_memory() is not None
         return self._warm if self._released else None
 
     def kill(self) -> None:
@@ -237,7 +255,12 @@ class FittingBench(Bench):
         while True:
             began = trio.current_time()
             try:
-                child = await self._sandbox.load(model, self.limits, self.options)
+                if self._family is None:
+                    child = await self._sandbox.load(model, self.limits, self.options)
+                else:
+                    terms = model, self.limits, self.options
+                    child = await self._sandbox.start_in(self._family, *terms)
+                    await child.load()
             except ExecutionFault as fault:
                 if fault.kind != "memory" or not self._raise(MEMORY):
                     raise

@@ -79,7 +79,6 @@ from p2pfleet.jobs.submit.submission import (
     delegate_of,
     lease_ms,
     lifetime_ms,
-    limits_of,
     plan_of,
     shortage,
     stop_of,
@@ -346,7 +345,7 @@ def _manifest(
         table_bytes=len(plan.encoded),
         units=len(units),
         total_bytes=sum(unit.length for unit in units),
-        limits=limits_of(request),
+        limits=loaded.bench.published(request),
         comparison=packed.trial.comparison,
         stop=job.stop,
         shards=plan.shards,
@@ -513,8 +512,9 @@ async def _try_and_pack(
     lead = next(iter(row_inputs(bench.child.signature, axis)), "")
     samples, trial = Samples(leading, lead, axis), Trial(bench, request)
     if request.decoding is not None:
+        layout = await trio.to_thread.run_sync(lambda: loaded.model.in_place_layout)
         trial = generation.GenerationTrial(
-            bench, request, loaded.quantised, loaded.own_class, loaded.findings
+            bench, request, loaded.quantised, loaded.own_class, loaded.findings, layout
         )
         samples = trial.prompts
     items = Items(source, samples, bench.most_memory, request.private)

@@ -316,7 +316,7 @@ def told(
         "window_s": trust.window_ms / 1000,
         "work": manifest.work,
         "expires_ms": manifest.expires_ms,
-        "memory_mb": manifest.limits.memory_bytes // 2**20,
+        "memory_mb": manifest.limits.memory_mb,
         "cpu_s": manifest.limits.cpu_ms / 1000,
         "output_mb": manifest.limits.output_bytes // 2**20,
         "lease_s": manifest.lease_ms / 1000,

@@ -22,6 +22,7 @@ from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.group import ExpectedRows
 from p2pfleet.jobs.submit import legacy
 from p2pfleet.jobs.submit.request import MAX_NAME_CHARS
+from p2pfleet.jobs.tasks.long_rows import LongRows, Postponed
 from p2pfleet.jobs.tasks.medium import TEXTS, Medium
 from p2pfleet.jobs.tasks.model_file import LinkStored, ModelFile
 from p2pfleet.jobs.tasks.row_keys import ModelKey, Reuse, RowPlaces, Unlimited, input_keys
@@ -177,6 +178,7 @@ class JobBuilder:
         masks: What ``Masks.encoded`` returns, if prompts name masks.
         count: The number of rows added so far.
         places: Where the rows have their results.
+        long_rows: Decides which rows wait for a later pass.
         progress: Takes the number of rows read so far. It raises if the user has cancelled.
     """
 
@@ -191,8 +193,9 @@ class JobBuilder:
         plan: PlanReuse | None = None,
         link: LinkStored | None = None,
         marks: FindMark | None = None,
+        long_rows: LongRows | None = None,
     ) -> None:
-        self.model, self._marks = model, marks
+        self.model, self._marks, self.long_rows = model, marks, long_rows or LongRows()
         self.about: dict[str, Any] = {"limit": rows.limit} if rows.limit else {}
         self.notes: list[str] = []
         self.warnings: list[str] = []
@@ -371,8 +374,9 @@ class JobBuilder:
     def add_rows(self, chunk: Chunk, places: Sequence[RowLocation]) -> None:
         """Record where each row of ``chunk`` went. Chunks are added in input order."""
         errors = {at: str(one) for at, one in enumerate(places) if isinstance(one, BadItem)}
-        if errors and not self._failed:
-            at = min(errors)
+        faults = [at for at in errors if not isinstance(places[at], Postponed)]
+        if faults and not self._failed:
+            at = faults[0]
             unnumbered = self._input.sample and not chunk.of_files
             name = "this" if unnumbered else chunk.name(at, self.count + at)
             self._first_fault = f"{name}: {errors[at]}"
@@ -382,7 +386,7 @@ class JobBuilder:
         self._index.add(
             chunk.columns, units, offsets, errors, source=chunk.source, references=others
         )
-        self._failed += len(errors)
+        self._failed += len(faults)
         if self._input.medium.windowed:
             self._faulty.update(chunk.numbers[at] for at in errors)
         self.count += len(places)

@@ -20,6 +20,7 @@ from p2pfleet.jobs.tasks.builder import (
     PreparedTask,
 )
 from p2pfleet.jobs.tasks.input_state import InputState
+from p2pfleet.jobs.tasks.long_rows import LongRows
 from p2pfleet.jobs.tasks.model_file import LinkStored
 from p2pfleet.jobs.tasks.task_input import TaskInput
 
@@ -38,9 +39,13 @@ class Task(Protocol):
     packages: ClassVar[tuple[str, ...]] = ("onnx", "pyarrow")
     models: ClassVar[tuple[str, ...]] = ()
 
-    def check(self, source: object, sheet: str | None, header: int | str | None) -> None:
-        """Raise :class:`P2pfleetError` for faults that show before the model is downloaded."""
-        return
+    def check(self, source: object, sheet: str | None, header: int | str | None) -> int | None:
+        """Raise :class:`P2pfleetError` for faults that show before the model is downloaded.
+
+        Returns:
+            About how many tokens of a row a language model has to keep, if the task knows.
+        """
+        return None
 
     def prepare(self, job: JobBuilder) -> None:
         """Write the model and the units through ``job``, or raise :class:`P2pfleetError`."""
@@ -94,6 +99,7 @@ def prepare_task(
     plan: PlanReuse | None = None,
     link: LinkStored | None = None,
     marks: FindMark | None = None,
+    long_rows: LongRows | None = None,
 ) -> PreparedTask:
     """Write the model, units and row index of a task. Equal arguments give equal files.
 
@@ -115,6 +121,7 @@ def prepare_task(
         plan: Without it, every row gets a place in a unit.
         link: Without it, the model is written even if an earlier task has stored it.
         marks: Without it, a chat template gets today's date, unless ``unfinished`` has another.
+        long_rows: Without it, no row is left to a later pass.
 
     Returns:
         The files to publish as an ordinary job.
@@ -125,5 +132,7 @@ def prepare_task(
     """
     found = model if isinstance(model, ModelSource) else resolve_model(model)
     rows = TaskInput(source, sheet, header, sample, limit=limit, state=state or InputState())
-    builder = JobBuilder(found, rows, folder, progress, unfinished, cuts, plan, link, marks)
+    builder = JobBuilder(
+        found, rows, folder, progress, unfinished, cuts, plan, link, marks, long_rows
+    )
     return builder.build(task.kind, task.prepare)

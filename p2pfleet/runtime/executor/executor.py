@@ -31,7 +31,7 @@ from p2pfleet.core.model.ids import (
     sha256,
 )
 from p2pfleet.core.model.job import BlobRef, Exact, PrivateTable, UnitTable
-from p2pfleet.core.model.memory import UNSHARED
+from p2pfleet.core.model.memory import UNSHARED, as_held
 from p2pfleet.core.rules.admission import table_fault
 from p2pfleet.core.rules.commitment import SEED_BYTES
 from p2pfleet.core.rules.consent import unaccepted
@@ -87,6 +87,11 @@ ExecutorEffect = (
     | ef.ForVisitor
 )
 ManifestOf = Callable[[JobId], Manifest | None]
+
+TWO_COPIES = (
+    "its weights would be held twice here, so a unit may take {} MiB of memory, more than the "
+    "owner allows with memory_mb in node.toml"
+)
 
 
 class Executor:
@@ -373,6 +378,9 @@ class Executor:
             needs, exact = needs_of(units), isinstance(manifest.comparison, Exact)
             backend, accepts = self._offer_to(manifest.publisher)
             why = backend.refusal(needs, exact) or unaccepted(needs, accepts)
+            held = as_held(manifest.limits, accepts)
+            if not why and model.length + options_of(units).weights_bytes > held.memory_bytes:
+                why = "its memory limit has no room for the packed weights that it states"
             why = why if may_read(units, self._me) else NOT_CHOSEN
             if why and not (own or hosting):
                 return [ev.JobUnavailable(effect.job, why, final=True)]
@@ -404,6 +412,10 @@ class Executor:
                 read = partial(self._packs.read, manifest.model)
                 child = read, manifest.limits, manifest.publisher, options_of(units)
                 sharing = await context.children.sharing(*child)
+                discounted = not own and held != manifest.limits
+                if discounted and not context.children.holds(manifest.limits, sharing):
+                    why = TWO_COPIES.format(manifest.limits.memory_mb)
+                    return [ev.JobUnavailable(effect.job, why, final=False)]
                 threads = 1 if exact else await context.children.most_threads(*child)
         except (BlobNotFound, P2pfleetError) as error:
             return [ev.JobUnavailable(effect.job, str(error)[:300], final=False)]

@@ -15,6 +15,7 @@ import trio
 from p2pfleet.core.errors import Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256, cid_sha256, peer_text
 from p2pfleet.core.model.job import BlobRef, Limits, PrivateTable, RunOptions
+from p2pfleet.core.model.memory import as_held
 from p2pfleet.core.rules.admission import beyond
 from p2pfleet.core.rules.consent import refused
 from p2pfleet.core.state.node.consent import Consent
@@ -91,6 +92,7 @@ async def run_unit(
                 _certified_item, packs, certified, state, cipher, options, number
             )
         cipher = None  # only whole batches are encrypted
+    held = as_held(manifest.limits, consent.accepts_from(manifest.publisher))
     report: UnitRun = {
         "job": job.hex(),
         "name": manifest.name,
@@ -98,8 +100,8 @@ async def run_unit(
         "unit": number,
         "batch": options.unit_of(number) if options.batch else None,
         "sandbox": sandbox_view(sandbox.report),
-        "beyond": beyond(manifest.limits, consent.most),
-        "limits": limits_view(manifest.limits, consent.most),
+        "beyond": beyond(held, consent.most),
+        "limits": limits_view(held, consent.most),
         "model": {
             "bytes": manifest.model_bytes + options.weights_bytes,
             "admitted": None,
@@ -199,7 +201,7 @@ def limits_view(asked: Limits, most: Limits) -> dict[str, LimitView]:
         return {"job": job / unit, "owner": owner / unit, "applied": min(job, owner) / unit}
 
     return {
-        "memory_mb": row(asked.memory_bytes, most.memory_bytes, 2**20),
+        "memory_mb": row(asked.memory_mb << 20, most.memory_bytes, 2**20),
         "cpu_s": row(asked.cpu_ms, most.cpu_ms, 1000),
         "output_mb": row(asked.output_bytes, most.output_bytes, 2**20),
     }

@@ -97,6 +97,10 @@ class WarmChildFault(ExecutionFault):
 THREAD_FAULTS: Final = ("memory", "cpu", "wall")
 
 
+def _is_measured(child: SandboxJob) -> bool:
+    return not child.shares and child.peak_memory() is not None
+
+
 class WorkerPool:
     """Lends children to calls in ``fair_share`` order, and kills those no longer needed.
 
@@ -155,12 +159,19 @@ class WorkerPool:
     async def sharing(
         self, model: Callable[[], bytes], limits: Limits, publisher: PeerId, options: RunOptions
     ) -> Sharing:
-        """Return what several children of a job would hold once, if several can run."""
-        if self.slots == 1 or not options.weights:
+        """Return what the children of a job would hold once, if that makes a difference."""
+        if (self.slots == 1 and self.holds(limits)) or not options.weights:
             return UNSHARED
         data = await trio.to_thread.run_sync(model)
         sharing = await self._sandbox_of(publisher).sharing(data, limits, options)
-        return sharing if self.slots_for(limits, sharing) > 1 else UNSHARED
+        return (
+            sharing if self.slots_for(limits, sharing) > 1 or not self.holds(limits) else UNSHARED
+        )
+
+    def holds(self, limits: Limits, sharing: Sharing = UNSHARED) -> bool:
+        """Whether one child stays within the limits for a unit and for all."""
+        most = min(self._unit_bytes, self._memory_bytes or self._unit_bytes)
+        return limits.memory_bytes - sharing.packed_bytes <= most
 
     async def most_threads(
         self, model: Callable[[], bytes], limits: Limits, publisher: PeerId, options: RunOptions
@@ -227,7 +238,8 @@ class WorkerPool:
         fault or a cancellation kills it.
 
         Args:
-            new: Lend a child that has run nothing yet, shares no memory and has one thread.
+            new: Lend a child that has run nothing yet, has one thread, and shares no memory
+                unless it fits only so.
             shared: The model's id, if the publisher's other jobs may use the same child.
             ramp: A further limit on the job's concurrent calls.
             charged: What the child counts as in the pool, if that is more than ``limits``.
@@ -240,7 +252,8 @@ class WorkerPool:
         threads = 1 if new else min(threads, self.slots)
         charge = Charge((charged or limits).memory_bytes)
         kin = Family(job if shared is None else (publisher, shared, options.weights), sharing)
-        if together := sharing != UNSHARED and not new and kin not in self._unfit:
+        must_share = sharing.packed_bytes > 0 and not self.holds(limits)
+        if together := must_share or (sharing != UNSHARED and not new and kin not in self._unfit):
             charge = charge._replace(family=kin)
         loaded = None if shared is None else Loaded.of(publisher, shared, limits, options)
         if self.resident and loaded is not None:
@@ -299,7 +312,7 @@ class WorkerPool:
                 healthy = fault.kind in ("input", "output")
                 if fault.kind == "memory" and together and loading:
                     self._unfit.append(kin)
-                used = fault.kind == "memory" and (together or not fresh)
+                used = fault.kind == "memory" and (together or not fresh) and not new
                 if used or (threads > 1 and fault.kind in THREAD_FAULTS):
                     raise WarmChildFault(fault.kind, fault.reason) from fault
                 raise
@@ -340,7 +353,7 @@ class WorkerPool:
 
         Without one, the trial starts its own, and only the ``running`` jobs keep their children.
         """
-        self._kill_idle(lambda one: one.job not in running and one.child.peak_memory() is None)
+        self._kill_idle(lambda one: one.job not in running and not _is_measured(one.child))
         idle = next((one for one in self._idle[::-1] if one.loaded and suits(one.loaded)), None)
         if idle is None or idle.loaded is None:
             self._kill_idle(lambda one: one.job not in running)
@@ -351,7 +364,7 @@ class WorkerPool:
         try:
             yield WarmChild(idle.child, idle.loaded.limits, idle.loaded.options, idle.load_s)
         finally:
-            if idle.child.peak_memory() is None:
+            if not _is_measured(idle.child):
                 idle.child.kill()
             else:
                 idle.child.freeze()

@@ -418,10 +418,14 @@ class Estimate(Figures, Findings):
 
 
 class Capacity(TypedDict):
-    """``memory_mb`` has the limit of each volunteer that accepts the needs of a planned job."""
+    """``memory_mb`` has the limit of each volunteer that accepts the needs of a planned job.
+
+    ``one_copy_mb`` repeats the limits of those that hold packed weights only once.
+    """
 
     connected: int
     memory_mb: list[int]
+    one_copy_mb: NotRequired[list[int]]
     upload_mbit: float
     source: str
     model_seconds: float

@@ -11,7 +11,7 @@ import pytest
 from p2pfleet import Client
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.convert import Converter, find_model
-from p2pfleet.jobs.convert.footprint import Footprint, parameters
+from p2pfleet.jobs.convert.footprint import Footprint, parameters, token_bytes
 from p2pfleet.jobs.convert.preflight import Preflight
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.tasks.generate import Generate
@@ -144,6 +144,30 @@ def test_otherwise_it_only_warns(qwen, monkeypatch, found, words):
     error, warnings, _ = attempt(found)
     assert not error
     assert words in warnings if words else not warnings
+
+
+def test_int4_counts_once_for_the_volunteers_that_hold_it_once(qwen):
+    qwen.files["config.json"] = json.dumps(QWEN3_8B).encode()
+    error, warnings, notes = attempt(capacity(NEW, NEW, NEW) | {"one_copy_mb": [NEW] * 2}, "int4")
+    assert (error, warnings) == ("", "")
+    assert "6.3 GB of memory on Linux and 9.8 GB elsewhere" in notes
+    assert "2 of the 3 volunteers" in notes
+
+
+@pytest.mark.parametrize(("long", "able"), [(1, 2), (5, 0)])
+def test_the_length_of_the_usual_rows_counts(qwen, invoke, node, long, able):  # noqa: F811
+    node.answers["capacity"] = lambda _: capacity(NEW, NEW)
+    Path("prompts.txt").write_text("Why?\n" * 3 + f"{'word' * 12_000}\n" * long)
+    said = invoke("generate", "hf:org/name", "prompts.txt", "--precision", "int4").stderr
+    assert f"{able} of the 2 volunteers online" in said
+    assert ("rows of about 12,300 tokens" in said) == (not able)
+
+
+def test_only_layers_with_attention_have_a_cache():
+    kinds = (["linear_attention"] * 3 + ["full_attention"]) * 8
+    hybrid = {"num_hidden_layers": 32, "layer_types": kinds, "num_key_value_heads": 4}
+    assert token_bytes({"text_config": hybrid | {"head_dim": 256}}) == 65_536
+    assert token_bytes(QWEN3_4B) == 294_912
 
 
 def test_a_small_model_asks_nobody():

@@ -11,6 +11,8 @@ from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.effects import OpenJob
 from p2pfleet.core.events import InputsKnown, JobOpened, JobUnavailable
 from p2pfleet.core.model.ids import cid_of
+from p2pfleet.core.model.job import Limits
+from p2pfleet.core.model.memory import ONE_COPY, stating_packed
 from p2pfleet.core.model.needs import accepted_needs
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
@@ -56,6 +58,19 @@ async def test_accepted_needs_and_own_jobs_are_opened(
         there.act(OpenJob(JOB, needing(packs, "many_tensors", "contrib_ops", **how), ()))
         assert (await there.next(InputsKnown)).needs == ("contrib_ops", "many_tensors")
         await there.next(JobOpened)
+
+
+@pytest.mark.parametrize(("model_mb", "words"), [(0, "held twice"), (70, "no room")])
+@guarded()
+async def test_a_false_size_of_packed_weights_gains_no_memory(packs, model_mb, words):
+    limits, manifest = stating_packed(Limits(100 << 20, 1000, 1000), 40 << 20), job_of(packs, b"x")
+    size = manifest.model_bytes + (model_mb << 20)
+    async with bench(packs, accepts=(ONE_COPY,)) as there:
+        there.workers.resize(1, None, 64 << 20)
+        there.act(
+            OpenJob(JOB, msgspec.structs.replace(manifest, limits=limits, model_bytes=size), ())
+        )
+        assert words in (await there.next(JobUnavailable)).reason
 
 
 def test_needs_do_not_change_whether_a_job_is_private(packs: FilePacks) -> None:

@@ -15,7 +15,7 @@ import msgpack
 
 from .admission import Refusal, admit, needs_of
 from .admission.cycles import acyclic
-from .admission.onnx_graph import Reader, Value
+from .admission.onnx_graph import Graph, Reader, Value
 from .admission.onnx_tensor import DTYPE_NAMES
 from .admission.protobuf import Buffer, Wire
 from .bundle import MAX_NAME_CHARS, MAX_RANK, MAX_TENSORS
@@ -53,8 +53,7 @@ def answer(model: Buffer, terms: ChildLimits) -> list[Any]:
     except Refusal as refusal:
         return _fault(str(refusal))
     graph = parsed.graph
-    constants = {one.name for one in graph.initializers} | {one.values.name for one in graph.sparse}
-    inputs = [value for value in graph.inputs if value.name not in constants]
+    inputs = _required(graph)
     if any(value.kind is None for value in (*inputs, *graph.outputs)):
         return _fault("it does not declare the types of all its inputs and outputs")
     needs = needs_of(admitted, max(len(inputs), len(graph.outputs)))
@@ -65,6 +64,17 @@ def answer(model: Buffer, terms: ChildLimits) -> list[Any]:
     if len(msgpack.packb(reply)) > MAX_MESSAGE_BYTES:
         return _fault("the names of its inputs and outputs are too long")
     return reply
+
+
+def declared(model: Buffer) -> tuple[list[Any], list[Any]]:
+    """Return the names, types and shapes of an admitted model's inputs and outputs."""
+    graph = Reader(Wire(model)).model().graph
+    return _specs(_required(graph)), _specs(graph.outputs)
+
+
+def _required(graph: Graph) -> list[Value]:
+    constants = {one.name for one in graph.initializers} | {one.values.name for one in graph.sparse}
+    return [value for value in graph.inputs if value.name not in constants]
 
 
 def _beyond_limits(role: str, specs: list[Any]) -> str:

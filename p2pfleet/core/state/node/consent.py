@@ -10,6 +10,7 @@ from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.ids import NetworkId, PeerId
 from p2pfleet.core.model.job import Limits
+from p2pfleet.core.model.memory import as_held
 from p2pfleet.core.model.needs import DEFAULT_ACCEPTS
 from p2pfleet.core.rules.admission import beyond
 from p2pfleet.core.rules.consent import judge_requirement, refused, unwanted, version_at_least
@@ -141,14 +142,14 @@ class Consent(msgspec.Struct):
             unwanted(self.choice, publisher, manifest.labels.known_subject, trusted)
             or self._unlisted(publisher)
             or self._refused(self.needs_no_sandbox(publisher))
-            or self._too_large(manifest.limits)
+            or self._too_large(as_held(manifest.limits, self.accepts_from(publisher)))
         )
 
     def _too_large(self, asked: Limits) -> str:
         why = beyond(asked, self.most)
         if asked.memory_bytes <= self.most.memory_bytes:
             return why
-        needed_mb = -(-asked.memory_bytes >> 20)
+        needed_mb = asked.memory_mb
         total = " (and total_memory_mb, if it is less)" if needed_mb > self.total_memory_mb else ""
         return f"{why}; to allow it, set memory_mb{total} to {needed_mb} in node.toml"
 

@@ -13,6 +13,7 @@ from typing import Literal, get_args
 import msgspec
 
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
+from p2pfleet.core.model.memory import as_held
 from p2pfleet.core.model.needs import (
     ALL_CONTRIB_OPS,
     BATCHES,
@@ -254,7 +255,7 @@ def _obstacle(terms: JobNeeds, offer: Offer) -> tuple[Cause, int] | None:
         return "numeric_class", 0
     if missing:
         return "all_contrib_ops" if ALL_CONTRIB_OPS in missing else "version", 0
-    asked, most = terms.manifest.limits, offer.limits
+    asked, most = as_held(terms.manifest.limits, offer.accepts), offer.limits
     if asked.memory_bytes > most.memory_bytes:
         return "memory", most.memory_bytes
     if asked.cpu_ms > most.cpu_ms:

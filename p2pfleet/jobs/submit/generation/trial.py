@@ -12,22 +12,24 @@ import numpy as np
 from msgspec.structs import replace
 
 from p2pfleet.adapters.inputs import arrays_from_bundle
+from p2pfleet.adapters.sandbox.inside.generation.layout import Layout
 from p2pfleet.adapters.sandbox.inside.generation.mask_format import CHOICES_MAX
 from p2pfleet.adapters.sandbox.inside.generation.sampling import SKETCH_COLUMNS
 from p2pfleet.core.errors import Malformed, P2pfleetError, option, usage_error
 from p2pfleet.core.model.comparison import OutputTolerance, Tolerance
 from p2pfleet.core.model.decoding import DRAFT_TOKENS_MAX, Decoding
 from p2pfleet.core.model.job import Exact, RunOptions
-from p2pfleet.core.model.needs import MASKS, UNIT_DECODING
+from p2pfleet.core.model.needs import IN_PLACE, MASKS, UNIT_DECODING
 from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.rules.terms import LEASE_BATCHES, Load
 from p2pfleet.core.wire.generation import TOKEN_BYTES, draft_of, prompt_bundle, with_draft
 from p2pfleet.jobs.submit.batching import Audience
 from p2pfleet.jobs.submit.fitting_bench import FittingBench
 from p2pfleet.jobs.submit.generation.batching import prompts_per_batch
+from p2pfleet.jobs.submit.generation.memory import needed_memory
 from p2pfleet.jobs.submit.generation.timing import Pace, trial_tokens, usual_rows
 from p2pfleet.jobs.submit.items import Sample, Samples
-from p2pfleet.jobs.submit.limits import CPU, Usage, shortfall
+from p2pfleet.jobs.submit.limits import CPU, MEMORY, Usage, shortfall
 from p2pfleet.jobs.submit.pinning import same_class
 from p2pfleet.jobs.submit.request import Series, SubmitRequest
 from p2pfleet.jobs.submit.ringers import Ringers
@@ -142,6 +144,7 @@ class GenerationTrial(Trial):
         quantised: Whether the model rounds its activations.
         own_class: This node's numeric class.
         findings: Those of an earlier trial. Only a longer text is then measured.
+        layout: The model's, if it reads prompts in place.
 
     Attributes:
         prompts: Must see every input before :meth:`measure`.
@@ -154,9 +157,10 @@ class GenerationTrial(Trial):
         quantised: bool,
         own_class: bytes,
         findings: Findings | None = None,
+        layout: Layout | None = None,
     ) -> None:
         super().__init__(bench, request)
-        self.findings = findings
+        self.findings, self._layout = findings, layout
         assert request.decoding is not None
         self.prompts = Prompts(request.decoding)
         self.comparison = Exact() if request.exact else SKETCH_TOLERANCE
@@ -230,7 +234,7 @@ class GenerationTrial(Trial):
         text = np.resize(prompts.tokens, prompts.longest_text - steps).tolist()
         short, long = prompt_bundle(prompts.tokens[:count], count), prompt_bundle(text, steps)
         whole = await bench.measure(long)
-        token_us = whole.cpu_us / prompts.longest_text
+        token_us, read_bytes = whole.cpu_us / prompts.longest_text, bench.usage.memory_bytes
         if earlier is not None:
             pace = earlier.pace._replace(token_us=token_us)
             return earlier._replace(pace=pace, longest_text=prompts.longest_text)
@@ -244,6 +248,12 @@ class GenerationTrial(Trial):
         apart = max((_distance(alone[at], output) for at, output in grouped.items()), default=0)
         if not why and apart > self._decoding.gap_ppm / 10**6 / GAP_MARGIN:
             why = f"the model fails its own check: in a group, its logits differ by {apart:.2g}"
+        if self._layout is not None:
+            peaks = read_bytes, bench.usage.memory_bytes
+            memory, needs = needed_memory(self._layout, prompts.longest_text, *peaks)
+            bench.usage = replace(bench.usage, memory_bytes=memory)
+            is_short = MEMORY.given(self._request) and memory > bench.most_memory
+            prompts.needs += (IN_PLACE,) if is_short else needs
         return Findings(pace, prompts.longest_text, generated.outputs, why)
 
     def batch_size(self, load: Load, audience: Audience) -> tuple[int, str]:

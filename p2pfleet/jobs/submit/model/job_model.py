@@ -9,6 +9,7 @@ from pathlib import Path
 from p2pfleet.adapters.models import resolve_model, store_model
 from p2pfleet.adapters.models.cache import cached, onnx_paths
 from p2pfleet.adapters.sandbox.config import own_packed_bytes, prepacks
+from p2pfleet.adapters.sandbox.inside.generation.layout import Layout
 from p2pfleet.adapters.sandbox.quantisation import is_quantised
 from p2pfleet.core.model.ids import Cid, cid_of
 from p2pfleet.core.model.job import RunOptions, WeightBlob
@@ -17,6 +18,7 @@ from p2pfleet.core.wire.weights_range import without_trailer
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.submit.generation.decoder import FEW_LOGITS_ENTRY, store_decoder, with_few_logits
 from p2pfleet.jobs.submit.generation.long_texts import CONFIG_FILES, repaired, short_tokens
+from p2pfleet.jobs.submit.generation.memory import in_place_layout
 from p2pfleet.jobs.submit.generation.packing import with_masks
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.ports.bulk import Packs
@@ -89,6 +91,11 @@ class JobModel:
     def short_tokens(self) -> int | None:
         """The longest text for which a decoder uses its short rotary factors."""
         return short_tokens(self.read())
+
+    @cached_property
+    def in_place_layout(self) -> Layout | None:
+        """The layout of a decoder that reads in place. Only a loaded model can be examined."""
+        return in_place_layout(self.read())
 
     def packed_bytes(self, options: RunOptions) -> int:
         """Return the size of the packed copy that a child makes of its separate weights."""

@@ -8,7 +8,7 @@ writes the job. ``answers`` decodes the results, for ``fields`` and ``responses`
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
@@ -20,6 +20,7 @@ from p2pfleet.adapters.inputs.row_index import TaskResults
 from p2pfleet.adapters.inputs.tables import is_table
 from p2pfleet.adapters.inputs.tables.table import add_note
 from p2pfleet.core.errors import option, usage_error
+from p2pfleet.core.model.decoding import TOKENS_MAX
 from p2pfleet.jobs.task_options import GenerateOptions
 from p2pfleet.jobs.tasks.builder import JobBuilder
 from p2pfleet.jobs.tasks.generate.answers import (
@@ -36,6 +37,7 @@ from p2pfleet.jobs.tasks.generate.formats import AnswerFormat, option_format
 from p2pfleet.jobs.tasks.generate.prompt_template import PromptTemplate
 from p2pfleet.jobs.tasks.generate.requests import (
     RANGES,
+    Request,
     RequestReader,
     check_decoding,
     checked_stops,
@@ -44,7 +46,12 @@ from p2pfleet.jobs.tasks.generate.responses import response_body
 from p2pfleet.jobs.tasks.generate.settings import ModelSettings
 from p2pfleet.jobs.tasks.generate.thinking import TAGS, Thinking
 from p2pfleet.jobs.tasks.generate.tokenizer import PromptEncoder
-from p2pfleet.jobs.tasks.generate.units import DEFAULT_ANSWER_TOKENS, UnitWriter
+from p2pfleet.jobs.tasks.generate.units import (
+    DEFAULT_ANSWER_TOKENS,
+    DEFAULT_THINKING_TOKENS,
+    UnitWriter,
+)
+from p2pfleet.jobs.tasks.long_rows import usual_tokens
 from p2pfleet.jobs.tasks.medium import CHUNK_TEXTS
 from p2pfleet.jobs.tasks.openai_batch import (
     CHAT,
@@ -55,12 +62,13 @@ from p2pfleet.jobs.tasks.openai_batch import (
     RESPONSES,
     response_lines,
 )
-from p2pfleet.jobs.tasks.sources import read_source
+from p2pfleet.jobs.tasks.sources import BadItem, read_source
 from p2pfleet.jobs.tasks.task import Task, register
 from p2pfleet.jobs.tasks.text.encoder import read_text_file
 
 __all__ = ["DEFAULT_ANSWER_TOKENS", "Generate"]
 
+BYTES_A_TOKEN = 4
 CHECKED_REQUESTS = 50_000
 """So much of a batch file is checked before any work. It is the most that OpenAI takes."""
 
@@ -112,11 +120,12 @@ class Generate(GenerateOptions, Task):
             form = option_format(self.schema, Path(self.choices_file), "choices_file")
         object.__setattr__(self, "_format", form)
 
-    def check(self, source: object, sheet: str | None, header: int | str | None) -> None:
+    def check(self, source: object, sheet: str | None, header: int | str | None) -> int | None:
         """Read the first rows, or ``CHECKED_REQUESTS``, unless that would use them up."""
         is_stored = isinstance(source, str | os.PathLike | list | tuple)
         if not is_stored and not (is_table(source) and hasattr(source, "__len__")):
-            return
+            return None
+        lengths: list[int] = []
         reader, columns = self._reader((), []), {"column": self.column}
         chunks = read_source(
             source, columns, [], choose=reader.column, sheet=sheet, header=header,
@@ -124,14 +133,25 @@ class Generate(GenerateOptions, Task):
         )  # fmt: skip
         with closing(chunks):
             for chunk in islice(chunks, CHECKED_REQUESTS // CHUNK_TEXTS + 1):
-                list(reader.read(chunk))
+                lengths += (n for one in reader.read(chunk) for n in self._lengths(one))
                 if reader.batch is None:
-                    return
+                    break
                 if reader.batch.endpoint == RESPONSES and (self.n or 1) > 1:
                     raise usage_error(
                         f"{option('n')} does not apply to {RESPONSES}, which has one answer.",
                         "Leave it out, or repeat the requests.",
                     )
+        most = usual_tokens(lengths or [0])
+        return max((one for one in lengths if one <= most), default=None)
+
+    def _lengths(self, request: Request) -> Iterator[int]:
+        """Estimate the tokens of each prompt with its answer, without the model's tokenizer."""
+        usual = DEFAULT_THINKING_TOKENS if self.think else DEFAULT_ANSWER_TOKENS
+        limit = int(min(filter(None, (request.max_tokens, self.max_tokens)), default=usual))
+        for messages in request.prompts:
+            if not isinstance(messages, BadItem):
+                size = sum(len(one["content"].encode(errors="replace")) for one in messages)
+                yield min(TOKENS_MAX, size // BYTES_A_TOKEN + limit)
 
     def _reader(self, own_stop: tuple[str, ...], notes: list[str]) -> RequestReader:
         """Return a new reader. ``own_stop`` has the model's stop strings."""

@@ -24,6 +24,7 @@ from p2pfleet.jobs.tasks.generate.formats import AnswerFormat
 from p2pfleet.jobs.tasks.generate.requests import Request
 from p2pfleet.jobs.tasks.generate.thinking import Thinking, switched
 from p2pfleet.jobs.tasks.generate.tokenizer import PromptEncoder
+from p2pfleet.jobs.tasks.long_rows import usual_tokens
 from p2pfleet.jobs.tasks.openai_batch import CHOICE, PROMPT_TOKENS, custom_ids, repeated
 from p2pfleet.jobs.tasks.row_keys import Unlimited, key_of
 from p2pfleet.jobs.tasks.sources import BadItem, Chunk
@@ -44,6 +45,7 @@ class _Unit(NamedTuple):
     bundle: bytes
     key: bytes
     unlimited: Unlimited
+    tokens: int
 
 
 def _key(tokens: list[int], settings: list[object], noise: object, limit: int | None) -> bytes:
@@ -159,14 +161,20 @@ class UnitWriter:
         if units:
             read = Size(self._requests, self._requests)
             job.cut(FIRST_PART_ANSWERS, read, job.count, self._describe)
+            job.long_rows.most = job.long_rows.most or usual_tokens([one.tokens for one in units])
         limits = [unit.unlimited for unit in units]
         keys = job.look_up([unit.key for unit in units], len(units), limits)
+        later = {}
         for at in job.places.missing(keys):
-            job.places.add([keys[at]], job.add_unit(units[at].bundle), limits[at])
+            later[keys[at]] = job.long_rows.fault(units[at].tokens)
+            if later[keys[at]] is None:
+                job.places.add([keys[at]], job.add_unit(units[at].bundle), limits[at])
         places, each = list[RowLocation](), iter(keys)
         for answer, rows in answers:
-            place = answer if isinstance(answer, BadItem) else job.places.use(next(each), rows)
-            places += [place] * rows
+            if isinstance(answer, BadItem):
+                places += [answer] * rows
+            else:
+                places += [later.get(key := next(each)) or job.places.use(key, rows)] * rows
         if job.about["batch_file"]:
             chunk = replace(chunk, columns=custom_ids(chunk.columns))
         job.add_rows(repeated(chunk, self._requests, counts, [], own), places)
@@ -182,6 +190,14 @@ class UnitWriter:
             job.notes.append(
                 f"the last message in {self._continued:,} of the prompts is the assistant's, and "
                 "is continued; remove it to get a new answer"
+            )
+        if long := job.long_rows.found:
+            effect = "so they are computed after the others"
+            if not job.long_rows.postpones:
+                effect = "so the rows that are published with them may find fewer volunteers"
+            job.notes.append(
+                f"{len(long):,} of the prompts can reach more than {job.long_rows.most:,} tokens "
+                f"(up to {max(long):,}). Such prompts need more memory, {effect}"
             )
         if self._shortened:
             job.warnings.append(
@@ -270,7 +286,8 @@ class UnitWriter:
             noise = [*sampling, int(self._seed), stream] if sampling[0] else []
             key = partial(_key, tokens, settings, noise)
             bundle = prompt_bundle(tokens, limit, stream, own, mask=mask)
-            units.append((_Unit(bundle, key(limit), Unlimited(key(None), limit, key)), shared))
+            unlimited = Unlimited(key(None), limit, key)
+            units.append((_Unit(bundle, key(limit), unlimited, len(tokens) + limit), shared))
         return units
 
     def _mask(self, request: Request, thinks: bool) -> int | None:

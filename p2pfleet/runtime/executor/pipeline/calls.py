@@ -51,8 +51,9 @@ class NativeCalls:
         self._job, self._queue, self._pool = job, queue, job.context.children
         own, limits = job.context.own, job.manifest.limits
         self._groups = job.drafts is not None and not own
-        # The trial's child is in no family, and is kept unless a family gains cores.
+        # The trial's child is in no family, and is kept unless a family gains cores or room.
         gains = self._pool.slots_for(limits, sharing) > self._pool.slots_for(limits)
+        gains |= not self._pool.holds(limits)
         self._sharing = sharing = sharing if gains or not own else UNSHARED
         self._limits = self._pool.with_spare_memory(limits, sharing) if self._groups else limits
         buffers = 0 if own else _buffer_bytes(job.inputs.largest, limits.output_bytes)

@@ -14,6 +14,7 @@ from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.ids import JobId, PeerId
 from p2pfleet.core.model.job import Limits
+from p2pfleet.core.model.memory import ONE_COPY, stating_packed
 from p2pfleet.core.model.needs import DEFAULT_ACCEPTS, accepted_needs, known_before_1_7
 from p2pfleet.core.model.permission import LEAVING, PAUSED, Permission
 from p2pfleet.core.rules.consent import unaccepted
@@ -85,6 +86,19 @@ def view(bench: Bench, job: JobId) -> dict[str, Any]:
 
 def causes(bench: Bench, job: JobId) -> dict[str, int]:
     return {one["cause"]: one["count"] for one in view(bench, job)["waiting"]["causes"]}
+
+
+@pytest.mark.parametrize(
+    ("more", "packed_mb", "needed_mb"),
+    [((ONE_COPY,), 952, 0), ((ONE_COPY,), 951, 2049), ((), 952, 3000), ((ONE_COPY,), 1500, 3000)],
+)
+def test_packed_weights_count_once_only_where_they_are_held_once(more, packed_mb, needed_mb):
+    limits = stating_packed(Limits(3000 << 20, 1000, 1000), packed_mb << 20)
+    accepts, terms = (*DEFAULT_ACCEPTS, *more), msgspec.structs.replace(manifest(), limits=limits)
+    why = Consent(CAPABILITY, MOST, accepts=accepts).to(terms)
+    assert f"to {needed_mb} in node.toml" in why if needed_mb else not why
+    found = causes(*publisher({DAVE: offer(accepts=accepts)}, memory_bytes=limits.memory_bytes))
+    assert found == {"memory" if needed_mb else "willing": 1}
 
 
 def test_a_volunteer_offers_its_limits_and_what_it_accepts() -> None:

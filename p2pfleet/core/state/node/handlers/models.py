@@ -36,6 +36,12 @@ def _bytes(jobs: Iterable[Job]) -> int:
     return sum(_blobs(jobs).values())
 
 
+def _most_bytes(node: NodeState, jobs: Iterable[Job]) -> int:
+    """Weights that fill the limit still leave room for the tables of their task's next parts."""
+    weights = max(job.options.weights_bytes for job in jobs)
+    return max(node.model_bytes, weights + node.model_bytes // 8)
+
+
 def is_idle(node: NodeState, job: Job, now: Millis) -> bool:
     """Return whether this node has done nothing for a job lately."""
     if job.volunteer is not None and job.volunteer.held:
@@ -57,7 +63,7 @@ def _displaced(node: NodeState, new: Job, now: Millis) -> list[Job]:
     # A job that was suspended as idle would otherwise trade places with other idle ones for ever.
     rests = now < node.openings.rest_until.get(new.id, now)
     displaced: list[Job] = []
-    while len(jobs) > 1 and _bytes(jobs) > node.model_bytes:
+    while len(jobs) > 1 and _bytes(jobs) > _most_bytes(node, jobs):
         strangers = [job for job in jobs if not node.consent.names(job.manifest.publisher)]
         if not strangers:
             break
