@@ -272,6 +272,8 @@ lock: $(VENV)/.tools
 	$(COMPILE) pyproject.toml --extra peers -c requirements/dev.txt -o requirements/peers.txt
 	$(COMPILE) requirements/converter.in --excludes requirements/converter-excludes.txt \
 	    -c requirements/release.txt --no-annotate -o p2pfleet/jobs/convert/requirements.txt
+	$(COMPILE) requirements/converter-peft.in --no-deps -c requirements/release.txt \
+	    --no-annotate -o p2pfleet/jobs/convert/requirements-peft.txt
 	@$(MAKE) --no-print-directory check-wheels
 
 # Every pin of the release has a wheel for every system and Python that install.py accepts.

@@ -30,7 +30,9 @@ from p2pfleet.jobs.task_options import TaskOptions, check_count
 from p2pfleet.jobs.task_record import Origin
 from p2pfleet.jobs.tasks import PreparedTask, Task, prepare_task
 from p2pfleet.jobs.tasks.builder import Cuts, job_title
+from p2pfleet.jobs.tasks.input_medium import input_medium
 from p2pfleet.jobs.tasks.input_state import InputState, copied
+from p2pfleet.jobs.tasks.medium import PICTURES
 from p2pfleet.jobs.tasks.row_keys import ModelKey, Reuse
 from p2pfleet.jobs.tasks.task_input import TaskInput
 from p2pfleet.jobs.usage import RowFolder
@@ -58,6 +60,12 @@ class TaskSource:
         if isinstance(self.items, str | os.PathLike):
             check_exists(self.items)
         object.__setattr__(self, "items", copied(self.items))
+
+    def encoder(self, column: str | None) -> str:
+        """Return the kind of encoder that the input needs. Raises :class:`P2pfleetError`."""
+        medium, items = input_medium(self.items, column, self.sheet, self.header, self.state.output)
+        object.__setattr__(self, "items", items)
+        return "picture encoder" if medium is PICTURES else "text encoder"
 
 
 def in_parts(request: SubmitRequest) -> bool:
@@ -105,7 +113,8 @@ def start_task(
     converter = dataclasses.replace(
         converter, announce=lambda model: announce(model._replace(tokens=tokens))
     )
-    found = find_model(source.model, task, converter, source.precision)
+    tower = cache(partial(source.encoder, getattr(task, "column", None)))
+    found = find_model(source.model, task, converter, source.precision, tower)
     earlier, origin = EarlierTasks(data_dir), _origin(source, output)
     title = request.name or job_title(task.kind, found)
     if found.earlier and request.resume and earlier.has_longer_job(title, 0):

@@ -17,11 +17,11 @@ from packaging.utils import canonicalize_name
 
 import p2pfleet
 from p2pfleet.extras import PACKAGES
-from p2pfleet.jobs.convert.environment import REQUIREMENTS
+from p2pfleet.jobs.convert.environment import PEFT_REQUIREMENTS, REQUIREMENTS
 
 CHECKOUT = Path(__file__).parents[2]
 PYPROJECT: dict[str, Any] = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())
-FILES = ("release", "build", "dev", "peers", "converter")
+FILES = ("release", "build", "dev", "peers", "converter", "peft")
 PYTHONS = ("3.11", "3.12", "3.13", "3.14")
 
 
@@ -56,7 +56,8 @@ def _applies(requirement: Requirement, python: str, system: str = sys.platform) 
 
 
 def _file(name: str) -> Path:
-    return REQUIREMENTS if name == "converter" else CHECKOUT / "requirements" / f"{name}.txt"
+    packaged = {"converter": REQUIREMENTS, "peft": PEFT_REQUIREMENTS}
+    return packaged.get(name, CHECKOUT / "requirements" / f"{name}.txt")
 
 
 def _pins(name: str) -> list[Pin]:

@@ -22,7 +22,13 @@ from p2pfleet import system
 from p2pfleet.adapters.models.cache import cached, side_files_of
 from p2pfleet.adapters.models.hub_client import download_file, use_our_roots
 from p2pfleet.adapters.models.hub_errors import InvalidListing, outage, refusal
-from p2pfleet.adapters.models.layout import ModelSource, choose_file, listed, onnx_files
+from p2pfleet.adapters.models.layout import (
+    ModelSource,
+    choose_file,
+    listed,
+    onnx_files,
+    refuse_gguf,
+)
 from p2pfleet.adapters.models.reading import check_size, check_weights
 from p2pfleet.adapters.models.side_files import is_inside
 from p2pfleet.core.errors import P2pfleetError, usage_error
@@ -66,7 +72,7 @@ class HubRepository:
 
     def __init__(self, reference: _Reference, progress: bool) -> None:
         self.spec = reference.spec
-        self._reference, self._progress = reference, progress
+        self._reference, self.progress = reference, progress
         self._outage: Exception | None = None
         if system.owns_process:
             use_our_roots()
@@ -111,7 +117,7 @@ class HubRepository:
                 file,
                 revision=self._commit,
                 local_files_only=self._outage is not None,
-                progress=self._progress,
+                progress=self.progress,
             )
         except Exception as error:  # the client also raises its HTTP and Xet libraries' errors
             cause = self._outage or error
@@ -172,6 +178,7 @@ def _parse(spec: str) -> _Reference:
     match = _SPEC.fullmatch(spec)
     if match is not None:
         repository, revision, file = match[1], unquote(match[2] or "main"), match[3] or ""
+        refuse_gguf(file)
         with suppress(errors.HFValidationError):
             validate_repo_id(repository)
             if is_inside(revision) and (not file or is_inside(file)):

@@ -2,18 +2,38 @@
 
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.system.console import quote
 
 DEFAULT_FILES = ("onnx/model.onnx", "model.onnx")
 SAFETENSORS = ("model.safetensors", "model.safetensors.index.json")
-OTHER_FORMATS = (".safetensors", ".bin", ".pt", ".pth", ".ckpt", ".h5", ".keras", ".gguf")
+ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
+CLIP_FOLDER = "0_CLIPModel/"
+VOCABULARY = re.compile(r"tokenizer\.json|vocab\.(txt|json)|[\w.]+\.model")
+MAX_CONFIG_BYTES = 16 * 2**20
+RESTORE = "Restore the file from the model's repository."
+FOR_GGUF = "Name the model that it was made from, which its model card gives as the base model."
 
+# Those of peft, MLX and AdapterHub.
+_ADAPTERS = (
+    ADAPTER_WEIGHTS, "adapter_model.bin", "adapters.safetensors", "adapter.safetensors",
+    "pytorch_adapter.bin",
+)  # fmt: skip
+_FORMATS = {
+    r"\.gguf$": "GGUF, the format of llama.cpp",
+    r"ggml[^/]*\.bin$": "GGML, the format of whisper.cpp",
+    r"(pytorch_model[^/]*\.bin|\.pth?|\.ckpt|\.pkl)$": "a pickle; loading one can run any code",
+    r"\.nemo$": "the format of NeMo",
+    r"\.safetensors$": "safetensors under another name or in a subfolder",
+    r"(?<!training_args)\.(bin|h5|keras|msgpack|npz|tflite)$": "another library's format",
+}
 _SHOWN_CHOICES = 30
 
 
@@ -75,16 +95,32 @@ class Repository(Protocol):
         """Return ``file`` on this machine, or raise :class:`P2pfleetError`."""
 
 
+class Unsupported(Exception):
+    """A model cannot be converted. The ``reason`` is a clause, and ``advice`` has sentences."""
+
+    def __init__(self, reason: str, advice: str = "") -> None:
+        super().__init__(reason)
+        self.reason, self.advice = reason, advice
+
+
 class NotOnnx(P2pfleetError):
-    """The model in ``repository`` has safetensors weights, which must be converted first."""
+    """The model in ``repository`` must be converted first, if that is possible."""
 
     def __init__(self, repository: Repository) -> None:
-        super().__init__(
-            f"{repository.spec} is not in ONNX format.",
+        spec, files = repository.spec, repository.files
+        message = f"{spec} is not in ONNX format."
+        advice = (
             f"Convert it, then name the new folder as the model: p2pfleet convert "
-            f"{quote(repository.spec)} {quote(repository.name + '-onnx')}",
-            ExitCode.USAGE,
+            f"{quote(spec)} {quote(repository.name + '-onnx')}"
         )
+        if adapter_file(files):
+            message = f"{spec} has an adapter, which must be merged into its base model."
+        elif CLIP_FOLDER + SAFETENSORS[0] not in files:
+            try:
+                check_safetensors(repository)
+            except Unsupported as error:
+                message, advice = f"{spec} cannot be used: {error.reason}.", error.advice
+        super().__init__(message, advice, ExitCode.USAGE)
         self.repository = repository
 
 
@@ -92,40 +128,79 @@ def choose_file(repository: Repository) -> str:
     """Pick the ONNX file among the files of a repository.
 
     Raises:
-        NotOnnx: There is none to pick, but there are safetensors weights.
-        P2pfleetError: There is no ONNX file, or there are several and none has a default name.
+        NotOnnx: There is none to pick, or an adapter that the file may lack.
+        P2pfleetError: There are several and none has a default name.
     """
     files, spec = repository.files, repository.spec
+    if adapter_file(files):
+        raise NotOnnx(repository)
     for name in DEFAULT_FILES:
         if name in files:
             return name
     choices = onnx_files(files)
     if len(choices) == 1:
         return choices[0]
-    if choices and not any(name in files for name in SAFETENSORS):
+    if choices and not has_safetensors(repository):
         raise usage_error(
             f"{spec} has {len(choices)} ONNX files: {listed(choices)}.",
             f"Name one, as in {quote(spec.rstrip('/') + '/' + choices[0])}",
         )
-    check_safetensors(repository)
     raise NotOnnx(repository)
 
 
+def has_safetensors(repository: Repository) -> bool:
+    """Whether the repository has a whole model's weights in the form that is converted."""
+    return any(name in repository.files for name in SAFETENSORS)
+
+
+def adapter_file(files: Collection[str]) -> str:
+    """Return the weights of an adapter among ``files``, or an empty string."""
+    return next((name for name in _ADAPTERS if name in files), "")
+
+
 def check_safetensors(repository: Repository) -> None:
-    """Raise :class:`P2pfleetError` unless the repository has weights that can be converted."""
-    if any(name in repository.files for name in SAFETENSORS):
+    """Raise :class:`Unsupported` unless the repository has weights that can be converted."""
+    if has_safetensors(repository):
         return
-    if weights := sorted(name for name in repository.files if name.endswith(OTHER_FORMATS)):
-        raise usage_error(
-            f"{repository.spec} has its weights in {listed(weights[:3])}. Only model.safetensors "
-            "is converted, because loading a pickle can run any code.",
-            "Name a copy or a revision that has that file. If you trust the model, load it with "
-            "its own library and write a folder with save_pretrained().",
-        )
-    raise usage_error(
-        f"{repository.spec} has no ONNX file and no model.safetensors.",
+    advice = (
+        "Name a copy or a revision that has that file. If you trust the model and transformers "
+        "loads it, write such a folder with save_pretrained()."
+    )
+    for pattern, form in _FORMATS.items():
+        if weights := sorted(name for name in repository.files if re.search(pattern, name)):
+            raise Unsupported(
+                f"its weights are in {weights[0]} ({form}), and not in model.safetensors",
+                FOR_GGUF if form.startswith("GG") else advice,
+            )
+    if onnx_files(repository.files):
+        raise Unsupported("it has only ONNX weights", "Give it to a task or to submit as it is.")
+    if ADAPTER_CONFIG in repository.files:
+        raise Unsupported(f"it has {ADAPTER_CONFIG}, but no {ADAPTER_WEIGHTS}", RESTORE)
+    raise Unsupported(
+        "it has no ONNX file and no model.safetensors",
         f"Name an ONNX file, or a folder that holds {' or '.join(DEFAULT_FILES)}.",
     )
+
+
+def read_settings(repository: Repository, file: str, kind: type = dict) -> Any:
+    """Return a JSON file, or an empty ``kind`` if there is none. Raises :class:`Unsupported`."""
+    if file not in repository.files:
+        return kind()
+    path = repository.fetch(file)
+    try:
+        with path.open("rb") as opened:
+            content = json.loads(opened.read(MAX_CONFIG_BYTES))
+    except (OSError, ValueError, RecursionError) as error:
+        raise Unsupported(f"{file} cannot be read as JSON: {error}", RESTORE) from error
+    if not isinstance(content, kind):
+        raise Unsupported(f"{file} has the wrong kind of content", RESTORE)
+    return content
+
+
+def refuse_gguf(spec: str) -> None:
+    """Raise :class:`P2pfleetError` if ``spec`` names a GGUF file."""
+    if spec.lower().endswith(".gguf"):
+        raise usage_error(f"{spec} is in GGUF, which p2pfleet does not read.", FOR_GGUF)
 
 
 def onnx_files(files: Collection[str]) -> list[str]:

@@ -9,7 +9,13 @@ from contextlib import contextmanager
 from pathlib import Path
 from urllib.parse import unquote
 
-from p2pfleet.adapters.models.layout import ModelSource, NotOnnx, Repository, choose_file
+from p2pfleet.adapters.models.layout import (
+    ModelSource,
+    NotOnnx,
+    Repository,
+    choose_file,
+    refuse_gguf,
+)
 from p2pfleet.core.errors import usage_error
 from p2pfleet.extras import require
 
@@ -80,6 +86,7 @@ def resolve_model(
         if path.is_dir():
             folder = Folder(text, path)
             return ModelSource(path / choose_file(folder), folder.name, path, folder)
+    refuse_gguf(text)
     if path.suffix == ".safetensors":
         raise NotOnnx(open_repository(text))
     return ModelSource(path, path.stem, path.parents[1] if path.parent.name == "onnx" else None)
@@ -93,8 +100,10 @@ def open_repository(spec: str | os.PathLike[str], *, progress: bool = False) -> 
 
         return hub.open_repository(on_hub, progress=progress)
     path = Path(os.path.expanduser(text)).absolute()
+    if path.is_file():
+        refuse_gguf(text)
     if path.suffix == ".safetensors" and path.is_file():
-        if not re.fullmatch(r"model(-\d+-of-\d+)?", path.stem):
+        if not re.fullmatch(r"adapter_model|model(-\d+-of-\d+)?", path.stem):
             raise usage_error(
                 f"{text} is not an ONNX file, and only model.safetensors is converted.",
                 "Name a model's folder, as save_pretrained() writes it.",

@@ -21,7 +21,7 @@ from p2pfleet.adapters.models import (
     resolve_model,
 )
 from p2pfleet.adapters.models.cache import cached, file_sha256, onnx_paths
-from p2pfleet.adapters.models.layout import SAFETENSORS
+from p2pfleet.adapters.models.layout import ADAPTER_CONFIG, ADAPTER_WEIGHTS, has_safetensors
 from p2pfleet.adapters.models.reading import check_weights
 from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.durable_file import os_errors_explained
@@ -32,10 +32,11 @@ from p2pfleet.jobs.convert.checked_export import (
     export_checked,
     run_exporter,
 )
+from p2pfleet.jobs.convert.checkpoint import Checkpoint, check_published
 from p2pfleet.jobs.convert.environment import Converter
 from p2pfleet.jobs.convert.footprint import Footprint, checkpoint_bytes
 from p2pfleet.jobs.convert.precision import check_precision, converted_bytes, report_loss
-from p2pfleet.jobs.convert.published import is_usable
+from p2pfleet.jobs.convert.published import is_usable, report_own_export
 from p2pfleet.system.files import cache_folder, replace
 
 if TYPE_CHECKING:
@@ -52,14 +53,16 @@ def find_model(
     task: Task | None,
     converter: Converter,
     precision: str | None = None,
+    tower: Callable[[], str] | None = None,
 ) -> ModelSource:
     """Like ``resolve_model``, but :func:`convert` a model that has no ONNX file, for ``task``.
 
     A repository's own ONNX file is checked if possible, and replaced if it fails.
     With a ``precision``, the model's weights are brought into it. Their loss is reported.
+    For ``tower``, see :func:`convert`.
     """
     check_precision(precision)
-    found = _find(spec, task, converter, precision)
+    found = _find(spec, task, converter, precision, tower)
     report_loss(record := _record(found), converter)
     if record.get("precision") in _ROUNDED and record.get("rounding", 1) in range(ROUNDING):
         _report_earlier_rounding(found.onnx.parent, record["precision"], converter)
@@ -90,7 +93,11 @@ def _record(model: ModelSource) -> dict[str, Any]:
 
 
 def _find(
-    spec: str | os.PathLike[str], task: Task | None, converter: Converter, precision: str | None
+    spec: str | os.PathLike[str],
+    task: Task | None,
+    converter: Converter,
+    precision: str | None,
+    tower: Callable[[], str] | None,
 ) -> ModelSource:
     kinds = task.models if task else ()
     if task is not None:
@@ -100,6 +107,8 @@ def _find(
         return convert(original, kinds, converter, precision)
 
     def before(repository: Repository, file: str) -> None:
+        if kinds:
+            check_published(repository, file, kinds)
         converter.announce(Footprint.of_onnx(repository, file, LANGUAGE_MODEL in kinds, precision))
 
     try:
@@ -107,12 +116,14 @@ def _find(
     except NotOnnx as error:
         repository = error.repository
     else:
-        if found.repository is None or is_usable(
-            found, found.repository, kinds, converter, run_exporter
-        ):
-            return quantise(found, precision, converter) if precision else found
-        repository = found.repository
-    return convert(repository, kinds, converter, precision)
+        origin = found.repository
+        if origin is None or not (origin.revision or has_safetensors(origin)):
+            if task is not None and not _record(found).get("distances"):
+                report_own_export(found, os.fspath(spec), converter)
+        elif not is_usable(found, origin, kinds, converter, run_exporter, tower):
+            return convert(origin, kinds, converter, precision, tower)
+        return quantise(found, precision, converter) if precision else found
+    return convert(repository, kinds, converter, precision, tower)
 
 
 def _original(spec: str | os.PathLike[str], converter: Converter) -> Repository | None:
@@ -122,11 +133,15 @@ def _original(spec: str | os.PathLike[str], converter: Converter) -> Repository 
     if (on_hub or text).endswith(".onnx") or not (on_hub or Path(text).expanduser().is_dir()):
         return None
     repository = open_repository(text, progress=converter.show_download)
-    return repository if any(file in repository.files for file in SAFETENSORS) else None
+    return repository if has_safetensors(repository) else None
 
 
 def convert(
-    repository: Repository, kinds: Sequence[str], converter: Converter, precision: str | None = None
+    repository: Repository,
+    kinds: Sequence[str],
+    converter: Converter,
+    precision: str | None = None,
+    tower: Callable[[], str] | None = None,
 ) -> ModelSource:
     """Return the converted model in the cache, converting and checking it if necessary. Blocks.
 
@@ -135,27 +150,21 @@ def convert(
         kinds: What the model must be, as in ``Task.models``. Empty takes it as it was published.
         converter: Asks before the converter is installed, and shows progress.
         precision: That of a language model's weights; by default float32.
+        tower: Returns the kind to take of a model that encodes both pictures and texts.
 
     Raises:
         P2pfleetError: The model is not supported, the converter cannot be installed, or the result
             differs from that of the model's own library.
     """
-    from p2pfleet.jobs.convert.checkpoint import Checkpoint  # imports the tasks
-
-    checkpoint = Checkpoint(repository, kinds)
-    if checkpoint.has_auto_map:
-        converter.note(
-            f"{repository.spec} names code of its own (auto_map), which is never run. The classes "
-            "of the same names in transformers are used."
-        )
+    checkpoint = Checkpoint(repository, kinds, tower)
+    _report_choices(checkpoint, converter)
     kind, stored = checkpoint.kind, precision or "float32"
     if kind != LANGUAGE_MODEL and stored != "float32":
         raise usage_error(
             f"{option('precision', stored)} is for language models; {repository.spec} is a {kind}.",
             "Leave the option out.",
         )
-    files = (*checkpoint.settings, *checkpoint.weights())
-    revision = repository.revision or _digest((file, repository.fetch(file)) for file in files)
+    repository, revision = checkpoint.repository, _revision(checkpoint)
     config = json.loads(repository.fetch("config.json").read_bytes())
     # Releases up to 0.3.0 converted YaRN's frequencies inexactly, which long texts show.
     again = " yarn" if kind == LANGUAGE_MODEL and "'yarn'" in repr(config) else ""
@@ -169,8 +178,11 @@ def convert(
         weights, generates = checkpoint.weights(), kind == LANGUAGE_MODEL
         size = checkpoint_bytes(repository, weights)
         check_weights(f"The model {repository.spec}", size)
-        converter.announce(Footprint.of_checkpoint(repository, weights, generates, precision))
-        _check_disk(repository.spec, converted_bytes(config, size, stored))
+        base = checkpoint.adapter.base if checkpoint.adapter else repository
+        footprint = Footprint.of_checkpoint(base, weights, generates, precision)
+        converter.announce(footprint._replace(spec=repository.spec))
+        merged = size if checkpoint.adapter else 0
+        _check_disk(repository.spec, converted_bytes(config, size, stored) + merged // 2)
         python = converter.python(repository.spec)
         record = {"source": revision, "kind": kind, "assumes_pooling": checkpoint.assumes_pooling}
         _make(
@@ -180,6 +192,43 @@ def convert(
             partial(export_checked, checkpoint, stored, converter, python),
         )
     return ModelSource(folder / "model.onnx", repository.name, earlier=earlier)
+
+
+def _report_choices(checkpoint: Checkpoint, converter: Converter) -> None:
+    spec, adapter = checkpoint.repository.spec, checkpoint.adapter
+    if checkpoint.has_auto_map:
+        converter.note(
+            f"{spec} names code of its own (auto_map), which is never run. The classes of the same "
+            "names in transformers are used."
+        )
+    if checkpoint.has_towers:
+        converter.note(f"{spec} encodes pictures and texts; its {checkpoint.kind} is used.")
+    if adapter is None:
+        if ADAPTER_CONFIG in checkpoint.repository.files:
+            converter.warn(
+                f"{spec} has {ADAPTER_CONFIG}, but no {ADAPTER_WEIGHTS}, so no adapter is merged. "
+                "Restore that file, unless the weights include the adapter."
+            )
+    elif adapter.base is adapter.repository:
+        converter.note(
+            f"the LoRA adapter in {spec} is merged into the weights beside it. If they include it "
+            "already, name a folder without the adapter's files."
+        )
+    else:
+        converter.note(f"the LoRA adapter {spec} is merged into {adapter.base.spec}.")
+
+
+def _revision(checkpoint: Checkpoint) -> str:
+    """Identify all that a conversion reads, without downloading weights."""
+
+    def of(part: Repository, files: Iterable[str]) -> str:
+        return part.revision or _digest((f, part.fetch(f)) for f in files if f in part.files)
+
+    files = (*checkpoint.settings, *checkpoint.weights())
+    if (adapter := checkpoint.adapter) is None:
+        return of(checkpoint.repository, files)
+    own = of(adapter.repository, (*checkpoint.settings, ADAPTER_CONFIG, ADAPTER_WEIGHTS))
+    return f"{of(adapter.base, files)} with the adapter {own}"
 
 
 def quantise(model: ModelSource, precision: str, converter: Converter) -> ModelSource:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import shutil
 import subprocess
 import sys
@@ -22,6 +23,8 @@ from p2pfleet.system.files import cache_folder
 from p2pfleet.system.processes import VENV_PYTHON
 
 REQUIREMENTS = Path(__file__).with_name("requirements.txt")
+PEFT_REQUIREMENTS = REQUIREMENTS.with_name("requirements-peft.txt")
+"""These get a folder of their own, so that they do not make an installed converter obsolete."""
 # For Windows and macOS. The wheel of 2.13 has folders that are too deep for Windows without long
 # paths. torchvision must be of the same release, and replaces the one in REQUIREMENTS.
 TORCH, TORCHVISION = "torch==2.14.1", "torchvision==0.29.1"
@@ -30,6 +33,22 @@ TORCH_2_13 = "torch==2.13.0" + CPU_BUILD
 TORCH_INDEX = "https://download.pytorch.org/whl/cpu"
 DOWNLOAD_MB, DISK_MB = 400, 1700
 POLL_S = 0.2
+
+_INHERITED = ("PATH", "LANG", "LC_ALL", "LD_LIBRARY_PATH", "SYSTEMROOT")
+_OFFLINE = {"HF_HUB_OFFLINE": "1", "ORT_DISABLE_TELEMETRY": "1", "USE_HUB_KERNELS": "NO"}
+
+
+def script_variables(work: Path) -> dict[str, str]:
+    """Return the environment of a script that works in the folder ``work``. It has no token."""
+    inherited = {name: os.environ[name] for name in _INHERITED if name in os.environ}
+    return (
+        inherited | _OFFLINE | dict.fromkeys(("HOME", "USERPROFILE", "TMPDIR", "TEMP"), str(work))
+    )
+
+
+def _pip_install(python: Path) -> list[str]:
+    pip = [sys.executable, "-m", "pip", "--python", str(python), "install", "--no-deps"]
+    return [*pip, "--only-binary", ":all:", "--no-input", "--disable-pip-version-check"]
 
 
 def _folder(torch: str) -> Path:
@@ -93,11 +112,27 @@ class Converter:
                     raise
         return folder / VENV_PYTHON
 
+    def peft(self, python: Path) -> Path:
+        """Return the folder with peft (2 MB to download) for ``python``, installing it once."""
+        pins = hashlib.sha256(PEFT_REQUIREMENTS.read_bytes()).hexdigest()
+        folder, log = python.parents[1] / f"peft-{pins[:12]}", cache_folder() / "install.log"
+        with self.locked(folder):
+            if not (folder / "installed").exists():
+                require("pip", "merging an adapter")
+                shutil.rmtree(folder, ignore_errors=True)
+                command = [*_pip_install(python), "--target", str(folder), "--require-hashes"]
+                command += ["--requirement", str(PEFT_REQUIREMENTS)]
+                if failure := self.run(command, "adding peft to the converter", log):
+                    raise P2pfleetError(
+                        f"peft, which merges adapters, cannot be installed: {failure}.",
+                        f"Check the connection and try again. The output of pip is in {log}",
+                    )
+                (folder / "installed").touch()
+        return folder
+
     def _install(self, folder: Path, torch: Sequence[str]) -> None:
-        python = folder / VENV_PYTHON
         venv.main(["--clear", "--without-pip", str(folder)])
-        pip = [sys.executable, "-m", "pip", "--python", str(python), "install", "--no-deps"]
-        pip += ["--only-binary", ":all:", "--no-input", "--disable-pip-version-check"]
+        pip = _pip_install(folder / VENV_PYTHON)
         log, step = folder.parent / "install.log", "installing the converter: "
         pinned = [*pip, "--require-hashes", "--requirement", str(REQUIREMENTS)]
         # A mirror that pip is configured for comes first.

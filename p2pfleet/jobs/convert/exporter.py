@@ -113,6 +113,13 @@ def check_classes(source: Path) -> None:
 def tokenizer_of(source: Path, target: Path) -> Any:
     """Load the tokenizer and write it as the library has built it."""
     tokenizer = transformers.AutoTokenizer.from_pretrained(source, trust_remote_code=False)
+    if type(tokenizer).__name__ == "SiglipTokenizer" and (source / "tokenizer.json").exists():
+        # The library has only a slow class, which removes three more signs than the published file.
+        spec = json.loads((source / "tokenizer.json").read_bytes())
+        signs = {"type": "Replace", "pattern": {"Regex": "[/<>]"}, "content": ""}
+        spec["normalizer"] = {"type": "Sequence", "normalizers": [signs, spec["normalizer"]]}
+        write(target / "tokenizer.json", spec)
+        return tokenizer
     if not hasattr(tokenizer, "backend_tokenizer"):
         raise Refusal(f"its tokenizer {type(tokenizer).__name__} has no tokenizer.json form")
     tokenizer.backend_tokenizer.save(str(target / "tokenizer.json"))
@@ -134,6 +141,8 @@ def text_encoder(source: Path, target: Path, probes: Mapping[str, Any]) -> list[
     from sentence_transformers import SentenceTransformer
 
     config = transformers.AutoConfig.from_pretrained(source, trust_remote_code=False)
+    if hasattr(config, "vision_config"):
+        return text_tower(source, target, probes)
     auto = transformers.AutoModel
     model = load(
         transformers.AutoModelForTextEncoding if config.is_encoder_decoder else auto, source
@@ -161,18 +170,84 @@ def text_encoder(source: Path, target: Path, probes: Mapping[str, Any]) -> list[
     return [check | {"values": vectors.tolist()}]
 
 
-def text_classifier(source: Path, target: Path, probes: Mapping[str, Any]) -> list[Check]:
-    """Convert a model that labels a text or scores a pair."""
+def text_tower(source: Path, target: Path, probes: Mapping[str, Any]) -> list[Check]:
+    """Convert the text encoder of CLIP or SigLIP.
+
+    SigLIP was trained on lower case, padded to its full length, and reads the last position.
+    """
+    model = load(transformers.AutoModel, source)
+    length = model.config.text_config.max_position_embeddings
+    is_siglip = model.config.model_type == "siglip"
+    tokenizer = tokenizer_of(source, target)
+    lower = is_siglip and bool(tokenizer.init_kwargs.get("do_lower_case", True))
+    masks = "attention_mask" in tokenizer.model_input_names
+    options = {"padding": "max_length" if is_siglip else False, "padding_side": "right"}
+    options |= {"truncation": True, "max_length": length, "return_tensors": "pt"}
+    rows = [tokenizer(one.lower() if lower else one, **options) for one in probes["texts"].values()]
+    values = [model.get_text_features(**row).pooler_output[0].tolist() for row in rows]
+
+    def call(input_ids: Any, attention_mask: Any) -> list[Any]:
+        ids = torch.where(attention_mask > 0, input_ids, tokenizer.pad_token_id)
+        mask = attention_mask if masks else None
+        return [model.get_text_features(input_ids=ids, attention_mask=mask).pooler_output]
+
+    if not probes.get("record_only"):
+        ids = rows[0]["input_ids"].repeat(2, 1)
+        inputs = {"input_ids": ids, "attention_mask": torch.ones_like(ids)}
+        export(
+            model, call, inputs, lambda _: (0,) if is_siglip else (0, 1), ["text_embeds"], target
+        )
+        model.config.text_config.to_json_file(target / "config.json", use_diff=False)
+        settings = {"max_seq_length": length, "do_lower_case": lower}
+        write(target / "sentence_bert_config.json", settings)
+    return [{"task": "embed", "probes": "texts", "values": values}]
+
+
+def reranker(source: Path, target: Path, probes: Mapping[str, Any]) -> list[Check]:
+    """Convert a language model that scores a pair by the logits of two answers, like yes and no."""
+    checks = pair_scores(source, probes)
+    if probes.get("record_only"):
+        return checks
+    folder = json.loads((source / "modules.json").read_bytes())[1]["path"]
+    stated = json.loads((source / folder / "config.json").read_bytes())
+    tokens = [n for n in (stated["true_token_id"], stated.get("false_token_id")) if n is not None]
+    model = load(transformers.AutoModelForCausalLM, source)
+    head = model.get_output_embeddings()
+    for name, weight in list(head.named_parameters()):
+        setattr(head, name, torch.nn.Parameter(weight[tokens]))
+
+    def call(input_ids: Any, attention_mask: Any) -> list[Any]:
+        logits = model(input_ids=input_ids, attention_mask=attention_mask, use_cache=False).logits
+        scores = logits[..., 0] - logits[..., 1] if tokens[1:] else logits[..., 0]
+        return [scores.gather(1, attention_mask.sum(1, keepdim=True) - 1)]
+
+    ids = torch.tensor(
+        [tokenizer_of(source, target)("An example of some length.")["input_ids"]] * 2
+    )
+    inputs = {"input_ids": ids, "attention_mask": torch.ones_like(ids)}
+    export(model, call, inputs, lambda _: (0, 1), ["logit_score"], target)
+    config = json.loads((source / "config.json").read_bytes())
+    write(target / "config.json", config | {"id2label": {"0": "score"}})
+    return checks
+
+
+def pair_scores(source: Path, probes: Mapping[str, Any]) -> list[Check]:
+    """Record the scores of sentence-transformers."""
     from sentence_transformers import CrossEncoder
 
+    library = CrossEncoder(str(source), device="cpu", model_kwargs={"dtype": torch.float32})
+    library.max_seq_length = min(library.max_seq_length, probes["longest"])
+    scores = library.predict([tuple(one) for one in probes["pairs"].values()], batch_size=1)
+    return [{"task": "rerank", "probes": "pairs", "values": scores[:, None].tolist()}]
+
+
+def text_classifier(source: Path, target: Path, probes: Mapping[str, Any]) -> list[Check]:
+    """Convert a model that labels a text or scores a pair."""
     model = load(transformers.AutoModelForSequenceClassification, source)
     tokenizer = tokenizer_of(source, target)
     pairs = [tuple(one) for one in probes["pairs"].values()]
     if model.config.num_labels == 1:
-        library = CrossEncoder(str(source), device="cpu", model_kwargs={"dtype": torch.float32})
-        library.max_seq_length = min(library.max_seq_length, probes["longest"])
-        scores = library.predict(pairs, batch_size=1)
-        checks = [{"task": "rerank", "probes": "pairs", "values": scores[:, None].tolist()}]
+        checks = pair_scores(source, probes)
     else:
         positions = getattr(model.config, "max_position_embeddings", probes["longest"])
         limit = min(tokenizer.model_max_length, positions, probes["longest"])
@@ -223,7 +298,7 @@ def picture_model(source: Path, target: Path, probes: Mapping[str, Any], head: b
             return processor(picture, return_tensors="pt")["pixel_values"][0]
 
         def call(pixel_values: Any) -> Any:
-            found = model(pixel_values=pixel_values)
+            found = getattr(model, "get_image_features", model)(pixel_values=pixel_values)
             if head:
                 return found.logits
             if getattr(found, "pooler_output", None) is not None:
@@ -294,7 +369,11 @@ def main(kind: str, source: Path, target: Path, probes: Path) -> None:
     if kind.startswith("picture"):
         checks = picture_model(source, target, given, head=kind == "picture classifier")
     else:
-        convert = {"text encoder": text_encoder, "text classifier": text_classifier}
+        convert = {
+            "text encoder": text_encoder,
+            "text classifier": text_classifier,
+            "reranker": reranker,
+        }
         checks = convert[kind](source, target, given)
     write(probes.with_name("checks.json"), checks)
 

@@ -8,20 +8,18 @@ import shutil
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path, PurePosixPath
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 from p2pfleet.adapters.models import ModelSource, Repository
-from p2pfleet.adapters.models.layout import SAFETENSORS
+from p2pfleet.adapters.models.layout import ADAPTER_WEIGHTS, adapter_file, has_safetensors
 from p2pfleet.core.errors import ExitCode, P2pfleetError, option, usage_error, uses_keywords
 from p2pfleet.durable_file import replace_file
 from p2pfleet.extras import need
+from p2pfleet.jobs.convert.checkpoint import Checkpoint
 from p2pfleet.jobs.convert.environment import DOWNLOAD_MB, Converter
 from p2pfleet.jobs.convert.precision import warn_of_loss
 from p2pfleet.system.console import quote
 from p2pfleet.system.files import cache_folder
-
-if TYPE_CHECKING:
-    from p2pfleet.jobs.convert.checkpoint import Checkpoint
 
 VERSION = 1
 """Raise this when earlier verdicts must not be used again."""
@@ -29,6 +27,9 @@ UNASKED_BYTES = 2 * 10**9
 """Larger weights are downloaded and loaded for the check only if the user has agreed."""
 
 _QUANTISING = ("Quantize", "Integer", "QLinear", "QAttention", "QGemm", "NBits", "Bnb4")
+_BESIDE_ADAPTER = (
+    "it may lack the adapter that lies beside it. To merge that, name the model without the file"
+)
 
 RunLibrary = Callable[..., None]
 """``run_exporter`` of the module ``checked_export``."""
@@ -55,12 +56,23 @@ class _Unchecked(Exception):
     """There is nothing to compare with; the message says why, and how to get the check."""
 
 
+def report_own_export(model: ModelSource, spec: str, converter: Converter) -> None:
+    """Say that a file on this machine, which no checked conversion wrote, is used as it is."""
+    reason = "a faulty export would go unnoticed. For a checked model, name the original"
+    if model.file(ADAPTER_WEIGHTS):
+        reason = _BESIDE_ADAPTER
+    message = f"{spec} was not checked against its library: {reason}."
+    converter.record("model_check", asdict(Verdict("unchecked", message)))
+    converter.note(message)
+
+
 def is_usable(
     model: ModelSource,
     repository: Repository,
     kinds: Sequence[str],
     converter: Converter,
     run_library: RunLibrary,
+    tower: Callable[[], str] | None = None,
 ) -> bool:
     """Check ``model`` once if that is possible, and report the verdict. Blocks.
 
@@ -70,22 +82,19 @@ def is_usable(
     Raises:
         P2pfleetError: It fails, and the weights cannot be trusted to give the right results either.
     """
-    has_weights = any(name in repository.files for name in SAFETENSORS)
-    if not has_weights and repository.revision is None:  # the user's own export, or a conversion
-        return True
-    from p2pfleet.jobs.convert.checkpoint import Checkpoint  # imports the tasks
-
     file = model.onnx.relative_to(model.root or model.onnx.parent).as_posix()
     name = f"{file} of {repository.spec}"
     try:
-        if not has_weights:
+        if adapter_file(repository.files):
+            raise _Unchecked(_BESIDE_ADAPTER)
+        if not has_safetensors(repository):
             raise _Unchecked(
                 "the repository has no safetensors weights to compare with. For a checked model, "
                 "name the original"
             )
         if str(PurePosixPath(file).parent) not in (".", "onnx"):
             raise _Unchecked("its folder may hold another model than the repository's weights")
-        checkpoint = Checkpoint(repository, kinds)
+        checkpoint = Checkpoint(repository, kinds, tower)
         verdict = _cached(model, file, checkpoint, bool(kinds), converter, run_library)
     except (_Unchecked, P2pfleetError, OSError) as error:
         verdict = Verdict("unchecked", _reason(error))

@@ -10,9 +10,10 @@ from contextlib import contextmanager
 from typing import Any
 
 from p2pfleet.adapters.models import ModelSource
+from p2pfleet.adapters.models.layout import RESTORE
 from p2pfleet.core.errors import usage_error
 
-ADVICE = "Restore the file from the model's repository."
+ADVICE = RESTORE
 
 
 def read_json(source: ModelSource, name: str, kind: type = dict) -> Any:

@@ -12,6 +12,7 @@ from p2pfleet.jobs.tasks.builder import JobBuilder
 from p2pfleet.jobs.tasks.class_scores import class_labels, class_logits
 from p2pfleet.jobs.tasks.sentence_modules import activate, check_no_modules, pair_activation
 from p2pfleet.jobs.tasks.task import Task, register
+from p2pfleet.jobs.tasks.text.chat_pairs import ChatPairEncoder, takes_messages
 from p2pfleet.jobs.tasks.text.config import named_prompt
 from p2pfleet.jobs.tasks.text.encoder import TextEncoder
 
@@ -23,12 +24,12 @@ class Rerank(RerankOptions, Task):
     """Score how well each passage answers its query, as ``CrossEncoder.predict`` does."""
 
     kind = "rerank"
-    models = ("text classifier",)
+    models = ("reranker", "text classifier")
 
     def prepare(self, job: JobBuilder) -> None:
         """Apply the model's activation in the graph, and write batches of pairs."""
         graph = job.graph()
-        check_no_modules(job.model)
+        check_no_modules(job.model, scores_tokens=graph.output("logit_score") is not None)
         logits = class_logits(graph)
         if (count := len(class_labels(graph, job.model, logits, []))) != 1:
             raise usage_error(
@@ -36,7 +37,10 @@ class Rerank(RerankOptions, Task):
                 "Use classify, which also takes pairs.",
             )
         prompt = named_prompt(job.model, self.prompt_name, job.notes)
-        pairs = TextEncoder(graph, job.model, self.max_tokens, prompt, pairs="LongestFirst")
+        if takes_messages(job.model):
+            pairs: TextEncoder = ChatPairEncoder(graph, job.model, self.max_tokens, prompt)
+        else:
+            pairs = TextEncoder(graph, job.model, self.max_tokens, prompt, pairs="LongestFirst")
         scores = graph.cast(logits.name)
         if not graph.is_probability(logits.name):
             scores = activate(graph, scores, pair_activation(job.model) or "torch.nn.Sigmoid")

@@ -50,11 +50,16 @@ def read_modules(source: ModelSource) -> list[Module]:
     return found
 
 
-def check_no_modules(source: ModelSource) -> None:
-    """Raise :class:`P2pfleetError` if a cross-encoder computes its score in further modules."""
+def check_no_modules(source: ModelSource, *, scores_tokens: bool = False) -> None:
+    """Raise :class:`P2pfleetError` if a cross-encoder computes its score in further modules.
+
+    With ``scores_tokens``, the graph includes the module LogitScore, as a conversion's does.
+    """
     if read_json(source, MODEL_CONFIG).get("model_type") != "CrossEncoder":
         return
     for at, module in enumerate(read_modules(source)):
+        if scores_tokens and (at, module.kind) == (1, "LogitScore"):
+            continue
         if at or module.kind != "Transformer":
             raise usage_error(
                 f"{source.name} needs the module {module.kind:.80} (modules.json), which is not "

@@ -372,7 +372,7 @@ def _file(cell: object, folder: Path) -> object:
         return cell
     if not cell.strip():
         return None
-    name = os.path.expanduser(cell.strip())
+    name = cell if "\0" in cell else os.path.expanduser(cell.strip())
     return folder / name if os.path.exists(folder / name) else Path(name)
 
 

@@ -129,7 +129,32 @@ def test_a_folder_is_checked_again_when_a_file_changes(setting):
 
     assert is_right(setting.find(setting.folder))
     assert not is_right(setting.find(setting.folder / "model.onnx"))
-    assert setting.verdict is None
+    assert setting.verdict["status"] == "unchecked"
+
+
+@pytest.mark.parametrize("file", ["", "model.onnx"])
+def test_a_users_export_is_called_unchecked_and_a_checked_conversion_is_not(setting, file):
+    setting.find(text_model(setting.here / "export") / file)
+    assert (setting.verdict["status"], setting.notes) == ("unchecked", [setting.verdict["message"]])
+    assert "not checked against its library" in setting.notes[0]
+
+    (setting.folder / "model.onnx").unlink()
+    setting.find(setting.folder)
+    converted = shutil.copytree(setting.found.onnx.parent, setting.here / "converted")
+    setting.find(converted / file)
+    assert (setting.verdict, setting.notes) == (None, [])
+    (converted / "model.onnx").write_bytes(setting.with_table(-TABLE))
+    setting.find(converted / file)
+    assert setting.verdict["status"] == "unchecked"
+
+
+def test_a_named_file_beside_an_adapter_is_said_to_lack_it(setting):
+    setting.hub.files["adapter_model.safetensors"] = b""
+    write(setting.folder, {"adapter_model.safetensors": 0})
+    for spec in ("hf:org/name/model.onnx", setting.folder / "model.onnx"):
+        setting.find(spec)
+        assert setting.verdict["status"] == "unchecked"
+        assert "may lack the adapter" in setting.notes[0]
 
 
 @pytest.mark.parametrize(("factor", "status"), [(1.05, "lossy"), (-1, "failed")])

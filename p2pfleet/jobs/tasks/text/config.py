@@ -39,10 +39,22 @@ _TRANSFORMER_FIELDS: dict[str, tuple[Any, ...] | None] = {
     **dict.fromkeys(("model_args", "tokenizer_args", "config_args"), _UNSET),
     **dict.fromkeys(("model_kwargs", "processor_kwargs", "config_kwargs"), _UNSET),
 }
+_LOGITS = {"method": "forward", "method_output_name": "logits"}
+_FOR_CHAT: dict[str, tuple[Any, ...]] = {
+    "transformer_task": ("text-generation", "sequence-classification"),
+    "module_output_name": ("causal_logits", "scores"),
+    "modality_config": tuple(
+        {"text": _LOGITS, "message": {**_LOGITS, "format": form}} for form in ("flat", "structured")
+    ),
+    "processing_kwargs": (*_UNSET, {"chat_template": {"add_generation_prompt": True}}),
+}
 
 
-def transformer_config(source: ModelSource) -> dict[str, Any]:
-    """Return ``sentence_bert_config.json``. An unsupported field is a :class:`P2pfleetError`."""
+def transformer_config(source: ModelSource, *, chat: bool = False) -> dict[str, Any]:
+    """Return ``sentence_bert_config.json``. An unsupported field is a :class:`P2pfleetError`.
+
+    With ``chat``, it may be that of a reranker that takes messages.
+    """
     first = next(iter(read_modules(source)), Module("Transformer", ""))
     for family in _FAMILIES:
         file = f"sentence_{family}_config.json"
@@ -51,7 +63,9 @@ def transformer_config(source: ModelSource) -> dict[str, Any]:
                 for value in config.values():
                     if isinstance(value, dict):
                         value.pop("trust_remote_code", None)  # as sentence-transformers does
-                check_fields(source, name, config, _TRANSFORMER_FIELDS)
+                is_chat = chat and config.get("modality_config") in _FOR_CHAT["modality_config"]
+                known = _TRANSFORMER_FIELDS | _FOR_CHAT if is_chat else _TRANSFORMER_FIELDS
+                check_fields(source, name, config, known)
                 return dict(config)
     return {}
 

@@ -63,10 +63,12 @@ class TextEncoder(Encoder):
     Attributes:
         mask: The graph's attention mask input, if it has one.
         limit: The number of tokens to which texts are truncated.
+        chat: A subclass applies the model's chat template.
         tokenizer: The model's tokenizer, without truncation.
     """
 
     window = 4096
+    chat = False
 
     def __init__(
         self,
@@ -86,7 +88,7 @@ class TextEncoder(Encoder):
         self._truncated = 0
         self._weights = max(1, graph.weights())
         config, settings = (read_json(source, f"{name}config.json") for name in ("", "tokenizer_"))
-        sentence = transformer_config(source)
+        sentence = transformer_config(source, chat=self.chat)
         with interpreting(source, "the tokenizer's configuration"):
             spec = tokenizer_spec(source, config, settings, bool(sentence.get("do_lower_case")))
             self._first_position = 2 if config.get("model_type") in _POSITIONS_FROM_2 else 0
@@ -149,6 +151,7 @@ class TextEncoder(Encoder):
     ) -> tuple[int, int | None]:
         """Return the limit to apply, and the highest one that the model allows."""
         positions = stated_limit(config.get("max_position_embeddings") or config.get("n_positions"))
+        self._positions = positions
         bounds = positions and positions - self._first_position, self._length
         most = min((bound for bound in bounds if bound), default=None)
         if asked is not None:
@@ -184,16 +187,15 @@ class TextEncoder(Encoder):
             try:
                 if not self._pairs:
                     texts[at] = self._prefix + text_of(item)
-                elif isinstance(item, tuple | list) and len(item) == 2:
-                    texts[at] = self._prefix + text_of(item[0]), text_of(item[1])
                 else:
-                    raise BadItem("expected a pair of texts")
+                    first, second = pair_of(item)
+                    texts[at] = self._prefix + first, second
             except BadItem as fault:
                 found[at] = fault
-        for at, tokens in zip(texts, _encode(self._probe, list(texts.values())), strict=True):
+        for at, tokens in zip(texts, tokenised(self._probe, list(texts.values())), strict=True):
             if not isinstance(tokens, BadItem) and len(tokens) > self.limit:
                 self._truncated += 1
-                found[at] = _encode(self._exact, [texts[at]])[0]
+                found[at] = tokenised(self._exact, [texts[at]])[0]
             else:
                 found[at] = tokens
         return [found[at] for at in range(len(items))]
@@ -245,7 +247,7 @@ class TextEncoder(Encoder):
         text = f"{texts} truncated to {self.limit:,} tokens."
         if self._most is not None and self._most > self.limit:
             text += f" The model takes up to {self._most:,}: see {option('max_tokens')}."
-        elif self._length == self.limit:
+        elif self._length == self.limit != self._positions:
             text += " The export fixes that length: export the model with a dynamic one."
         if noun == "text":
             text += f" {option('chunk', True)} gives a row for each part of a long text."
@@ -300,13 +302,14 @@ def load_tokenizer(source: ModelSource, spec: dict[str, Any], truncation: Any) -
         ) from error
 
 
-def _encode(tokenizer: Any, texts: Sequence[object]) -> list[Array | BadItem]:
+def tokenised(tokenizer: Any, texts: Sequence[object], **options: bool) -> list[Array | BadItem]:
+    """Return the ids and types of each text or pair, or its fault."""
     try:
-        found = tokenizer.encode_batch(texts)
+        found = tokenizer.encode_batch(texts, **options)
     except Exception as error:  # such as a word outside a vocabulary without an unknown token
         if len(texts) == 1:
             return [BadItem(f"the text cannot be tokenised: {error!s:.200}")]
-        return [_encode(tokenizer, [text])[0] for text in texts]
+        return [tokenised(tokenizer, [text], **options)[0] for text in texts]
     rows = (np.array([one.ids, one.type_ids], np.int32).T for one in found)
     return [row if len(row) else BadItem("the text has no tokens") for row in rows]
 
@@ -319,6 +322,13 @@ def read_text_file(path: str | os.PathLike[str], word: str) -> str:
         raise usage_error(
             f"{option(word)} names {os.fspath(path)!r:.200}, but {fault}.", "Name a text file."
         ) from None
+
+
+def pair_of(item: object) -> tuple[str, str]:
+    """Return two texts. Raises :class:`BadItem` if one is unusable."""
+    if not isinstance(item, tuple | list) or len(item) != 2:
+        raise BadItem("expected a pair of texts")
+    return text_of(item[0]), text_of(item[1])
 
 
 def text_of(item: object, *, strip: bool = True) -> str:
