@@ -30,6 +30,8 @@ def write(folder):
 
 
 def random(name, shape):
+    if name.endswith("dt_bias"):  # trained states forget slowly, so that rounding errors add up
+        return torch.empty(shape).uniform_(-7, -2)
     if len(shape) > 1:
         return torch.empty(shape).normal_(0, shape[1:].numel() ** -0.5)
     return torch.empty(shape).normal_(name.endswith("weight"), 0.1)

@@ -28,6 +28,7 @@ from tests.bench.host import family, limited
 from tests.bench.large_model import Watch
 from tests.e2e.local import COMMAND
 from tests.e2e.small_network import small_network
+from tests.generation import networks
 
 CAP_BYTES = 12 * 10**9
 SPEECH = Path(proof.__file__).with_name("speech.opus")
@@ -45,6 +46,17 @@ MODELS = {
     },
     "Qwen3-4B": _QWEN3 | {
         "hidden_size": 2560, "intermediate_size": 9728, "tie_word_embeddings": True,
+    },
+    "Qwen3.5-4B": _DECODER | {
+        "architectures": ["Qwen3_5ForCausalLM"], "model_type": "qwen3_5_text", "head_dim": 256,
+        "hidden_size": 2560, "intermediate_size": 9216, "num_hidden_layers": 32,
+        "num_attention_heads": 16, "num_key_value_heads": 4, "linear_num_key_heads": 16,
+        "linear_num_value_heads": 32, "max_position_embeddings": 262144, "vocab_size": 248320,
+        "tie_word_embeddings": True,
+        "rope_parameters": {
+            "mrope_interleaved": True, "mrope_section": [11, 11, 10], "rope_type": "default",
+            "partial_rotary_factor": 0.25, "rope_theta": 10000000,
+        },
     },
     "Ministral-3-3B": _DECODER | {
         "architectures": ["Ministral3ForCausalLM"], "model_type": "ministral3",
@@ -112,7 +124,7 @@ def run(folder, tokens=40):
         limited(CAP_BYTES, "volunteer") as theirs,
         small_network(Path(work, "net")) as net,
     ):
-        volunteer = net.volunteer(**asdict(share_of(8, USUAL_MACHINE_MB)), foreground=True)
+        volunteer = networks.volunteer(net, **asdict(share_of(8, USUAL_MACHINE_MB)))
         for members, node in (own, net.owner), (theirs, volunteer):
             for process in family(node.client.call("status")["pid"]):
                 members.write_text(str(process.pid))

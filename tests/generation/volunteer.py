@@ -6,6 +6,7 @@ changes the text, it has its sandbox compute the right sketch for the changed te
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 from contextlib import asynccontextmanager
@@ -28,7 +29,7 @@ from p2pfleet.jobs.submit.generation.decoder import store_decoder
 from p2pfleet.node import machine
 from p2pfleet.ports.sandbox import Execution, ExecutionFault
 from p2pfleet.runtime.executor.pipeline.calls import NativeCalls
-from tests.generation.masked import with_masks
+from tests.generation.masked import CHOICES, CHOSEN, ENDS, SCHEMA, spelled, with_masks
 from tests.generation.tiny import Plain, decoder
 
 honest_child = NativeCalls.child
@@ -110,6 +111,12 @@ async def run(kind, sandboxed, inputs):
     if kind == "early-stop":
         found = arrays_from_bundle(done.outputs, len(done.outputs))
         done = replace(done, outputs=answer(found["tokens"][:-1], found["sketch"][:-1]))
+    if kind == "other-label":  # one that the mask allows
+        unit = decode_bundle(inputs, len(inputs))[:4]
+        labels = CHOICES if given["mask"] == CHOSEN else map(json.dumps, SCHEMA["enum"])
+        drafts = (np.int32([*spelled(one), ENDS[0]]).tobytes() for one in labels)
+        other = next(one for one in drafts if one != draft_of(done.outputs))
+        done = await sandboxed.execute(with_draft(encode_bundle(unit), other, 10**12))
     if kind == "changed-token":
         tokens = np.frombuffer(draft_of(done.outputs), np.int32).copy()
         tokens[-1] ^= 1

@@ -60,7 +60,7 @@ async def test_accepted_needs_and_own_jobs_are_opened(
         await there.next(JobOpened)
 
 
-@pytest.mark.parametrize(("model_mb", "words"), [(0, "held twice"), (70, "no room")])
+@pytest.mark.parametrize(("model_mb", "words"), [(0, "held twice"), (61, "no room")])
 @guarded()
 async def test_a_false_size_of_packed_weights_gains_no_memory(packs, model_mb, words):
     limits, manifest = stating_packed(Limits(100 << 20, 1000, 1000), 40 << 20), job_of(packs, b"x")
