@@ -112,12 +112,13 @@ def test_the_native_back_ends_offer_what_the_releases_offer() -> None:
     reviewed = ("contrib_ops", "state_ops")
     own = class_need(bytes(32))
     for backend in selector.BACKENDS:
+        offered = (*released, "one_copy") if backend is LINUX else released
         report = SandboxReport(Capability("A", bytes(32), "1.32.0"), (), "", "", backend)
-        assert report.accepts(False) == tuple(sorted((*released, own)))
-        assert set(report.accepts(None)) == {*released, own, *reviewed}
-        assert set(report.accepts(True)) == {*released, own, *reviewed, "all_contrib_ops"}
+        assert report.accepts(False) == tuple(sorted((*offered, own)))
+        assert set(report.accepts(None)) == {*offered, own, *reviewed}
+        assert set(report.accepts(True)) == {*offered, own, *reviewed, "all_contrib_ops"}
         older = msgspec.structs.replace(report, capability=Capability("A", b"", "1.31.9"))
-        assert {*older.accepts(False), WEIGHTS} == set(released) != set(older.accepts(False))
+        assert {*older.accepts(False), WEIGHTS} == set(offered) != set(older.accepts(False))
         assert set(older.accepts(None)) == {*older.accepts(False), "contrib_ops"}
         assert backend.refusal([*released, "class 00", "unknown"], exact=True) == ""
     assert selector.BACKENDS[0] is LINUX
