@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from p2pfleet import Client
 from p2pfleet.adapters.inputs.bundle_file import SUFFIX, write_bundles
 from p2pfleet.core.model.decoding import Decoding
+from p2pfleet.core.model.job import WeightBlob
 from p2pfleet.core.wire.generation import prompt_bundle, with_draft
 from p2pfleet.jobs.submit.generation import memory
 from p2pfleet.jobs.tasks import long_rows
@@ -19,7 +20,7 @@ from tests.e2e.local import p2pfleet
 from tests.e2e.small_network import small_network
 from tests.generation import tiny
 from tests.generation.networks import volunteer
-from tests.generation.test_groups import Grouped, steps  # noqa: F401
+from tests.generation.test_groups import INPUTS, Grouped, as_alone, steps  # noqa: F401
 from tests.generation.test_labels import calls, model  # noqa: F401
 from tests.generation.test_loop import Loop
 from tests.generation.tiny import Plain, decoder, prepared, tokens_of
@@ -38,13 +39,30 @@ def test_every_chunk_is_read_into_the_same_cache_with_the_bytes_of_copying():
     assert all(one[1] is seen[0][1] for one in seen)
 
 
-@pytest.mark.parametrize("states", [None, "builder"])
-def test_a_text_that_fits_once_is_never_copied_and_keeps_its_prefix(states, steps, monkeypatch):  # noqa: F811
+def as_large(graph):
+    return memory.with_one_cache(prepared(graph), [WeightBlob(bytes(32), 2**26)] * 25)
+
+
+def test_a_large_model_in_standard_operators_returns_only_new_positions(steps):  # noqa: F811
+    child = Grouped(as_large(decoder()))
+    assert "in_place" in child.model.needs
+    assert as_alone(child(INPUTS, 4), "optimum")
+    assert max(rows for _, rows in steps) == 4
+    assert Loop(as_large(decoder()))(prompt_bundle(LONG)) == Loop(decoder())(prompt_bundle(LONG))
+    assert memory.in_place_layout(as_large(decoder())).token_bytes == 512
+    assert memory.with_one_cache(prepared(decoder()), ()) == prepared(decoder())
+    assert as_large(decoder(states="builder")) == prepared(decoder(states="builder"))
+
+
+@pytest.mark.parametrize(
+    ("layout", "states"), [("genai", None), ("genai", "builder"), ("optimum", None)]
+)
+def test_a_large_text_is_held_once_and_keeps_its_prefix(layout, states, steps, monkeypatch):  # noqa: F811
     monkeypatch.setattr(tiny, "LAYERS", 12)
-    graph, cache = decoder("genai", states=states), 928 * 12 * 256
+    graph, cache = decoder(layout, states=states), 901 * 12 * 256
     prompts = [[*LONG, 1], [*LONG, 2], [*LONG, 3]]
     right, lengths = [Plain(graph).greedy(one, 6) for one in prompts], []
-    child = Grouped(prepared(graph), Decoding(6), 2 * cache)
+    child = Grouped(as_large(graph), Decoding(6), 2 * cache)
     run = child.model._texts._run
     child.model._texts._run = lambda n, feeds: (
         lengths.append(feeds["input_ids"].size) or run(n, feeds)

@@ -17,6 +17,7 @@ from p2pfleet.core.model.ids import cid_of
 from p2pfleet.core.model.job import Limits, RunOptions
 from p2pfleet.core.wire.generation import draft_of, prompt_bundle, with_draft
 from p2pfleet.jobs.submit.generation.decoder import store_decoder
+from p2pfleet.jobs.submit.generation.memory import with_one_cache
 from p2pfleet.ports.tabs import Unsuited
 from tests.adapters.browser.gateway import StoredBytes, fault_of, gateway, loaded, work_of
 from tests.adapters.browser.real_tab import ENGINE, threaded_browser
@@ -49,6 +50,7 @@ class Rig:
         """Return the decoder at ``path`` on the GPU, and a native one."""
         model, weights, _ = store_decoder(path, self.blobs.keep)
         model = masked.with_masks(model, masked.encoded(2))
+        model = with_one_cache(model, weights)
         work = await self.work(model, RunOptions(decoding=SAMPLED, weights=weights), limits)
         joined = b"".join(self.blobs[one.cid] for one in weights)
         return await loaded(self.tab, replace(work, **changes)), Grouped(
@@ -121,10 +123,15 @@ ATTENTION = {"local_window_size": 42, "rotary_interleaved": 1, "smooth_softmax":
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("kind", ["optimum", *ATTENTION, "longrope-genai", "longrope-optimum"])
+@pytest.mark.parametrize(
+    "kind", ["optimum", "large", *ATTENTION, "longrope-genai", "longrope-optimum"]
+)
 @guarded(500)
-async def test_other_decoders_give_the_native_answers(store, tmp_path, kind):
+async def test_other_decoders_give_the_native_answers(store, tmp_path, kind, monkeypatch):
     inputs = PLAIN
+    if kind == "large":
+        monkeypatch.setattr("p2pfleet.jobs.submit.generation.decoder.FEW_LOGITS_BYTES", -1)
+        kind = "optimum"
     if kind.startswith("longrope"):
         path = write(tmp_path, phi(kind.partition("-")[2]), config=PHI)
         inputs = [prompt_bundle(TEXT[:length], 5) for length in (40, 298, 320)]

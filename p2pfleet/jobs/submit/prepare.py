@@ -596,7 +596,8 @@ def _find_same(
     files: InputFiles, request: SubmitRequest, model: JobModel, unfinished: Mapping[str, JobId]
 ) -> None:
     """Raise :class:`SameJob` before anything is packed: new packs would duplicate its own."""
-    cids = [model.cid, model.earlier_cid]
+    released = model.copying or model
+    cids = [model.cid, released.cid, released.earlier_cid]
     if request.decoding is None or model.unrepaired is None:
         deque(files.read(), maxlen=0)
     else:

@@ -16,7 +16,7 @@ from p2pfleet.adapters.models.editor import (
     metadata,
     new_node,
 )
-from p2pfleet.adapters.models.protobuf import BadMessage, Piece, integer, nested, text
+from p2pfleet.adapters.models.protobuf import BadMessage, Field, Piece, integer, nested, text
 from p2pfleet.adapters.sandbox.inside.generation.mask_format import MASKS_KEY, VERSION_2
 from p2pfleet.adapters.sandbox.inside.generation.names import (
     BIAS,
@@ -50,15 +50,19 @@ def with_masks(model: bytes, masks: str) -> bytes:
     return model + metadata(MASKS_KEY, masks)
 
 
+def is_float32(value: Field) -> bool:
+    """Whether an input or an output is declared with that type."""
+    return all(list(one.integers(1)) == [_FLOAT] for kind in value.each(2) for one in kind.each(1))
+
+
 def _is_suitable(editor: GraphEditor) -> bool:
     entries = {one.text(1): one.text(2) for one in editor.model.each(MODEL_METADATA)}
     caches = (one for one in editor.each(GRAPH_INPUT) if one.text(NAME).startswith(PAST))
-    tensors = (tensor for one in caches for kind in one.each(2) for tensor in kind.each(1))
     nodes = editor.nodes("GroupQueryAttention")
     return (
         entries.get(GROUPING) == SHARED
         and [one.op for one in editor.readers(LOGITS_FROM)] == ["Slice"]
-        and all(list(one.integers(1)) == [_FLOAT] for one in tensors)
+        and all(map(is_float32, caches))
         and not any(name for node in nodes for name in node.inputs[_POSITIONS : _POSITIONS + 2])
         and can_follow_paths(editor)
     )

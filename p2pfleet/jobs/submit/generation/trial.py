@@ -144,7 +144,7 @@ class GenerationTrial(Trial):
         quantised: Whether the model rounds its activations.
         own_class: This node's numeric class.
         findings: Those of an earlier trial. Only a longer text is then measured.
-        layout: The model's, if it reads prompts in place.
+        layout: The model's, if it reads prompts into one cache.
 
     Attributes:
         prompts: Must see every input before :meth:`measure`.

@@ -18,7 +18,7 @@ from p2pfleet.core.wire.weights_range import without_trailer
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.submit.generation.decoder import FEW_LOGITS_ENTRY, store_decoder, with_few_logits
 from p2pfleet.jobs.submit.generation.long_texts import CONFIG_FILES, repaired, short_tokens
-from p2pfleet.jobs.submit.generation.memory import in_place_layout
+from p2pfleet.jobs.submit.generation.memory import in_place_layout, with_one_cache
 from p2pfleet.jobs.submit.generation.packing import with_masks
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.ports.bulk import Packs
@@ -32,6 +32,7 @@ class JobModel:
     Attributes:
         unrepaired: The decoder that releases up to 0.3.0 published, and the longest text that it
             gets right.
+        copying: The decoder that releases up to 0.5.0 published, if it returned its whole cache.
         decodes: Whether the graph has a decoding loop, as Whisper's does.
     """
 
@@ -41,7 +42,9 @@ class JobModel:
         weights: tuple[WeightBlob, ...] = (),
         notes: tuple[str, ...] = (),
         unrepaired: tuple[Cid, int] | None = None,
+        copying: JobModel | None = None,
     ) -> None:
+        self.copying = copying
         self._content: bytes | Packs = data
         self.size, self.weights, self.notes, self.unrepaired = len(data), weights, notes, unrepaired
         self.decodes = TIED_CHOICES.encode() in data
@@ -94,7 +97,7 @@ class JobModel:
 
     @cached_property
     def in_place_layout(self) -> Layout | None:
-        """The layout of a decoder that reads in place. Only a loaded model can be examined."""
+        """The layout of a decoder with one cache. Only a loaded model can be examined."""
         return in_place_layout(self.read())
 
     def packed_bytes(self, options: RunOptions) -> int:
@@ -146,6 +149,8 @@ def read_job_model(
             data = with_masks(data, masks)
         elif drafts:
             data = with_few_logits(data, weights)
+        if drafts and (changed := with_one_cache(data, weights)) != data:
+            return JobModel(changed, weights, notes, unrepaired, JobModel(data))
         return JobModel(data, weights, notes, unrepaired)
 
     key = packs, generates, drafts, separate, masks

@@ -61,6 +61,7 @@ class Decoder(UnitModel):
         if metadata.get(MASKS_KEY, "").startswith(VERSION_2) or self._layout.has_tree_inputs:
             self.needs += ("masks_2",)
         self.needs += ("states",) if self._layout.needs_states else ()
+        self.needs += ("in_place",) if self._layout.appends else ()
         self._texts = Reader(engine, bool(self._masks) or FEW_LOGITS in metadata)
         free = terms.memory_bytes - 3 * terms.model_bytes - packed_bytes
         free -= sum(mask.classes.nbytes + mask.moves.nbytes for mask in self._masks)

@@ -1,6 +1,8 @@
 """The names in a decoder's graph that both the publisher and the child rely on."""
 
 PAST, PRESENT = "past_key_values.", "present."
+ADDED = "p2pfleet.added."
+"""Begins the outputs that have only the new positions of a cache, in place of ``PRESENT``."""
 STATES = ("past.", "past_conv.", "past_recurrent.", "past_ssm.")
 """How the names of states of fixed size begin: in the builder, and then in transformers.js."""
 GROUPING = "p2pfleet.grouping"

@@ -13,7 +13,6 @@ from ..units import ModelError
 from .answer import Answer
 from .engine import Engine
 from .loop import FEW_LOGITS_ROWS, SAVED_STATES, common_length
-from .names import SHARED
 from .state_tree import SPARE_STATES, StateTree
 from .tree_cache import Request, TreeCache
 
@@ -60,7 +59,7 @@ class Packer:
     def is_large(self, answer: Answer) -> bool:
         """Whether the group has no room for a copy, so that it continues where it was read."""
         size = len(answer.prompt) + answer.limit + self._layout.state_tokens
-        return self._layout.grouping == SHARED and size > self.room_beside(len(answer.prompt))
+        return self._layout.has_one_cache and size > self.room_beside(len(answer.prompt))
 
     def takes(self, answer: Answer) -> bool:
         """Whether :meth:`advance` is the way to continue ``answer``."""

@@ -86,7 +86,7 @@ def _try(engine: RemoteEngine, terms: ChildLimits) -> None:
     def step() -> Array:
         cache = new_cache(engine, sys.maxsize, len(places))
         for at in places:
-            cache.add(layout.truncated(reader.past, len(text) + at), len(text) + at, len(text))
+            cache.add(layout.truncate([*reader.past], len(text) + at), len(text) + at, len(text))
         return cache.step([text[at] for at in places])
 
     read([0])  # tells the vocabulary

@@ -76,7 +76,7 @@ class RemoteEngine:
         past = [feeds.pop(one.name) for one in self.layout.caches]
         for one, tensor in zip(self.layout.caches, past, strict=True):
             shape = list(tensor.shape)
-            shape[one.axis] += new
+            shape[one.axis] = new + (0 if self.layout.appends else shape[one.axis])
             present.append(self.zeros(shape, _FLOAT))
         return [self._logits(past, present, rows, feeds), *present]
 
