@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-import json
 import os
+import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -38,36 +38,62 @@ _OFFLINE = {"HF_HUB_OFFLINE": "1", "ORT_DISABLE_TELEMETRY": "1", "USE_HUB_KERNEL
 def export_checked(
     checkpoint: Checkpoint, precision: str, converter: Converter, python: Path, work: Path
 ) -> dict[str, object]:
-    """Export the model into ``work/target`` and check it. Return what is recorded about it."""
-    from p2pfleet.jobs.convert.proof import Mismatch, loss_of, prove
+    """Export the model into ``work/target`` and check it. Return what is recorded about it.
 
-    repository, probes = checkpoint.repository, work / "probes.json"
+    A language model's weights are fetched only after a small copy of it has passed its own check,
+    which also chooses the exporter.
+    """
+    from p2pfleet.jobs.convert.proof import Mismatch, loss_of, prove
+    from p2pfleet.jobs.convert.unrounded import left_in_float32
+
+    repository, probes, traced = checkpoint.repository, work / "probes.json", work / "traced"
     model, failure = ModelSource(work / "target" / "model.onnx", repository.name), ""
-    for builder in (True, False):
+    generates = checkpoint.kind == LANGUAGE_MODEL
+
+    def checked(trial: bool) -> dict[str, float]:
+        shutil.rmtree(work / "miniature", ignore_errors=True)
+        settings = {"precision": precision, "builder": not traced.exists(), "trial": trial}
+        run_exporter(checkpoint, converter, python, work, **settings)
+        return prove(model, probes, status=converter.status)
+
+    def attempt() -> dict[str, object]:
+        if not generates:
+            return {"distances": checked(trial=False)}
+        small, was_traced = checked(trial=True), traced.exists()
+        distances = checked(trial=False)
+        if traced.exists() != was_traced:  # only the small copy could be built
+            small = checked(trial=True)
+        record: dict[str, object] = {"distances": distances | small, "precision": precision}
+        if precision != "float32":
+            if left := left_in_float32(model.onnx):
+                raise Mismatch(left)
+            converter.status("measuring the loss")
+            record |= {"rounding": ROUNDING, "loss": loss_of(model, probes)}
+        return record
+
+    while True:
         try:
-            run_exporter(checkpoint, converter, python, work, precision=precision, builder=builder)
-        except P2pfleetError:
-            if not failure:
-                raise
-            break
-        try:
-            record: dict[str, object] = {"distances": prove(model, probes, status=converter.status)}
-            if precision != "float32":
-                converter.status("measuring the loss")
-                record |= {"rounding": ROUNDING, "loss": loss_of(model, probes)}
+            return attempt()
         except Mismatch as mismatch:
-            failure = failure or str(mismatch)
-        else:
-            return record | ({"precision": precision} if checkpoint.kind == LANGUAGE_MODEL else {})
-        if not json.loads((work / "checks.json").read_bytes())[0].get("builder"):
-            break
+            failure = str(mismatch)
+        except P2pfleetError:
+            if failure:
+                converter.note(f"the first exporter's graph is not used, because {failure}")
+            raise
+        if not generates or traced.exists():
+            raise P2pfleetError(
+                f"{repository.spec} is not used, because its conversion fails the check: "
+                f"{failure}.",
+                f"Choose {_another(checkpoint)}, and report this one.",
+            )
         converter.status(f"trying another exporter, because {failure}")
+        traced.touch()
         for file in model.onnx.parent.glob("model.onnx*"):
             file.unlink()
-    raise P2pfleetError(
-        f"{repository.spec} is not used, because its conversion fails the check: {failure}.",
-        "Choose another model, and report this one.",
-    )
+
+
+def _another(checkpoint: Checkpoint) -> str:
+    return "another model" + (", such as hf:Qwen/Qwen3-0.6B" * (checkpoint.kind == LANGUAGE_MODEL))
 
 
 def run_exporter(
@@ -83,7 +109,8 @@ def run_exporter(
     source, target, log = work / "source", work / "target", cache_folder() / "conversion.log"
     size = checkpoint_bytes(repository, checkpoint.weights())
     stage_settings(checkpoint, work)
-    stage_weights(checkpoint, converter, work)
+    if not settings.get("trial"):
+        stage_weights(checkpoint, converter, work)
     script = DECODER_EXPORTER if checkpoint.kind == LANGUAGE_MODEL else EXPORTER
     if checkpoint.kind.startswith(("sound", "speech")):
         script, settings["sounds"] = SOUND_EXPORTER, write_sounds(work)
@@ -104,5 +131,6 @@ def run_exporter(
     if failure := runner.run(list(map(str, command)), step, log, variables, limit_s):
         raise P2pfleetError(
             f"{repository.spec} cannot be converted: {failure}.",
-            f"Choose another model, or name an ONNX export of this one. The details are in {log}",
+            f"Choose {_another(checkpoint)}, or name an ONNX export of this one. The details are "
+            f"in {log}",
         )

@@ -1,4 +1,4 @@
-"""Record transformers' answers to long prompts, for a small copy of a language model.
+"""Make a small copy of a language model from its configuration, and answer long prompts with it.
 
 ``decoder_exporter.py`` imports this module in the converter's environment, and ``long_probes.py``
 reads what it writes. A large model would take many minutes for each such prompt. How it treats
@@ -9,14 +9,16 @@ from __future__ import annotations
 
 import copy
 import json
-import shutil
-import traceback
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import transformers
+
+if TYPE_CHECKING:
+    from p2pfleet.jobs.convert import text_model
+else:
+    import text_model
 
 LENGTH_KEYS = (
     "attention_chunk_size", "attention_window_size", "floor_scale", "index_topk",
@@ -27,44 +29,30 @@ LONGEST = 8192
 """Attention takes quadratic time, so the copy has this length in place of a greater one."""
 ANSWER_TOKENS, BEYOND_TOKENS, VOCABULARY = 12, 300, 512
 MOST_WEIGHTS = 10**8
+SHORT = 32
+"""The length that is probed if the configuration names none."""
 _WIDTHS = ("intermediate_size", "intermediate_size_mlp", "ffn_dim", "ffn_hidden_size")
+_LISTS = ("layer", "intermediate_size", "sparsity_pattern")
+"""Parts of the names of the settings that may have a value for each layer."""
 
 
-def write(config: Any, folder: Path, target: Path, export: Callable[[Path, Path], object]) -> None:
-    """Write the copy's ONNX export and its probes into ``folder``, if ``config`` names a length.
-
-    Args:
-        target: The real model's export. If no copy can be made, its context is cut to the first
-            length, so that nothing unchecked is used.
-        export: Exports the model in one folder into another, the same way as the real one.
-    """
+def write(config: Any, folder: Path) -> None:
+    """Write the copy's checkpoint and its probes into ``folder``. Raises the library's errors."""
     config = copy.deepcopy(config)
     context = getattr(config, "max_position_embeddings", 0)
-    stated = _lowered(vars(config), context)
-    if not stated:
-        return
-    source = folder / "source"
-    shutil.rmtree(folder, ignore_errors=True)
-    try:
-        model = _random_model(config)
-        model.save_pretrained(source)
-        lengths = sorted({min(one, LONGEST) for one in stated})
-        probes = [probe for length in lengths for probe in _probes(model, length, context)]
-        export(source, folder)
-        if _is_built(folder) != _is_built(target):
-            raise ValueError("the small copy needs another exporter than the model")
-    except Exception:
-        traceback.print_exc()
-        settings = json.loads((target / "config.json").read_bytes())
-        (settings.get("text_config") or settings)["max_position_embeddings"] = min(stated)
-        (target / "config.json").write_text(json.dumps(settings, indent=2), "utf-8")
-        return
-    (source / "config.json").rename(folder / "config.json")
+    stated = {min(one, LONGEST) for one in _lowered(vars(config), context)}
+    _shrink(config)
+    model = _random_model(config)
+    model.save_pretrained(folder)
+    text_model.read_config(folder)  # which validates it
+    probed, context = sorted(stated) or [SHORT], context if context > 0 else LONGEST
+    probes = [probe for length in probed for probe in _probes(model, length, context)]
     (folder / "probes.json").write_text(json.dumps(probes), "utf-8")
 
 
-def _is_built(folder: Path) -> bool:
-    return b"GroupQueryAttention" in (folder / "model.onnx").read_bytes()
+def lengths(config: Any) -> list[int]:
+    """Return the lengths at which the model changes its behaviour."""
+    return _lowered(copy.deepcopy(vars(config)), getattr(config, "max_position_embeddings", 0))
 
 
 def _lowered(settings: dict[str, Any], context: int) -> list[int]:
@@ -79,38 +67,64 @@ def _lowered(settings: dict[str, Any], context: int) -> list[int]:
     return found
 
 
-def _random_model(config: Any) -> Any:
-    """Build the first layers, up to one of each type, with one attention head of the real size."""
+def _keep_few_layers(config: Any) -> list[int]:
+    """Keep the first layers, up to one of each type, and one of each that reuses their keys."""
     settings, layers = vars(config), config.num_hidden_layers
     listed = [
         key
         for key, value in settings.items()
-        if isinstance(value, list) and len(value) == layers and "layer" in key
+        if isinstance(value, list) and len(value) == layers and any(one in key for one in _LISTS)
     ]
-    kinds = [settings[key] for key in listed if settings[key] != list(range(layers))]
+    kinds = [settings[key] for key in listed if "layer" in key]
+    kinds = [one for one in kinds if one != list(range(layers))]
     types = [repr([one[at] for one in kinds]) for at in range(layers)]
-    config.num_hidden_layers = min(layers, max(1, *map(types.index, types)) + 1)
+    own = layers - (settings.get("num_kv_shared_layers") or 0)
+    kept = list(range(min(own, max(1, *map(types.index, types)) + 1)))
+    if sharing := sorted({types[at]: at for at in range(own, layers)}.values()):
+        config.num_kv_shared_layers = len(sharing)
+    kept += sharing
+    config.num_hidden_layers = len(kept)
     for key in listed:
-        settings[key] = settings[key][: config.num_hidden_layers]
+        settings[key] = [settings[key][at] for at in kept]
+    return kept
+
+
+def _shrink(config: Any) -> None:
+    """Leave few layers, with one attention head of the real size."""
+    changes = {int(at): one for at, one in config.to_dict().get("per_layer_config", {}).items()}
+    config.per_layer_config = None
+    kept = _keep_few_layers(config)
     head = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
     config.hidden_size, config.num_attention_heads, config.vocab_size = head, 1, VOCABULARY
-    for key, value in settings.items():
-        if isinstance(value, int) and key.endswith(_WIDTHS):
-            settings[key] = min(value, head)
-        elif value is not None and (key == "num_key_value_heads" or key.endswith("_token_id")):
-            settings[key] = 1
+    for settings in (vars(config), *changes.values()):
+        for key, value in settings.items():
+            if isinstance(value, int) and key.endswith(_WIDTHS):
+                settings[key] = min(value, head)
+            elif isinstance(value, list) and key.endswith(_WIDTHS):
+                settings[key] = [min(one, head) for one in value]
+            elif value and key.startswith("vocab_size"):
+                settings[key] = VOCABULARY
+            elif value is not None and key.endswith(("num_key_value_heads", "_token_id")):
+                settings[key] = 1
+    if changes:
+        config.per_layer_config = {new: changes.get(old, {}) for new, old in enumerate(kept)}
+
+
+def _random_model(config: Any) -> Any:
     # The fast attention needs less memory, but leaves out the capping of scores.
     capped = getattr(config, "attn_logit_softcapping", None)
     options = {"dtype": torch.float32, "attn_implementation": "eager" if capped else None}
-    with torch.device("meta"):
-        shape = transformers.AutoModelForCausalLM.from_config(copy.deepcopy(config), **options)
+    shape = text_model.without_weights(config)
     if shape.num_parameters() > MOST_WEIGHTS:
         raise ValueError(f"the small copy would have {shape.num_parameters():,} weights")
     torch.manual_seed(0)
-    model = transformers.AutoModelForCausalLM.from_config(config, **options).eval()
+    model = type(shape)._from_config(config, **options).eval()
     for weight in model.parameters():
         if weight.ndim > 1:  # with the library's small weights, attention would ignore positions
             weight.normal_(0, 1.5 / weight.shape[-1] ** 0.5)
+    for part in model.modules():  # Gemma 4 learns this scale; without it, rounding errors explode
+        if getattr(part, "scaling", None) == 1 and hasattr(getattr(part, "q_norm", None), "weight"):
+            part.q_norm.weight.mul_(2 / len(part.q_norm.weight) ** 0.5)
     model.generation_config = transformers.GenerationConfig(pad_token_id=1)
     return model
 

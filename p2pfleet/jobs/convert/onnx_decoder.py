@@ -16,6 +16,7 @@ from p2pfleet.adapters.sandbox.inside.units import ModelError
 from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.jobs.convert import quantiser
 from p2pfleet.jobs.convert.loss import PASSAGE, logits_of, measure_loss
+from p2pfleet.jobs.convert.unrounded import left_in_float32
 from p2pfleet.jobs.tasks.model_config import interpreting
 
 SETTINGS = (
@@ -77,6 +78,8 @@ class OnnxDecoder:
             step, rounding = f"writing the weights in {precision}", quantiser.Rounding(precision)
             quantiser.write_model(self._model, arrays, rounding, target, lambda _: status(step))
             del rounding
+            if left := left_in_float32(target / "model.onnx"):
+                raise self._refusal(left)
             status("measuring the loss")
             return measure_loss(original, logits_of(target / "model.onnx", tokens))
         except (ModelError, quantiser.Unsuitable) as error:

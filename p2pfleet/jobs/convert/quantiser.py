@@ -25,8 +25,10 @@ CHUNK_ROWS = 32
 TILE_WEIGHTS = 2**20
 """An int8 matrix becomes float32 in tiles of up to this size. Larger ones halve the speed."""
 HEAD_INPUT = "p2pfleet/head_input"
-"""The value that all tiles of the output layer read; a prepared model slices it."""
+"""The value that an output layer reads if it is tiled or scaled; a prepared model slices it."""
 DATA_FILE = "model.onnx.data"
+MOST_UNROUNDED = 0.05
+"""The largest share of the weights that may stay in float32 in a model of int8 or int4."""
 
 _RANGES = (1.1, 1.04, 0.99, 0.94, 0.87)
 """The shares of a block's range that are tried. A smaller one clips, and has finer steps."""
@@ -42,6 +44,8 @@ _SPAN_MAX, _ALIASED = 3072, 512
 the rows of the input evict each other from the L1 cache. Either costs a third of the speed."""
 _INLINE_BYTES, _ALIGNMENT, _CHUNK_BYTES = 1024, 64, 2**24
 _CONTRIB = "com.microsoft"
+_AFTER_HEAD = ("Cast", "Identity", "Div", "Mul", "Tanh")
+"""Some models scale or cap their logits."""
 
 
 class Unsuitable(Exception):
@@ -74,6 +78,10 @@ class Rounding:
     def of_product(self, outputs: int, vocabulary: int) -> Rounding:
         """Return the rounding of a product. The output layer, which errs most, keeps 8 bits."""
         return Rounding("int8") if self.precision == "int4" and outputs == vocabulary else self
+
+    def memory(self, sizes: Sequence[int]) -> float:
+        """Return the least memory for rounding matrices of ``sizes``. int4 keeps its results."""
+        return {"int8": 2 * max(sizes), "int4": 0.64 * sum(sizes)}.get(self.precision, 0)
 
     def parts(self, rows: Array) -> list[Array]:
         """Return the integers and the scales of ``rows``, and at int4 the zero points."""
@@ -247,8 +255,11 @@ class _Writer:
         self._tied: dict[str, _Tiles] = {}
         self._tokens, self._vocabulary = {"input_ids"}, 0
         self._logits = "logits"
+        constants = {one.name for one in graph.initializer if len(one.dims) < 2}
+        constants |= {node.output[0] for node in graph.node if node.op_type == "Constant"}
         for node in reversed(graph.node):
-            if node.op_type in ("Cast", "Identity") and self._logits in node.output:
+            is_elementwise = node.op_type in _AFTER_HEAD and constants.issuperset(node.input[1:])
+            if is_elementwise and self._logits in node.output:
                 self._logits = node.input[0]
         self._numbers = itertools.count()
         self.products = 0
@@ -257,10 +268,10 @@ class _Writer:
         """Take over the graph's next node, or nodes that compute it from rounded weights."""
         op, inputs = "" if node.domain else node.op_type, list(node.input)
         given, first = _given(node), self._matrices.get(inputs[0]) if inputs else None
-        if op in ("Reshape", "Cast", "Identity") and inputs[0] in self._tokens:
+        if op in ("Reshape", "Cast", "Identity", "Where") and inputs[op == "Where"] in self._tokens:
             self._tokens.add(node.output[0])
         elif op == "Gather" and first is not None and inputs[1] in self._tokens:
-            self._vocabulary = first.shape[given.get("axis", 0)]
+            self._vocabulary = self._vocabulary or first.shape[given.get("axis", 0)]
             if not given.get("axis") and self._rounding.applies(first):
                 return self._look_up(first, inputs[1], node.output[0])
             is_swapped = given.get("axis") == 1 and inputs[1] == "input_ids"
@@ -275,15 +286,20 @@ class _Writer:
             if bias:
                 self._node("Add", [product, bias], node.output[0])
             return None
+        elif op == "MatMul" and node.output[0] == self._logits != "logits":
+            node.input[0] = self._head_input(inputs[0])
         return self._nodes.append(node)
+
+    def _head_input(self, value: str) -> str:
+        return value if value == HEAD_INPUT else self._node("Identity", [value], HEAD_INPUT)
 
     def finish(self) -> None:
         """Put the new nodes into the graph, and store the old tensors that they still read."""
         graph = self._graph
-        read = {*_reads(self._nodes), *(one.name for one in graph.output)}
+        read = {*reads(self._nodes), *(one.name for one in graph.output)}
         unread = self._matrices.keys() - read
         nodes = [node for node in self._nodes if unread.isdisjoint(node.output)]
-        unread |= self._matrices.keys() - {*_reads(nodes), *(one.name for one in graph.output)}
+        unread |= self._matrices.keys() - {*reads(nodes), *(one.name for one in graph.output)}
         for tensor in graph.initializer:
             if tensor.name in self._arrays and tensor.name not in unread:
                 dtype = helper.tensor_dtype_to_np_dtype(tensor.data_type)
@@ -321,7 +337,7 @@ class _Writer:
             return
         # MatMulNBits computes with 8 bits in float32 too, but at a tenth of this speed.
         if output == self._logits:
-            value = self._node("Identity", [value], HEAD_INPUT)
+            value = self._head_input(value)
         terms, each = [], [tiles] if tiles else self._tiles(rows, ranges)
         for part, own in zip(self._split(value, ranges), each, strict=True):
             start = len(self._nodes)
@@ -477,9 +493,9 @@ def _given(node: Any) -> dict[str, Any]:
     return {one.name: helper.get_attribute_value(one) for one in node.attribute}
 
 
-def _reads(nodes: Iterable[Any]) -> Iterator[str]:
+def reads(nodes: Iterable[Any]) -> Iterator[str]:
     """Yield the values that ``nodes`` read, in their subgraphs too."""
     for node in nodes:
         yield from node.input
         for attribute in node.attribute:
-            yield from _reads(attribute.g.node)
+            yield from reads(attribute.g.node)

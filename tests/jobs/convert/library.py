@@ -81,22 +81,33 @@ def build_and_embed(model, rows):
 
 def build_and_answer(_, rows):
     """Give each folder's config.json random bfloat16 weights, and answer its prompts in float32."""
-    answers, auto = {}, transformers.AutoModelForCausalLM
-    for folder, prompts in rows.items():
+    answers, files = {}, import_module("safetensors.torch")
+    for folder, (prompts, unused) in rows.items():
         torch.manual_seed(0)
         published = Path(folder, "config.json").read_bytes()
-        model = auto.from_config(transformers.AutoConfig.from_pretrained(folder))
-        for weight in model.requires_grad_(False).parameters():
+        config = transformers.AutoConfig.from_pretrained(folder)
+        kind = getattr(transformers, config.architectures[0])
+        model = kind._from_config(config)
+        for name, weight in model.requires_grad_(False).named_parameters():
             # With the library's small weights, attention would ignore positions.
             spread = 1.5 / weight.shape[-1] ** 0.5 if weight.ndim > 1 else 0.2
             weight.add_(spread * torch.randn_like(weight))
+            if "k_norm" in name and config.model_type in ("gemma3n", "gemma4"):
+                weight.div_(8)  # nothing else scales their attention scores
+        if text_tokens := getattr(config.get_text_config(), "vocab_size_per_layer_input", 0):
+            model.lm_head.weight[text_tokens:] = 0  # those for pictures are never an answer
         model.bfloat16().save_pretrained(folder)
         Path(folder, "config.json").write_bytes(published)
-        model, answers[folder] = auto.from_pretrained(folder, dtype=torch.float32), []
+        path = Path(folder, "model.safetensors")
+        more = {name: torch.randn(shape).bfloat16() for name, shape in unused.items()}
+        files.save_file(files.load(path.read_bytes()) | more, path, {"format": "pt"})
+        model, answers[folder] = kind.from_pretrained(folder, dtype=torch.float32), []
+        options = {"max_new_tokens": 12, "output_logits": True, "return_dict_in_generate": True}
         for prompt in prompts:
             ids = torch.tensor([prompt])
-            found = model.generate(ids, attention_mask=ids * 0 + 1, max_new_tokens=12)
-            answers[folder].append(found[0, len(prompt) :].tolist())
+            found = model.generate(input_ids=ids, attention_mask=ids * 0 + 1, **options)
+            tokens, logits = found.sequences[0, len(prompt) :], torch.cat(found.logits)
+            answers[folder].append({"tokens": tokens.tolist(), "logits": logits.tolist()})
     return answers
 
 

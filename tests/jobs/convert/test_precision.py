@@ -314,9 +314,14 @@ STAND_IN = """
 import json, shutil, sys
 from pathlib import Path
 here, (kind, source, target, probes) = Path(__file__).parent, map(Path, sys.argv[1:])
-built = json.loads(probes.read_bytes())["builder"]
+settings = json.loads(probes.read_bytes())
+built, has_weights = settings["builder"], (source / "model.safetensors").exists()
+with (here / "runs").open("a") as runs:
+    print("trial" if settings["trial"] else "real", built, has_weights, file=runs)
+if not settings["trial"] and (here / "unbuildable").exists():
+    probes.with_name("traced").touch()
 shutil.copy(here / ("builder.onnx" if built else "torch.onnx"), target / "model.onnx")
-check = json.loads((here / "check.json").read_bytes()) | {"builder": built}
+check = json.loads((here / "check.json").read_bytes())
 probes.with_name("checks.json").write_text(json.dumps([check]))
 """
 
@@ -344,10 +349,49 @@ def test_a_slightly_wrong_graph_of_the_builder_is_replaced_or_refused(original, 
     right = (tmp_path / "torch.onnx").read_bytes()
     (tmp_path / "builder.onnx").write_bytes(wrong := with_rounded_floats(right, "int8"))
     assert rounded(original, None).read_bytes() == right
+    runs = (tmp_path / "runs").read_text().splitlines()
+    assert runs == ["trial True False", "trial False False", "real False True"], "converted once"
     shutil.rmtree(tmp_path / "cache")
     (tmp_path / "torch.onnx").write_bytes(wrong)
     with pytest.raises(P2pfleetError, match="for a greeting, the logits differ"):
         rounded(original, None)
+
+
+def test_the_small_copy_is_checked_with_the_exporter_that_the_model_got(original, tmp_path):
+    shutil.copy(tmp_path / "torch.onnx", tmp_path / "builder.onnx")
+    (tmp_path / "unbuildable").touch()
+    rounded(original, None)
+    assert (tmp_path / "runs").read_text().splitlines()[-1] == "trial False True"
+
+
+def test_an_export_whose_weights_stay_in_float32_is_refused(original, tmp_path):
+    shutil.copy(tmp_path / "torch.onnx", tmp_path / "builder.onnx")
+    with pytest.raises(P2pfleetError, match="100% of its weights stay in float32"):
+        rounded(original, "int4")
+
+
+@pytest.mark.parametrize("precision", ROUNDED)
+@pytest.mark.parametrize("form", ["experts", "constant", "positions"])
+def test_an_onnx_file_whose_weights_would_stay_in_float32_is_refused(model, precision, form):
+    changed = onnx.load(model / "model.onnx")
+    graph, node = changed.graph, helper.make_node
+    head = [one for one in graph.node if one.op_type == "MatMul"][-1]
+    (tensor,) = (one for one in graph.initializer if one.name == head.input[1])
+    values = numpy_helper.to_array(tensor)
+    if form == "constant":
+        graph.node.insert(0, node("Constant", [], ["chosen"], value=tensor))
+    else:
+        arrays = {"stack": np.stack([values] * 4), "expert": np.array(1)}
+        graph.initializer.extend(numpy_helper.from_array(one, name) for name, one in arrays.items())
+        graph.node.insert(0, node("Gather", [*arrays], ["chosen"]))
+    if form != "positions":  # which no product reads
+        head.input[1] = "chosen"
+    onnx.save(changed, model / "model.onnx")
+    if form == "positions":
+        assert rounded(model, precision).exists()
+        return
+    with pytest.raises(P2pfleetError, match="stay in float32, such as '(stack|chosen)'"):
+        rounded(model, precision)
 
 
 def test_a_full_disk_is_noticed_before_converting(original, monkeypatch):
