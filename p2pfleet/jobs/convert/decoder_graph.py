@@ -67,6 +67,17 @@ def build(library: mapped_model.MappedModel, source: Path) -> tuple[Any, dict[st
             rotates = self.no_rope_layers[layer_id]
             return super().make_attention_qk_rope(layer_id, **options) if rotates else ("", "")
 
+    class Qwen35(builder.Qwen35Model.get_decoder_model_class(None)):  # type: ignore[misc]
+        def make_lp_normalization(
+            self, name: str, value: str, kind: Any, shape: Any, **_: Any
+        ) -> None:
+            """Add the epsilon of transformers, which changes queries and keys that are small."""
+            size, scale, output = shape[-1], f"{name}/scale", f"{name}/output_0"
+            self.make_initializer(torch.full((size,), size**-0.5), scale)
+            options = {"name": name, "axis": -1, "epsilon": 1e-6 / size, "stash_type": 1}
+            self.make_node("SimplifiedLayerNormalization", [value, scale], [output], **options)
+            self.make_value(output, kind, shape=shape)
+
     def nothing(*_: object) -> None:
         pass
 
@@ -74,10 +85,12 @@ def build(library: mapped_model.MappedModel, source: Path) -> tuple[Any, dict[st
     details = {"extra_kwargs": {}, "hf_name": str(source), "hf_config": config}
     methods: dict[str, Any] = {"make_initializer": initializer, "save_model": save}
     methods |= dict.fromkeys(("make_genai_config", "save_processing"), nothing)
+    # The builder takes any layer with as many outputs as there are tokens for the output layer.
+    methods["has_lm_head"] = lambda _, layer: layer is library.model.get_output_embeddings()
     # The builder's YaRN does not round the ends of its ramp as transformers does.
     methods["make_inv_freq_rescaled_with_ntk"] = lambda *_: library.model.model.rotary_emb.inv_freq
     repaired: dict[str, Any] = {"Gemma3Model": Gemma3, "SmolLM3Model": SmolLM3}
-    repaired["Qwen35Model"] = builder.Qwen35Model.get_decoder_model_class(None)  # no draft model
+    repaired["Qwen35Model"] = Qwen35  # only the decoder, without the layer for drafts
     with (
         library.with_stored_weights() as model,
         patch.multiple(builder.Model, load_weights=lambda *_: model, **methods),

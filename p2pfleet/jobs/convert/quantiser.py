@@ -75,9 +75,14 @@ class Rounding:
         """Whether a matrix with one row for each output is rounded."""
         return self.precision != "float32" and rows.ndim == 2 and rows.shape[1] % BLOCK == 0
 
-    def of_product(self, outputs: int, vocabulary: int) -> Rounding:
-        """Return the rounding of a product. The output layer, which errs most, keeps 8 bits."""
-        return Rounding("int8") if self.precision == "int4" and outputs == vocabulary else self
+    def of_product(self, shape: Sequence[int], vocabulary: int) -> Rounding:
+        """Return the rounding of a product. The output layer, which errs most, keeps 8 bits.
+
+        So do gates with few outputs, such as the decay of a state, whose errors accumulate.
+        """
+        outputs, width = shape
+        is_fine = outputs == vocabulary or outputs < min(64, width / 16)
+        return Rounding("int8") if self.precision == "int4" and is_fine else self
 
     def memory(self, sizes: Sequence[int]) -> float:
         """Return the least memory for rounding matrices of ``sizes``. int4 keeps its results."""
@@ -329,7 +334,7 @@ class _Writer:
     def _multiply(self, value: str, rows: Array, output: str, tiles: _Tiles | None) -> None:
         self.products += 1
         count, width = rows.shape
-        rounding = self._rounding.of_product(count, self._vocabulary)
+        rounding = self._rounding.of_product(rows.shape, self._vocabulary)
         is_whole = count == self._vocabulary or output == self._logits or self._opset < _SPLIT_OPSET
         ranges = [slice(0, width)] if is_whole else spans(width)
         if rounding.precision == "int4":

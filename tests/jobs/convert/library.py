@@ -94,6 +94,8 @@ def build_and_answer(_, rows):
             weight.add_(spread * torch.randn_like(weight))
             if "k_norm" in name and config.model_type in ("gemma3n", "gemma4"):
                 weight.div_(8)  # nothing else scales their attention scores
+            if "in_proj_qkv" in name:
+                weight[:384].div_(10**4)  # queries and keys so small that an epsilon matters
         if text_tokens := getattr(config.get_text_config(), "vocab_size_per_layer_input", 0):
             model.lm_head.weight[text_tokens:] = 0  # those for pictures are never an answer
         model.bfloat16().save_pretrained(folder)
