@@ -165,7 +165,8 @@ def test_every_imported_package_is_declared() -> None:
     imported = set()
     # These run in the converter's environment.
     converting = CHECKOUT.glob("p2pfleet/jobs/convert/*.py")
-    exporters = {path for path in converting if "\nimport transformers\n" in path.read_text()}
+    mark = re.compile("(?m)^import (torch|transformers)$")
+    exporters = {path for path in converting if mark.search(path.read_text())}
     for path in set((CHECKOUT / "p2pfleet").rglob("*.py")) - exporters:
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Import):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import os
 import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -12,7 +11,7 @@ from p2pfleet.adapters.models import (
     ModelSource,
 )
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.convert.environment import Converter
+from p2pfleet.jobs.convert.environment import Converter, script_variables
 from p2pfleet.jobs.convert.footprint import checkpoint_bytes
 from p2pfleet.jobs.convert.staging import stage_settings, stage_weights
 from p2pfleet.system import usable_memory
@@ -29,10 +28,6 @@ DECODER_EXPORTER = EXPORTER.with_name("decoder_exporter.py")
 SOUND_EXPORTER = EXPORTER.with_name("sound_exporter.py")
 EXPORT_S, EXPORT_S_PER_GB = 1200, 600
 """The time limit. A chat template is a stranger's program, and may never end."""
-
-# The exporter gets no other variable, so no token.
-_INHERITED = ("PATH", "LANG", "LC_ALL", "LD_LIBRARY_PATH", "SYSTEMROOT")
-_OFFLINE = {"HF_HUB_OFFLINE": "1", "ORT_DISABLE_TELEMETRY": "1", "USE_HUB_KERNELS": "NO"}
 
 
 def export_checked(
@@ -84,16 +79,12 @@ def export_checked(
             raise P2pfleetError(
                 f"{repository.spec} is not used, because its conversion fails the check: "
                 f"{failure}.",
-                f"Choose {_another(checkpoint)}, and report this one.",
+                f"Choose another model, and report this one. {checkpoint.example()}",
             )
         converter.status(f"trying another exporter, because {failure}")
         traced.touch()
         for file in model.onnx.parent.glob("model.onnx*"):
             file.unlink()
-
-
-def _another(checkpoint: Checkpoint) -> str:
-    return "another model" + (", such as hf:Qwen/Qwen3-0.6B" * (checkpoint.kind == LANGUAGE_MODEL))
 
 
 def run_exporter(
@@ -115,8 +106,6 @@ def run_exporter(
     if checkpoint.kind.startswith(("sound", "speech")):
         script, settings["sounds"] = SOUND_EXPORTER, write_sounds(work)
     write_probes(probes, memory=usable_memory().total, **settings)
-    variables = {name: os.environ[name] for name in _INHERITED if name in os.environ}
-    variables |= _OFFLINE | dict.fromkeys(("HOME", "USERPROFILE", "TMPDIR", "TEMP"), str(work))
     command = [python, "-I", "-Xutf8", script, checkpoint.kind, source, target, probes]
     limit_s = EXPORT_S + EXPORT_S_PER_GB * size / 1e9
     step, steps = f"converting {repository.spec} to ONNX", work / "step"
@@ -128,9 +117,8 @@ def run_exporter(
         converter.status(step)
 
     runner = dataclasses.replace(converter, status=status)
-    if failure := runner.run(list(map(str, command)), step, log, variables, limit_s):
+    if failure := runner.run(list(map(str, command)), step, log, script_variables(work), limit_s):
         raise P2pfleetError(
             f"{repository.spec} cannot be converted: {failure}.",
-            f"Choose {_another(checkpoint)}, or name an ONNX export of this one. The details are "
-            f"in {log}",
+            f"Choose another model. {checkpoint.example()} The details are in {log}",
         )

@@ -11,6 +11,7 @@ import onnx
 
 from p2pfleet.jobs.convert.quantiser import MOST_UNROUNDED
 
+_INTEGERS = (onnx.TensorProto.UINT8, onnx.TensorProto.INT8)
 _PACKED = {"MatMulNBits": 1, "GatherBlockQuantized": 0}
 """The input that has two weights in a byte. The later ones are its scales and zero points."""
 _PRODUCTS = ("Attention", "Conv", "Einsum", "FusedMatMul", "Gemm", "MatMul", "MoE")
@@ -32,7 +33,7 @@ def left_in_float32(path: Path) -> str:
     tensors |= {one.output[0]: one.attribute[0].t for one in nodes if one.op_type == "Constant"}
     sizes = {name: prod(one.dims) for name, one in tensors.items() if prod(one.dims[1:]) > 1}
     origins, tokens = {name: name for name in sizes}, {"input_ids"}
-    weights = {name for name in sizes if tensors[name].data_type == onnx.TensorProto.UINT8}
+    weights = {name for name in sizes if tensors[name].data_type in _INTEGERS}
     for node in nodes:
         op, inputs = node.op_type, list(node.input)
         read = [origins[name] for name in inputs if name in origins]

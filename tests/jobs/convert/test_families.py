@@ -10,12 +10,14 @@ import numpy as np
 import pytest
 
 from p2pfleet import P2pfleetError
-from p2pfleet.adapters.sandbox.inside.generation.names import LOGITS_FROM
+from p2pfleet.adapters.sandbox.inside.generation.names import ADDED, LOGITS_FROM
 from p2pfleet.adapters.sandbox.inside.generation.sampling import sketch
 from p2pfleet.core.model.decoding import Decoding
+from p2pfleet.core.model.job import WeightBlob
 from p2pfleet.jobs.convert import Converter, checked_export, find_model
 from p2pfleet.jobs.convert.loading import LoadedModel
 from p2pfleet.jobs.convert.loss import PASSAGE
+from p2pfleet.jobs.submit.generation.memory import with_one_cache
 from p2pfleet.jobs.tasks.generate import Generate
 from tests.bench.label_accuracy import loaded as with_choices
 from tests.generation.test_labels import calls  # noqa: F401
@@ -79,6 +81,8 @@ def answer_and_check(model, family, longest=5000):
         np.testing.assert_allclose(checked["sketch"], first["sketch"], atol=5e-4)
         found.append(first)
     assert LOGITS_FROM.encode() in bytes(loaded.graph), "unused logits are not computed"
+    large = with_one_cache(bytes(loaded.graph), [WeightBlob(bytes(32), 2**26)] * 25)
+    assert (ADDED.encode() in large) == (family in TRACED), "a large model needs only one cache"
     return found
 
 

@@ -390,7 +390,7 @@ def test_an_onnx_file_whose_weights_would_stay_in_float32_is_refused(model, prec
     if form == "positions":
         assert rounded(model, precision).exists()
         return
-    with pytest.raises(P2pfleetError, match="stay in float32, such as '(stack|chosen)'"):
+    with pytest.raises(P2pfleetError, match=r"stay in float32, such as '(stack|chosen)'"):
         rounded(model, precision)
 
 
