@@ -70,6 +70,8 @@ def abilities(setup: Setup, download_mb: int = 0, memory_mb: int = 0) -> list[Ab
             f"Skips the project's largest jobs: a unit needs up to {memory_mb:,} MiB of memory, "
             f"and the limit is {setup.unit_mb:,} MiB."
         )
+        if setup.where == "native" and memory_mb < 2 * setup.unit_mb:
+            text += " A language model may still fit, since its weights count only once here."
         found.append(_row("largest", "no", text, "memory"))
     return found
 
