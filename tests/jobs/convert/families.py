@@ -70,6 +70,15 @@ FAMILIES = {
             "original_max_position_embeddings": 8192, "rope_type": "llama3",
         },
     },
+    "Llama-3.1-8B": _COMMON | {
+        "architectures": ["LlamaForCausalLM"], "model_type": "llama", "hidden_size": 256,
+        "max_position_embeddings": 131072, "num_attention_heads": 2, "num_key_value_heads": 1,
+        "rms_norm_eps": 1e-05, "rope_theta": 500000.0, "tie_word_embeddings": False,
+        "rope_scaling": {
+            "factor": 8.0, "high_freq_factor": 4.0, "low_freq_factor": 1.0,
+            "original_max_position_embeddings": 8192, "rope_type": "llama3",
+        },
+    },
     "gemma-3-1b": _SMALL | _TOKENS | {
         "architectures": ["Gemma3ForCausalLM"], "model_type": "gemma3_text", "head_dim": 256,
         "attention_bias": False, "attention_dropout": 0.0, "attn_logit_softcapping": None,
@@ -218,7 +227,7 @@ FAMILIES = {
 }  # fmt: skip
 LONG_TOKENS = {
     "gemma-3-1b": 600, "gemma-3-4b": 1100, "gemma-3n-E2B": 900, "gemma-4-E2B": 900,
-    "Llama-3.2-1B": 8300, "Ministral-3-3B": 16500, "Olmo-3-7B": 4400, "Phi-4-mini": 4400,
+    "Llama-3.1-8B": 8300, "Ministral-3-3B": 16500, "Olmo-3-7B": 4400, "Phi-4-mini": 4400,
     "LFM2-1.2B": 1300, "Qwen3.5-4B": 1300,
 }  # fmt: skip
 """Beyond the length at which the model changes its behaviour; for a hybrid, several chunks."""
@@ -230,6 +239,36 @@ UNUSED_TENSORS = {
     "gemma-4-E2B": {"model.language_model.layers.4.self_attn.k_proj.weight": (256, 96)},
 }
 """Published checkpoints have such tensors, which transformers does not save."""
+SIZES = {
+    "Qwen3-4B": [
+        ("Qwen3", "0.6B", 596, 151936, 1024), ("Qwen3", "4B", 4020, 151936, 2560),
+        ("Qwen3", "8B", 8190, 151936, 4096),
+    ],
+    "Llama-3.2-1B": [("Llama 3.2", "1B", 1240, 128256, 2048)],
+    "Llama-3.1-8B": [("Llama 3.1", "8B", 8030, 128256, 4096)],
+    "gemma-3-1b": [("Gemma 3", "1B", 1000, 262144, 1152)],
+    "gemma-3-4b": [("Gemma 3", "4B", 3880, 262208, 2560)],
+    "Phi-4-mini": [("Phi-4", "mini", 3840, 200064, 3072)],
+    "SmolLM3-3B": [("SmolLM3", "3B", 3080, 128256, 2048)],
+    "granite-4.0-micro": [("Granite 4.0, dense", "micro", 3400, 100352, 2560)],
+    "granite-4.1-3b": [("Granite 4.1", "3B", 3400, 100352, 2560)],
+    "Qwen3.5-4B": [
+        ("Qwen3.5", "0.8B", 750, 248320, 1024), ("Qwen3.5", "4B", 4210, 248320, 2560),
+        ("Qwen3.5", "9B", 8950, 248320, 4096),
+    ],
+    "Qwen3.5-9B-text": [],
+    "Qwen3-VL-4B": [("Qwen3-VL", "4B", 4020, 151936, 2560)],
+    "LFM2-1.2B": [("LFM2", "350M", 354, 65536, 1024), ("LFM2", "1.2B", 1170, 65536, 2048)],
+    "gemma-3n-E2B": [("Gemma 3n", "E2B", 4440, 262400, 2048)],
+    "gemma-4-E2B": [("Gemma 4", "E2B", 4630, 262144, 1536), ("Gemma 4", "E4B", 7460, 262144, 2560)],
+    "Ministral-3-3B": [
+        ("Ministral 3", "3B", 3430, 131072, 3072), ("Ministral 3", "8B", 8490, 131072, 4096),
+    ],
+    "Olmo-3-7B": [("OLMo 3", "7B", 7300, 100278, 4096)],
+    "Qwen3-30B-A3B": [("Qwen3 MoE", "30B-A3B", 30500, 151936, 2048)],
+    "gpt2": [],
+}  # fmt: skip
+"""For the manual: the usual sizes, with millions of weights for text, vocabulary and width."""
 
 
 def _named(architecture, model_type, **settings):
