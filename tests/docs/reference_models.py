@@ -21,7 +21,7 @@ The tests convert these families and compare the results with each model's own l
 often work too, and every conversion is [checked](model-reference.md#how-a-conversion-is-checked).
 
 - **real** means that the named model was downloaded and tried.
-- **tiny** means that only a small model of that architecture was tried, with random weights and a
+- **tiny** means that the tests try only a small model of that kind, with random weights and a
   stand-in tokenizer. Language models were tried beyond their sliding windows.
 
 The memory is what a volunteer must allow for short rows, in GB, at each
@@ -70,10 +70,12 @@ OTHERS_REFUSED = [
 REASONS = {
     "layers keep a state": "the state of its layers cannot be exported",
     "quantised": "even its original is quantised",
+    "cannot be separated": "its language model cannot be separated",
     "answers no text": "it needs a picture",
 }
 NOTES = dict.fromkeys(("CLIP", "SigLIP", "SigLIP 2"), "texts or pictures; the larger tower counts")
 NOTES["Ministral 3"] = "name the version that ends in `-BF16`"
+NOTES["SmolLM3"] = "a benchmark also converts the real weights"
 TASKS = ("generate", "embed", "rerank", "classify", "transcribe")
 
 

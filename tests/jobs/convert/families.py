@@ -135,6 +135,7 @@ FAMILIES = {
     },
     "Qwen3.5-9B-text": _QWEN3_5 | {
         "architectures": ["Qwen3_5ForCausalLM"], "tie_word_embeddings": False,
+        "rope_parameters": {"rope_theta": 10000000, "rope_type": "default"},
     },
     "Qwen3-VL-4B": {
         "architectures": ["Qwen3VLForConditionalGeneration"], "model_type": "qwen3_vl",
@@ -292,6 +293,9 @@ REFUSED = {
     "gpt-oss": (
         _named("GptOssForCausalLM", "gpt_oss", quantization_config={"quant_method": "mxfp4"}),
         "quantised",
+    ),
+    "Llama 3.2 Vision": (
+        _named("MllamaForConditionalGeneration", "mllama", text_config={}), "cannot be separated",
     ),
     "BLIP": (_named("BlipForConditionalGeneration", "blip", text_config={}), "answers no text"),
 }  # fmt: skip

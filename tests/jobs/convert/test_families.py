@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import tempfile
 from types import SimpleNamespace
 
@@ -119,6 +120,14 @@ def test_rounded_weights_pass_the_check_of_the_conversion_and_of_drafts(answers,
     assert fields["precision"] == precision
     assert 0 < fields["loss"]["kl_divergence"] < (0.01 if precision == "int8" else 1)
     assert (b"MatMulNBits" in model.onnx.read_bytes()) == (precision == "int4")
+
+
+def test_an_output_layer_of_its_own_is_used_although_the_configuration_ties_it(answers, tmp_path):
+    changed = shutil.copytree(family := "Qwen3.5-9B-text", tmp_path / "tied")
+    config = FAMILIES[family] | {"tie_word_embeddings": True}
+    (changed / "config.json").write_text(json.dumps(config))
+    found = answer_and_check(find_model(changed, Generate(), Converter()), family)
+    assert [one["tokens"].tolist() for one in found] == [one["tokens"] for one in answers[family]]
 
 
 @pytest.fixture

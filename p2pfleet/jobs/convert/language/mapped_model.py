@@ -17,10 +17,11 @@ from safetensors import safe_open
 from torch.nn import functional
 
 if TYPE_CHECKING:
-    from p2pfleet.jobs.convert import quantiser, text_model
+    from p2pfleet.jobs.convert import quantiser
+    from p2pfleet.jobs.convert.language import text_model
 else:
     import quantiser
-    import text_model
+    from language import text_model
 
 Array = np.ndarray[Any, Any]
 

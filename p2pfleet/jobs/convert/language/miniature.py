@@ -16,9 +16,9 @@ import torch
 import transformers
 
 if TYPE_CHECKING:
-    from p2pfleet.jobs.convert import text_model
+    from p2pfleet.jobs.convert.language import text_model
 else:
-    import text_model
+    from language import text_model
 
 LENGTH_KEYS = (
     "attention_chunk_size", "attention_window_size", "floor_scale", "index_topk",

@@ -18,11 +18,12 @@ import torch
 import transformers
 
 if TYPE_CHECKING:
-    from p2pfleet.jobs.convert import exporter, mapped_model, quantiser
+    from p2pfleet.jobs.convert import exporter, quantiser
+    from p2pfleet.jobs.convert.language import mapped_model
 else:
     import exporter
-    import mapped_model
     import quantiser
+    from language import mapped_model
 
 BUILT_AS = {
     "qwen2_vl_text": "Qwen2ForCausalLM",
@@ -121,6 +122,8 @@ def builder_config(config: Any) -> Any:
     config.architectures = [BUILT_AS.get(config.model_type) or config.architectures[0]]
     if config.architectures[0].endswith("ForCausalLM"):  # a text's three positions are equal
         rope.pop("mrope_section", None)
+    elif config.model_type == "qwen3_5_text":
+        rope.setdefault("mrope_section", [11, 11, 10])  # the default of transformers
     if "sliding_attention" in rope:
         config.rope_local_base_freq = rope["sliding_attention"]["rope_theta"]
         config.rope_parameters = rope["full_attention"]
