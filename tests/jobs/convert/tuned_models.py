@@ -66,7 +66,7 @@ ADAPTERS = {
     "decoder classifier": (QWEN, {"as": "Qwen3ForSequenceClassification", "task_type": "SEQ_CLS"}),
     "pictures": (("ViTModel", VISION), {"as": "ViTForImageClassification",
                  "modules_to_save": ["classifier"], "target_modules": ["v_proj", "projection"]}),
-    "whisper": (WHISPER, {"target_modules": ["q_proj", "v_proj", "conv1"]}),
+    "whisper": (WHISPER, {"target_modules": ["q_proj", "v_proj"]}),
 }  # fmt: skip
 LAYER = "base_model.model.model.layers.0.mlp.up_proj"
 DAMAGE = {
