@@ -125,6 +125,16 @@ def kinds_of(
     return kinds
 
 
+def tower_config(config: Any, kind: str) -> dict[str, Any]:
+    """Return the sizes of one of the ``TOWERS``. config.json leaves out transformers' defaults."""
+    sizes, is_text = {"hidden_size": 768, "num_hidden_layers": 12}, kind == "text encoder"
+    if is_text:
+        is_clip = config["model_type"] == "clip"
+        sizes |= {"hidden_size": 512, "vocab_size": 49_408} if is_clip else {"vocab_size": 32_000}
+    stated = config.get("text_config" if is_text else "vision_config")
+    return sizes | stated if isinstance(stated, dict) else sizes
+
+
 def purpose(name: str, config: Any) -> str:
     """Say what a model is, if it is made for something that no task does with it."""
     for pattern, what in _PURPOSES.items():

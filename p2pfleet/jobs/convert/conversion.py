@@ -26,6 +26,7 @@ from p2pfleet.adapters.models.reading import check_weights
 from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.extras import need, require
+from p2pfleet.jobs.convert.architectures import tower_config
 from p2pfleet.jobs.convert.checked_export import (
     LANGUAGE_MODEL,
     ROUNDING,
@@ -34,7 +35,7 @@ from p2pfleet.jobs.convert.checked_export import (
 )
 from p2pfleet.jobs.convert.checkpoint import Checkpoint, check_published
 from p2pfleet.jobs.convert.environment import Converter
-from p2pfleet.jobs.convert.footprint import Footprint, checkpoint_bytes
+from p2pfleet.jobs.convert.footprint import Footprint, checkpoint_bytes, parameters
 from p2pfleet.jobs.convert.precision import check_precision, converted_bytes, report_loss
 from p2pfleet.jobs.convert.published import is_usable, report_own_export
 from p2pfleet.system.files import cache_folder, replace
@@ -66,7 +67,21 @@ def find_model(
     report_loss(record := _record(found), converter)
     if record.get("precision") in _ROUNDED and record.get("rounding", 1) in range(ROUNDING):
         _report_earlier_rounding(found.onnx.parent, record["precision"], converter)
+    if record.get("precision") in _ROUNDED and found.onnx.is_relative_to(cache_folder()):
+        _report_unrounded(found, record["precision"], converter)
     return found
+
+
+def _report_unrounded(model: ModelSource, precision: str, converter: Converter) -> None:
+    """Releases up to 0.5.0 left a model's experts in float32."""
+    need("models")
+    from p2pfleet.jobs.convert.unrounded import left_in_float32
+
+    if left := cached("unrounded", (), partial(left_in_float32, model.onnx), [model.onnx]):
+        converter.warn(
+            f"{model.name} is larger than {precision} implies: {left}. That does not harm its "
+            "answers."
+        )
 
 
 def _report_earlier_rounding(folder: Path, precision: str, converter: Converter) -> None:
@@ -180,6 +195,8 @@ def convert(
         check_weights(f"The model {repository.spec}", size)
         base = checkpoint.adapter.base if checkpoint.adapter else repository
         footprint = Footprint.of_checkpoint(base, weights, generates, precision)
+        if checkpoint.has_towers:
+            footprint = footprint._replace(weights_bytes=4 * parameters(tower_config(config, kind)))
         converter.announce(footprint._replace(spec=repository.spec))
         merged = size if checkpoint.adapter else 0
         _check_disk(repository.spec, converted_bytes(config, size, stored) + merged // 2)

@@ -64,7 +64,17 @@ def stage_weights(checkpoint: Checkpoint, converter: Converter, work: Path) -> N
             f"and name that folder. The details are in {log}",
         )
     shutil.rmtree(unmerged)
-    shutil.copyfile(source / "config.json", work / "target" / "config.json")
+    _pass_on_changes(repository.fetch("config.json"), work)
+
+
+def _pass_on_changes(original: Path, work: Path) -> None:
+    """Repeat the merger's changes in the target's config.json, which a trial may have rewritten."""
+    source, target = (work / folder / "config.json" for folder in ("source", "target"))
+    old, new, config = (json.loads(one.read_bytes()) for one in (original, source, target))
+    if "text_config" not in config:
+        old, new = (one.get("text_config") or one for one in (old, new))
+    config |= {key: value for key, value in new.items() if value != old.get(key)}
+    target.write_text(json.dumps(config, indent=2), "utf-8")
 
 
 def _check_settings(checkpoint: Checkpoint, model: ModelSource) -> None:

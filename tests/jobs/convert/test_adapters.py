@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import shutil
 
 import pytest
@@ -13,7 +14,7 @@ from p2pfleet.jobs.convert import Converter, find_model, staging
 from p2pfleet.jobs.convert.checkpoint import Checkpoint
 from p2pfleet.jobs.tasks.embed import Embed
 from tests.adapters.models.test_resolving import COMMIT, hub  # noqa: F401
-from tests.jobs.convert.test_checkpoint import TEXT
+from tests.jobs.convert.test_checkpoint import TEXT, config
 from tests.jobs.convert.test_conversion import cache, model  # noqa: F401
 from tests.jobs.convert.test_refusals import LLAMA, WEIGHTS, adapter, publish, quantised
 from tests.jobs.tasks.tiny import write
@@ -74,6 +75,21 @@ def merges(tmp_path, monkeypatch):
     monkeypatch.setattr(staging, "MERGER", tmp_path / "merger.py")
     monkeypatch.setattr(Converter, "peft", lambda *_: tmp_path)
     return lambda: len((tmp_path / "merger.py.runs").read_text())
+
+
+@pytest.mark.usefixtures("model", "merges")
+def test_the_merge_keeps_what_the_trial_wrote_into_the_configuration(tmp_path, cache):  # noqa: F811
+    def multimodal(**text):
+        return config("Gemma3ForConditionalGeneration", "gemma3", text_config=text)
+
+    files = multimodal(vocab_size=8, max_position_embeddings=9000) | TEXT | WEIGHTS | adapter()
+    found = opened(write(tmp_path / "tuned", files))
+    staging.stage_settings(found, cache)
+    write(cache / "target", {"config.json": {"vocab_size": 8, "max_position_embeddings": 512}})
+    write(cache / "source", multimodal(vocab_size=9, max_position_embeddings=9000))  # as merged
+    staging.stage_weights(found, Converter(), cache)
+    written = json.loads((cache / "target" / "config.json").read_bytes())
+    assert written == {"vocab_size": 9, "max_position_embeddings": 512}
 
 
 def folder_of(spec):

@@ -190,3 +190,14 @@ def test_no_weights_are_downloaded_before_a_refusal(hub, tmp_path, monkeypatch, 
 
     assert hub.downloaded == {"config.json"}
     assert not (tmp_path / "ours").exists()
+
+
+@pytest.mark.parametrize(("kind", "size"), [("text encoder", 1.13e9), ("picture encoder", 0.37e9)])
+def test_only_the_chosen_tower_counts_as_the_models_size(tmp_path, monkeypatch, kind, size):
+    """The sizes are those of siglip2-base-patch16-224."""
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "ours"))
+    files = config("SiglipModel", "siglip", text_config={"vocab_size": 256_000}) | TEXT | PICTURES
+    folder, told = write(tmp_path, files | {"model.safetensors": 0}), []
+    with pytest.raises(P2pfleetError, match="not installed"):
+        find_model(folder, Embed(), Converter(announce=told.append), tower=lambda: kind)
+    assert told[0].weights_bytes == pytest.approx(size, rel=0.1)

@@ -9,6 +9,7 @@ import re
 import shutil
 import subprocess
 import sys
+import venv
 import zipfile
 from pathlib import Path
 
@@ -184,6 +185,14 @@ def test_assumed_pooling_is_warned_of_at_every_use(model):
     assert "assumes mean pooling" in run(Embed(), folder, ["red"]).files.assumptions[0]
 
 
+def test_a_cached_conversion_whose_weights_were_not_rounded_is_warned_of(model):
+    first, warnings = find_model(model, Embed(), Converter()), []
+    record = json.loads(first.file(conversion.RECORD).read_bytes())
+    write(first.onnx.parent, {conversion.RECORD: record | {"precision": "int8"}})
+    assert find_model(model, Embed(), Converter(warn=warnings.append)) == first
+    assert "larger than int8 implies: 100%" in warnings[0]
+
+
 def publish_wheel(index, name):
     """Put a package into a folder that pip can read as an index, and return its hash."""
     (index / name).mkdir(parents=True)
@@ -230,6 +239,23 @@ def test_the_environment_is_installed_once_after_asking_and_only_as_pinned(
     python = agreeing.python("m")
     subprocess.run([python, "-I", "-c", f"import exporter, {', '.join(packages)}"], check=True)
     assert Converter().python("m") == python
+
+
+@pytest.mark.long
+def test_peft_is_added_to_an_installed_converter_only_as_pinned(tmp_path, cache, monkeypatch):
+    digest, python = publish_wheel(tmp_path / "pypi", "tuner"), cache / "converter/bin/python"
+    venv.create(python.parents[1], symlinks=True)
+    monkeypatch.setenv("PIP_NO_INDEX", "1")
+    monkeypatch.setenv("PIP_FIND_LINKS", str(tmp_path / "pypi" / "tuner"))
+    monkeypatch.setattr(environment, "PEFT_REQUIREMENTS", pins := tmp_path / "pins.txt")
+    pins.write_text(f"tuner==1 --hash=sha256:{'0' * 64}")
+    for _ in range(2):
+        with pytest.raises(P2pfleetError, match=r"peft.* cannot be installed: .*HASHES"):
+            Converter().peft(python)
+    pins.write_text(f"tuner==1 --hash=sha256:{digest}")
+    assert (Converter().peft(python) / "tuner.py").exists()
+    shutil.rmtree(tmp_path / "pypi")
+    assert (Converter().peft(python) / "tuner.py").exists()
 
 
 @pytest.mark.parametrize("build", ["+cpu", ""], ids=["Linux", "others"])

@@ -11,12 +11,13 @@ from pathlib import Path
 import numpy as np
 import onnx
 import pytest
+import soundfile
 from huggingface_hub import constants
 from PIL import Image
 
 from p2pfleet import P2pfleetError
 from p2pfleet.adapters.models import lora
-from p2pfleet.jobs.convert import Converter, find_model
+from p2pfleet.jobs.convert import Converter, find_model, proof
 from p2pfleet.jobs.tasks.classify import Classify
 from p2pfleet.jobs.tasks.rerank import Rerank
 from tests.jobs.tasks.tiny import run
@@ -74,7 +75,7 @@ def test_a_merged_adapter_equals_pefts_unmerged_one_and_a_damaged_one_is_refused
     model = find_model("decoder classifier", Classify(), Converter())
     assert distance(run(Classify(), model.onnx, TEXTS[:1]).rows, found["decoder classifier"]) < 1e-4
     (answer,) = command("generate", "multimodal", TEXTS[:1], "answer", "--max-tokens", "12")
-    assert answer.strip() == found["multimodal"].strip()
+    assert answer.strip() == found["multimodal"] != found["its base"]
 
 
 def test_the_bases_kept_rows_and_onnx_file_are_not_used_for_its_adapter(library):
@@ -83,6 +84,16 @@ def test_the_bases_kept_rows_and_onnx_file_are_not_used_for_its_adapter(library)
     assert distance(base, tuned) > 0.1
     assert distance(command("embed", f"hf:{name}", TEXTS, "embedding"), base) < 1e-4
     assert distance(command("embed", "tuned", TEXTS, "embedding"), tuned) < 1e-4
+
+
+def test_whisper_transcribes_with_its_adapter(library):
+    file = proof.write_sounds(Path())["speech"]
+    samples = soundfile.read(file)[0].tolist()
+    base, tuned = library("whisper_adapter", model="openai/whisper-tiny", samples=samples)
+    options = "--language", "en", "--no-vad", "--mel-bits", "16"
+    ours = " ".join(command("transcribe", "tuned", [file], "text", *options))
+    print("RESULT", base, "|", tuned, "|", ours)
+    assert ours.split() == tuned.split() != base.split()
 
 
 @pytest.mark.parametrize(

@@ -64,7 +64,7 @@ ADAPTERS = {
     "classifier": (("BertModel", TEXT),
                    {"as": "BertForSequenceClassification", "task_type": "SEQ_CLS"}),
     "decoder classifier": (QWEN, {"as": "Qwen3ForSequenceClassification", "task_type": "SEQ_CLS"}),
-    "pictures": (("ViTModel", VISION), {"as": "ViTForImageClassification",
+    "pictures": (("ViTModel", SMALL | {"image_size": 32}), {"as": "ViTForImageClassification",
                  "modules_to_save": ["classifier"], "target_modules": ["v_proj", "projection"]}),
     "whisper": (WHISPER, {"target_modules": ["q_proj", "v_proj"]}),
 }  # fmt: skip
@@ -108,7 +108,7 @@ def outputs(model):
     torch.manual_seed(0)
     ids = torch.randint(2, 264, (1, 9))
     inputs = {
-        "vit": {"pixel_values": torch.randn(1, 3, 224, 224)},
+        "vit": {"pixel_values": torch.randn(1, 3, 32, 32)},
         "whisper": {"input_features": torch.randn(1, 80, 16), "decoder_input_ids": ids},
     }
     return model.eval()(**inputs.get(model.config.model_type, {"input_ids": ids}))[0]
@@ -147,6 +147,19 @@ def merged(name, base, architecture):
     return source
 
 
+def answer(model, folder):
+    """Give the adapter a tokenizer and a chat template of its own, and answer with them."""
+    pieces = ["<pad>", "<end>", *map(chr, [*range(32, 127), *range(0x400, 0x400 + 167)])]
+    backend = tokenizers.Tokenizer(tokenizers.models.BPE({p: n for n, p in enumerate(pieces)}, []))
+    backend.decoder = tokenizers.decoders.Fuse()
+    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=backend, eos_token=pieces[1])
+    tokenizer.chat_template = "Asked: {{ messages[0].content }} Answer:"
+    tokenizer.save_pretrained(folder)
+    given = tokenizer(f"Asked: {ROWS['text']} Answer:", return_tensors="pt")
+    ids = model.generate(**given, max_new_tokens=12, do_sample=False)[0]
+    return tokenizer.decode(ids[given.input_ids.shape[1] :], skip_special_tokens=True).strip()
+
+
 def adapters():
     """Compare each merge with the unmerged model, and record answers for the tasks."""
     found, merger.SHARD_BYTES = {"distances": {}, "refusals": {}}, 20_000
@@ -155,19 +168,14 @@ def adapters():
         source = merged(name, f"base of {name}", base[0] if base == HYBRID else kind.__name__)
         ours, theirs = outputs(kind.from_pretrained(source, dtype=torch.float32)), outputs(model)
         found["distances"][name] = float((ours - theirs).norm() / theirs.norm())
-        if name in ("decoder classifier", "multimodal"):
-            tokenizer = transformers.AutoTokenizer.from_pretrained(f"base of {name}")
         if name == "decoder classifier":
+            tokenizer = transformers.AutoTokenizer.from_pretrained(f"base of {name}")
             given = tokenizer(ROWS["text"], return_tensors="pt")
             found[name] = model(**given).logits.softmax(1).tolist()
         elif name == "multimodal":
-            tokenizer.chat_template = "Asked: {{ messages[0].content }} Answer:"
-            tokenizer.save_pretrained(name)
-            given = tokenizer(f"Asked: {ROWS['text']} Answer:", return_tensors="pt")
-            ids = model.generate(**given, max_new_tokens=12, do_sample=False)[0]
-            found[name] = tokenizer.decode(
-                ids[given.input_ids.shape[1] :], skip_special_tokens=True
-            )
+            found[name] = answer(model, name)
+            with model.disable_adapter():
+                found["its base"] = answer(model, name)
     for name, change in DAMAGE.items():
         edit(shutil.copytree("plain", name), change)
         try:
@@ -184,6 +192,23 @@ def sentence_adapter():
     model.add_adapter(peft.LoraConfig(task_type="FEATURE_EXTRACTION", init_lora_weights=False))
     model.save("tuned", create_model_card=False)
     return base, model.encode(ROWS["texts"]).tolist()
+
+
+def whisper_adapter():
+    """Return the unmerged model's transcripts without and with an adapter."""
+    torch.manual_seed(0)
+    model = transformers.WhisperForConditionalGeneration.from_pretrained(ROWS["model"])
+    processor = transformers.AutoProcessor.from_pretrained(ROWS["model"])
+    given = processor(ROWS["samples"], sampling_rate=16_000, return_tensors="pt")
+    options = {"target_modules": ["q_proj", "v_proj"], "lora_alpha": 2, "init_lora_weights": False}
+
+    def text():
+        ids = model.generate(**given, language="en", return_timestamps=True)[0]
+        return processor.decode(ids, skip_special_tokens=True)
+
+    base = text()
+    peft.get_peft_model(model, peft.LoraConfig(**options)).eval().save_pretrained("tuned")
+    return base, text()
 
 
 def clip():
