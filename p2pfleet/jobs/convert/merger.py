@@ -39,6 +39,10 @@ TOLERANCE = 1e-4
 _ADAPTER = "adapter_model.safetensors"
 
 
+def _opened(path: Path) -> Any:
+    return safe_open(path, "pt")
+
+
 class Skeleton:
     """A model without weights, which tells where a stored tensor belongs."""
 
@@ -99,7 +103,7 @@ class Merge:
         self._options = json.loads((folder / "adapter_config.json").read_bytes())
         self._skeleton = Skeleton(architecture, source)
         shards = sorted(one for one in folder.glob("*.safetensors") if one.name != _ADAPTER)
-        self._files = {name: one for one in shards for name in safe_open(one, "pt").keys()}  # noqa: SIM118
+        self._files = {name: one for one in shards for name in _opened(one).keys()}  # noqa: SIM118
         self._stored = {self._skeleton.place(name): name for name in self._files}
         self._replaced: dict[str, Any] = {}
         self._layers: dict[str, tuple[str, dict[str, Any]]] = {}
@@ -179,7 +183,7 @@ class Merge:
             yield from ((n, self._unmerged(n).clone()) for n in group if n not in self._layers)
 
     def _read(self, stored: str) -> Any:
-        return safe_open(self._files[stored], "pt").get_tensor(stored)
+        return _opened(self._files[stored]).get_tensor(stored)
 
     def _unmerged(self, name: str) -> Any:
         if name in self._replaced:

@@ -79,10 +79,10 @@ def _pass_on_changes(original: Path, work: Path) -> None:
 
 def _check_settings(checkpoint: Checkpoint, model: ModelSource) -> None:
     """Refuse now what the task would refuse after the download and the conversion."""
+    from p2pfleet.jobs.tasks.chat_pairs import PairTemplate, takes_messages
     from p2pfleet.jobs.tasks.model_config import read_json
     from p2pfleet.jobs.tasks.pictures.config import read_picture_config
     from p2pfleet.jobs.tasks.sentence_modules import check_no_modules
-    from p2pfleet.jobs.tasks.text.chat_pairs import PairTemplate, takes_messages
     from p2pfleet.jobs.tasks.text.config import transformer_config
 
     kind = checkpoint.kind

@@ -9,10 +9,10 @@ from p2pfleet.adapters.inputs.row_index import TaskResults
 from p2pfleet.core.errors import usage_error
 from p2pfleet.jobs.task_options import RerankOptions
 from p2pfleet.jobs.tasks.builder import JobBuilder
+from p2pfleet.jobs.tasks.chat_pairs import ChatPairEncoder, takes_messages
 from p2pfleet.jobs.tasks.class_scores import class_labels, class_logits
 from p2pfleet.jobs.tasks.sentence_modules import activate, check_no_modules, pair_activation
 from p2pfleet.jobs.tasks.task import Task, register
-from p2pfleet.jobs.tasks.text.chat_pairs import ChatPairEncoder, takes_messages
 from p2pfleet.jobs.tasks.text.config import named_prompt
 from p2pfleet.jobs.tasks.text.encoder import TextEncoder
 

@@ -64,7 +64,7 @@ def transformer_config(source: ModelSource, *, chat: bool = False) -> dict[str, 
                     if isinstance(value, dict):
                         value.pop("trust_remote_code", None)  # as sentence-transformers does
                 is_chat = chat and config.get("modality_config") in _FOR_CHAT["modality_config"]
-                known = _TRANSFORMER_FIELDS | _FOR_CHAT if is_chat else _TRANSFORMER_FIELDS
+                known = {**_TRANSFORMER_FIELDS, **_FOR_CHAT} if is_chat else _TRANSFORMER_FIELDS
                 check_fields(source, name, config, known)
                 return dict(config)
     return {}
