@@ -75,6 +75,12 @@ def change(path, **values):
     path.write_text(json.dumps(json.loads(path.read_bytes()) | values))
 
 
+def fill_vocabulary(path, size):
+    model = json.loads(path.read_bytes())["model"]
+    model["vocab"] |= {f"word{number}": number for number in range(len(model["vocab"]), size)}
+    change(path, model=model)
+
+
 def write_checkpoint(config, folder, python):
     """Write random weights, with the tokenizer of a small published model."""
     is_whisper = "num_mel_bins" in config
@@ -91,6 +97,7 @@ def write_checkpoint(config, folder, python):
     else:
         (folder / "config.json").write_text(json.dumps(config))
         change(folder / "tokenizer_config.json", tokenizer_class="PreTrainedTokenizerFast")
+        fill_vocabulary(folder / "tokenizer.json", config["vocab_size"])
     subprocess.run([python, "-m", "tests.bench.random_weights", folder], check=True)
 
 

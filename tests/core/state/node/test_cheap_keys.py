@@ -10,6 +10,7 @@ import pytest
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.ids import Digest, JobId, PeerId, cid_from_sha256, cid_of
+from p2pfleet.core.model.job import RunOptions, WeightBlob
 from p2pfleet.core.rules import custody as rule
 from p2pfleet.core.rules.shards import meeting_key
 from p2pfleet.core.state.job import frames as logs
@@ -323,6 +324,15 @@ def test_the_publisher_with_most_model_bytes_makes_room_and_loses_no_output(coun
     assert joined(bench) == [*(job for job in flood if job != shut.job), honest]
     close(bench, honest)
     assert shut.job in {one.job for one in only(ef.OpenJob, bench.wait(RETRY_MS))}
+
+
+def test_weights_above_the_limit_leave_room_for_the_next_part_only() -> None:
+    bench, parts = disk(), []
+    for name, weights in ("a", b"1"), ("b", b"1"), ("c", b"2"):
+        parts.append(job := offer(bench, PAULA, 30, name))
+        bench.node.jobs[job].options = RunOptions(weights=(WeightBlob(weights * 32, 1_100),))
+        deliver(bench, job)
+    assert joined(bench) == parts[:2]
 
 
 def test_idle_jobs_make_room_for_a_larger_model_and_do_not_take_it_back() -> None:
