@@ -32,7 +32,7 @@ _FORMATS = {
     r"(pytorch_model[^/]*\.bin|\.pth?|\.ckpt|\.pkl)$": "a pickle; loading one can run any code",
     r"\.nemo$": "the format of NeMo",
     r"\.safetensors$": "safetensors under another name or in a subfolder",
-    r"(?<!training_args)\.(bin|h5|keras|msgpack|npz|tflite)$": "another library's format",
+    r"(?<!training_args)\.(bin|h5|keras|msgpack|tflite)$": "another library's format",
 }
 _SHOWN_CHOICES = 30
 
