@@ -83,6 +83,8 @@ def build(library: mapped_model.MappedModel, source: Path) -> tuple[Any, dict[st
         pass
 
     config, folder = builder_config(library.model.config), tempfile.mkdtemp()
+    if not library.is_tied():  # transformers goes by the weights, and the builder by this setting
+        config.tie_word_embeddings = False
     details = {"extra_kwargs": {}, "hf_name": str(source), "hf_config": config}
     methods: dict[str, Any] = {"make_initializer": initializer, "save_model": save}
     methods |= dict.fromkeys(("make_genai_config", "save_processing"), nothing)

@@ -101,6 +101,11 @@ class MappedModel:
         """Return the tensor that ``weight`` stands for."""
         return self._stored.get(weight.data_ptr(), (weight,))[0]
 
+    def is_tied(self) -> bool:
+        """Whether the output layer has the values of the embedding."""
+        layers = self.model.get_input_embeddings(), self.model.get_output_embeddings()
+        return quantiser.is_tied(*(as_array(self.stored(one.weight)) for one in layers))
+
     @contextmanager
     def with_stored_weights(self) -> Iterator[Any]:
         """Give the model with its mapped matrices, to read them and not to run it."""
@@ -135,8 +140,7 @@ class MappedModel:
         """Return a context in which the model runs. Each table that ``ids`` index is rounded."""
         table = self.model.get_input_embeddings().weight
         head = self.model.get_output_embeddings().weight
-        is_tied = quantiser.is_tied(as_array(self.stored(table)), as_array(self.stored(head)))
-        embedding = rounding.of_product(head.shape, len(table)) if is_tied else rounding
+        embedding = rounding.of_product(head.shape, len(table)) if self.is_tied() else rounding
 
         def product(given: Any, weight: Any, bias: Any = None) -> Any:
             rows = as_array(self.stored(weight))
