@@ -101,6 +101,7 @@ class Record(msgspec.Struct, frozen=True):
         reused: The rows that had a settled result when the latest run read them.
         runs: How many commands or calls have worked on it.
         removed: It only lists the jobs that other tasks still need.
+        postponed: The long rows that are left for a further pass. Their errors say so.
     """
 
     name: str
@@ -121,6 +122,7 @@ class Record(msgspec.Struct, frozen=True):
     reused: int = 0
     runs: int = 0
     removed: bool = False
+    postponed: int = 0
 
     @classmethod
     def read(cls, notes: Path, task: str) -> Record | None:
@@ -170,6 +172,10 @@ class Record(msgspec.Struct, frozen=True):
     def is_held(self) -> bool:
         """Whether its client is still there. No other may then continue it."""
         return is_locked(self.preparer)
+
+    def lacks_long_rows(self) -> bool:
+        """Whether its client has gone without publishing them."""
+        return self.postponed > 0 and not self.is_held()
 
     def is_resumable(self) -> bool:
         """Whether another client may continue it."""

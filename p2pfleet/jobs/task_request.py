@@ -127,8 +127,9 @@ def start_task(
     options = {name: getattr(task, name) for name in declared} | {"precision": source.precision}
     run = Run(task.kind, os.fsencode(data_dir), hashed(options))
     reusable = EarlierRows(run, folders if request.resume else (), output)
-    parts = Preparation(request, source.items, folder, progress, source.state.changes, reusable)
-    parts.long_rows.postpones = in_parts(request) and not (detached or dry_run or origin.once)
+    parts = Preparation(request, source.items, folder, progress, source.state, reusable)
+    parts.long_rows.postpones = in_parts(request) and not (detached or origin.once)
+    parts.long_rows.estimates = dry_run
     searched = [data_dir, *(one.path for one in folders)]
     dates, keyless = partial(nearest_mark, searched, origin.paths), False
 
@@ -166,7 +167,8 @@ def start_task(
         into = folder if parts.passes == 1 else folder / f"pass-{parts.passes}"
         with os_errors_explained(into):
             into.mkdir(exist_ok=True)
-        with source.state.copying(into, large=not (dry_run or source.limit)):
+        large = not (dry_run or source.limit)
+        with source.state.copying(into, large, lambda: parts.long_rows.waiting):
             return prepare_task(
                 task, found, source.items, into, count, unfinished=unfinished, sheet=source.sheet,
                 header=source.header, limit=source.limit, state=source.state,

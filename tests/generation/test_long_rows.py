@@ -116,7 +116,26 @@ def test_long_rows_are_published_after_the_others_and_keep_their_places(tmp_path
                 assert [
                     [*one.tokens] for one in client.generate(folder, given, max_tokens=3)
                 ] == right
-        jobs = net.owner.client.call("jobs")
+            jobs = net.owner.client.call("jobs")
+
+            # An autosave changes nothing, and an interruption is not shown as a success.
+            (table := tmp_path / "in.csv").write_text("\n".join(["prompt", *rows]))
+            next_pass = long_rows.LongRows.next_pass
+            monkeypatch.setattr(
+                long_rows.LongRows,
+                "next_pass",
+                lambda one: table.write_text("x") and next_pass(one),
+            )
+            assert [[*one.tokens] for one in client.generate(folder, table, max_tokens=3)] == right
+            monkeypatch.setattr(long_rows.LongRows, "next_pass", lambda _: 1 / 0)
+            with pytest.raises(ZeroDivisionError):
+                client.generate(folder, rows, max_tokens=3)
+        (left,) = (one for one in net.owner.client.call("jobs") if one["state"] != "completed")
+        assert (left["state"], left["postponed"]) == ("interrupted", 4)
+        options = "--data-dir", place[1], "--json"
+        done = p2pfleet("job", "results", left["id"], "--output", tmp_path / "out.csv", *options)
+        assert (done.returncode, json.loads(done.stdout)["rows"]) == (1, {"total": 9, "failed": 4})
+        assert p2pfleet("verify", tmp_path / "out.csv", *options).returncode == 0
         parts = [[one["units"] for one in job.get("parts") or [job]] for job in jobs]
         assert sorted(parts) == [[5, 2, 1], [8]]
         assert [wrong for agreed, wrong in net.records().values() if agreed] == [0]

@@ -390,5 +390,4 @@ def finish(output: Output, found: JobView, asked: Submission, made: Outcome) -> 
         output.note(f"to try the {which} {noun or 'unit'}s again: {retry}")
     output.result(document, [])
     no_row = saved is not None and saved.rows is not None and saved.rows[0] == saved.rows[1]
-    left = asked.task is not None and asked.task.long_rows.waiting
-    return ExitCode.OK if succeeded(whole) and not (no_row or left) else ExitCode.FAILED
+    return ExitCode.OK if succeeded(whole) and not no_row else ExitCode.FAILED

@@ -113,7 +113,7 @@ def verify_command(results: Path, place: DataDir | None, publisher: str | None =
 def succeeded(job: JobView) -> bool:
     """Return whether every unit has a result, in the job or in its retries."""
     job = with_retries(job)
-    if not job.get("prepared", True):
+    if not job.get("prepared", True) or job.get("postponed"):
         return False
     if not job["counted"]:
         return job["state"] == "completed"

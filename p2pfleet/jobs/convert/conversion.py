@@ -228,11 +228,11 @@ def _report_choices(checkpoint: Checkpoint, converter: Converter) -> None:
             )
     elif adapter.base is adapter.repository:
         converter.note(
-            f"the LoRA adapter in {spec} is merged into the weights beside it. If they include it "
+            f"the LoRA adapter in {spec} is merged with the weights beside it. If they include it "
             "already, name a folder without the adapter's files."
         )
     else:
-        converter.note(f"the LoRA adapter {spec} is merged into {adapter.base.spec}.")
+        converter.note(f"the LoRA adapter {spec} is merged into a copy of {adapter.base.spec}.")
 
 
 def _revision(checkpoint: Checkpoint) -> str:

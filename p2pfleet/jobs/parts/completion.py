@@ -86,7 +86,8 @@ async def _publish_long_rows(
         warn(f"{left}, because the input has changed. Run the task again.")
         return None
     waiting, count = task.long_rows.found, task.long_rows.next_pass()
-    note(f"the shorter prompts are done; publishing {counted(count, 'long prompt')}")
+    longest = sorted(waiting)[count - 1]
+    note(f"going on with {counted(count, 'long prompt')} of up to {longest:,} tokens")
     try:
         return await task.read_again(link, view.get("reused", 0), count <= FIRST_PART_ANSWERS)
     except P2pfleetError as error:

@@ -254,7 +254,8 @@ class JobGroups:
         look = self._view if len(parts) > 1 else self._outcomes.view
         views = [*map(look, parts), *(self._outcomes.view(retry.id) for retry in retries)]
         signed = [self._outcomes.signed(one) for one in (*parts, *(one.id for one in retries))]
-        state = record, views, [(len(one.void), len(one.single)) for one in signed]
+        left = record is not None and record.lacks_long_rows()
+        state = record, left, views, [(len(one.void), len(one.single)) for one in signed]
         if (known := self._used.get(job)) and known[0] == state:
             return known[1].copy()
         if self.usage(job) is not None or any(one.void for one in signed):

@@ -21,7 +21,7 @@ FIND_ROWS = ControlMethod[list[Found | str]]("find_rows")
 STORE_ROWS = ControlMethod[str]("store_rows")
 
 
-class PartInfo(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class PartInfo(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """What a client says about the segment of its input that it submits.
 
     Attributes:
@@ -36,6 +36,7 @@ class PartInfo(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         sources: What the row index refers to: each a job, or the job of a segment with that number.
         repeats: As in ``Usage``, for the rows so far.
         reused: How many of the rows so far had a settled result.
+        postponed: The long rows that are left for a further pass.
     """
 
     number: Annotated[int, msgspec.Meta(ge=0)]
@@ -50,6 +51,7 @@ class PartInfo(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     sources: tuple[JobText | int, ...] = ()
     repeats: tuple[tuple[int, int], ...] = ()
     reused: int = 0
+    postponed: int = 0
 
 
 def part_name(task: str, number: int) -> str:

@@ -29,6 +29,7 @@ from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.jobs.task_record import Origin
 from p2pfleet.jobs.tasks import PreparedTask
+from p2pfleet.jobs.tasks.input_state import InputState
 from p2pfleet.jobs.tasks.long_rows import LongRows
 from p2pfleet.jobs.tasks.row_keys import ModelKey
 from p2pfleet.ports.control import ControlMethod, Link
@@ -71,7 +72,7 @@ class Preparation:
         source: The user's input.
         folder: Where ``build`` writes.
         progress: Called with the rows read until the first part is ready. It may raise.
-        changes: Says how the input differs from what was read.
+        state: What was read of the input.
         earlier: Finds the rows that need no computing.
 
     Attributes:
@@ -91,7 +92,7 @@ class Preparation:
         source: object,
         folder: Path,
         progress: Callable[[int], None],
-        changes: Callable[[], list[str]],
+        state: InputState,
         earlier: EarlierRows,
     ) -> None:
         self.earlier, self.long_rows, self.whole = earlier, LongRows(), False
@@ -100,7 +101,7 @@ class Preparation:
         self._taken, self._stopping = threading.Semaphore(0), False
         self.read, self.part_items, self.submitted = 0, 0, False
         self._told: set[str] = set()
-        self.passes, self._changes, self._reused = 0, changes, 0
+        self.passes, self._state, self._reused = 0, state, 0
         self._held = ExitStack()
         self.origin, self._progress = Origin(), progress
         self.model: ModelKey | None = None
@@ -132,7 +133,7 @@ class Preparation:
 
     async def can_read_again(self) -> bool:
         """Whether a further pass over the input would give the same rows."""
-        return not self.origin.once and not await trio.to_thread.run_sync(self._changes)
+        return not self.origin.once and await trio.to_thread.run_sync(self._state.is_repeatable)
 
     async def read_again(self, link: Link, reused: int, whole: bool = False) -> SubmitReply:
         """Begin a pass that publishes the rows without a result. Call :meth:`alongside` next.
@@ -194,6 +195,8 @@ class Preparation:
             self._taken.release()
             self._held.close()
             self._thread.join(STOP_S)
+            if not self._thread.is_alive():
+                self._state.close()
 
     def _run(self, build: Build) -> None:
         def count(rows: int) -> None:
@@ -245,6 +248,7 @@ class Preparation:
             number, part.last, part.count, self.source, lock, task, part.expected, self.origin,
             str(part.keys.absolute()) if part.keys else "", part.sources, part.repeats,
             min(part.reused, self._reused) if again else part.reused,
+            self.long_rows.waiting if part.last else 0,
         )  # fmt: skip
         if self.model is not None:
             await trio.to_thread.run_sync(self.model.check)

@@ -359,7 +359,7 @@ class TaskPublisher:
             source=place.source, origin=place.origin, terms=terms_hash(request),
             preparer=place.preparer, preparing=not place.last, prepared=place.last,
             expected=place.expected or record.expected, repeats=dict(place.repeats),
-            reused=place.reused,
+            reused=place.reused, postponed=place.postponed,
         )  # fmt: skip
         await self._records.keep(record)
         return record

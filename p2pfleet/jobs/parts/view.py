@@ -70,7 +70,7 @@ def task_view(
 ) -> JobView:
     """Merge the ``views`` of the parts, each published ``delays_s`` after the first own one."""
     reused = {"reused": record.reused} if record.reused else {}
-    if record.prepared and len(views) == 1 and record.usage is None:
+    if record.prepared and len(views) == 1 and record.usage is None and not record.postponed:
         return cast("JobView", {**views[0], "name": record.name, **reused})
     preparing = record.preparing and not record.cancelled and record.is_held()
     active = [view for view in views if view["state"] == "active"]
@@ -83,6 +83,11 @@ def task_view(
         state = "cancelled"
     elif not record.prepared:
         state = INTERRUPTED
+    elif state == "completed" and record.lacks_long_rows():
+        state = INTERRUPTED
+        reason = (
+            "its long rows were not published; the command that published the job computes them"
+        )
     if not record.prepared and not preparing:
         reason = f"only the first {record.rows:,} rows of the input were published"
         then = "computes the missing rows" if record.cancelled or record.closed else "continues it"
@@ -126,6 +131,8 @@ def task_view(
         "prepared": record.prepared,
         "preparing": preparing,
     }
+    if record.postponed:
+        merged["postponed"] = record.postponed
     if record.expected is not None and not record.prepared:
         left = max(0, record.expected.rows - record.rows)
         merged["unpublished"] = {"rows": left, "exact": record.expected.exact}

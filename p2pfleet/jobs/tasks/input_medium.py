@@ -79,7 +79,7 @@ def input_medium(
 
 def _are_pictures(items: Sequence[object]) -> bool:
     """Whether one item certainly is a picture, or half of them look like the names of pictures."""
-    like_names = 0
+    like_names, items = 0, [item for item in items if not is_missing(item)]
     for item in items:
         if not isinstance(item, str | os.PathLike):
             if isinstance(item, bytes) or hasattr(item, "getexif") or getattr(item, "ndim", 0) > 1:
@@ -87,8 +87,6 @@ def _are_pictures(items: Sequence[object]) -> bool:
             continue
         name = os.fsdecode(item).strip()
         has_suffix, exists = name.lower().endswith(PICTURES.suffixes), os.path.isfile(name)
-        if has_suffix and exists:
-            return True
         like_names += bool(has_suffix or _ADDRESS.fullmatch(name) or (exists and _is_binary(name)))
     return 2 * like_names >= len(items) > 0
 

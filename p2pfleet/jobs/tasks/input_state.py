@@ -6,7 +6,7 @@ import json
 import os
 import zlib
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from itertools import islice
 from pathlib import Path
@@ -60,24 +60,46 @@ class InputState:
     def __init__(self) -> None:
         self.left_out = ""
         self.output: Path | None = None
-        self._copies: tuple[ExitStack, Path, bool] | None = None
+        self._copies: tuple[Path, bool] | None = None
+        self._table: Path | InputFile | None = None
+        self._closing = ExitStack()
         self._listed: tuple[object, Listing, int | None] | None = None
         self._states: list[bytes] = []  # compressed, since there may be millions of files
 
     @contextmanager
-    def copying(self, folder: Path, large: bool) -> Iterator[None]:
-        """Within the block, a table is read from a :class:`Snapshot` in ``folder``."""
-        with ExitStack() as held:
-            self._copies = held, folder, large
+    def copying(
+        self, folder: Path, large: bool, again: Callable[[], object] = bool
+    ) -> Iterator[None]:
+        """Within the block, a table is read from a :class:`Snapshot` in ``folder``.
+
+        If the table will be read ``again``, that stays for the next block, or until :meth:`close`.
+        """
+        self._copies = folder, large
+        with ExitStack() as ending:
+            ending.callback(self.close)
             yield
+            if again():
+                ending.pop_all()
+
+    def close(self) -> None:
+        """Delete the table's copy."""
+        self._table = None
+        self._closing.close()
+
+    def is_repeatable(self) -> bool:
+        """Whether a further pass would read the same rows. Blocks."""
+        return self._table is not None or not self.changes()
 
     def pin(self, source: object, medium: Medium, limit: int | None, by_column: bool) -> object:
         """Return a source for ``read_source`` that gives the same rows each time."""
+        if self._table is not None:
+            return self._table
         found = resolved(source, medium, by_column, self.output)
         if isinstance(found, Listing):
             self._listed, found.hold = (source, found, limit), self._held
         elif isinstance(found, Path) and self._copies:
-            return self._copies[0].enter_context(self._held(found))
+            self._table = self._closing.enter_context(self._held(found))
+            return self._table
         return found
 
     @contextmanager
@@ -85,7 +107,7 @@ class InputState:
         if self._copies is None:
             yield table
             return
-        with closing(Snapshot(table, *self._copies[1:])) as snapshot:
+        with closing(Snapshot(table, *self._copies)) as snapshot:
             self._add([(str(table), snapshot.state)])
             yield snapshot.file
 

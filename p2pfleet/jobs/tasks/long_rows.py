@@ -33,11 +33,13 @@ class LongRows:
 
     Attributes:
         postpones: Whether the caller can make a further pass.
+        estimates: This is a dry run, whose estimate includes the long rows.
         most: The longest usual row; 0 until the first rows have decided it.
         found: The lengths of the longer ones that have no result.
     """
 
     postpones: bool = False
+    estimates: bool = False
     most: int = 0
     found: list[int] = field(default_factory=list)
 
@@ -46,11 +48,11 @@ class LongRows:
         """The number of rows that need a further pass."""
         return len(self.found) if self.postpones else 0
 
-    def fault(self, tokens: int) -> Postponed | None:
-        """Take the length of a row without a result; return its error if this pass leaves it."""
+    def fault(self, tokens: int, rows: int) -> Postponed | None:
+        """Take the length of equal ``rows`` without a result; return their error if they wait."""
         if tokens > self.most:
-            self.found.append(tokens)
-        if tokens <= self.most or not self.postpones:
+            self.found += [tokens] * rows
+        if tokens <= self.most or self.estimates or not self.postpones:
             return None
         return Postponed(
             f"with up to {tokens:,} tokens it needs more memory than the other rows, so it was "

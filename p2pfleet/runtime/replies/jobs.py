@@ -250,6 +250,7 @@ class JobView(CoreView, total=False):
     has ``parts``. It is ``prepared`` once they have all rows of its input, and ``preparing`` while
     a client may publish more of them. Until then, ``unpublished`` counts the other rows, if the
     size of the input is known. ``reused`` counts the rows that had a result from an earlier run.
+    ``postponed`` counts the long rows that are published after all others have ended.
 
     A retried job lists its ``retries``. Its counts stay its own, and ``with_retries`` has the
     fields that differ for all of them together.
@@ -266,6 +267,7 @@ class JobView(CoreView, total=False):
     unpublished: UnpublishedView
     outlook: OutlookView
     reused: int
+    postponed: int
     weighted: bool
     withdrawn: int
     caught: list[str]

@@ -44,7 +44,7 @@ def source(items):
         (pd.Series(["photos/a.png"]), None, "picture"), (["lost.JPG"], None, "picture"),
         (pa.table({"image": [{"bytes": b"x"}]}), None, "picture"),
         (pa.table({"url": ["https://example.org/1?size=2"]}), None, "picture"),
-        (["a cat", "a dog", "photos/a.png"], None, "picture"),
+        (["a cat", "a dog", "photos/a.png"], None, "text"),
         ("texts", None, "text"), ("texts/a.txt", None, "text"), ("texts/*.txt", None, "text"),
         ("photos/both.csv", "caption", "text"), ("labels.csv", None, "text"),
         (["a cat", "a dog", "File: dog.jpg", 3], None, "text"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
@@ -164,9 +165,13 @@ class UnitWriter:
             job.long_rows.most = job.long_rows.most or usual_tokens([one.tokens for one in units])
         limits = [unit.unlimited for unit in units]
         keys = job.look_up([unit.key for unit in units], len(units), limits)
-        later = {}
+        later, uses = {}, Counter[bytes]()
+        for key, rows in zip(
+            keys, (n for one, n in answers if isinstance(one, _Unit)), strict=True
+        ):
+            uses[key] += rows
         for at in job.places.missing(keys):
-            later[keys[at]] = job.long_rows.fault(units[at].tokens)
+            later[keys[at]] = job.long_rows.fault(units[at].tokens, uses[keys[at]])
             if later[keys[at]] is None:
                 job.places.add([keys[at]], job.add_unit(units[at].bundle), limits[at])
         places, each = list[RowLocation](), iter(keys)
@@ -195,6 +200,8 @@ class UnitWriter:
             effect = "so they are computed after the others"
             if not job.long_rows.postpones:
                 effect = "so the rows that are published with them may find fewer volunteers"
+            elif job.long_rows.estimates:
+                effect += ". This estimate assumes that memory for all"
             job.notes.append(
                 f"{len(long):,} of the prompts can reach more than {job.long_rows.most:,} tokens "
                 f"(up to {max(long):,}). Such prompts need more memory, {effect}"

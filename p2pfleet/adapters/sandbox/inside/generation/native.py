@@ -51,7 +51,10 @@ class NativeEngine:
 
     def in_place(self, buffers: Sequence[Any], rows: int) -> Step:
         session, layout = self._model.session, self.layout
-        binding = session.io_binding()
+        binding, options = session.io_binding(), ort.RunOptions()
+        if len(buffers[0]) < rows:
+            # A tree with states. The arena doubles for its paths, and would starve the next call.
+            options.add_run_config_entry("memory.enable_memory_arena_shrinkage", "cpu:0")
         binding.bind_output("logits")
         for one, name, buffer in zip(layout.caches, layout.outputs[1:], buffers, strict=True):
             value = ort.OrtValue.ortvalue_from_numpy(buffer[:rows])
@@ -62,7 +65,7 @@ class NativeEngine:
             for name, array in feeds.items():
                 # bind_cpu_input does not know the inputs that have a default.
                 binding.bind_ortvalue_input(name, ort.OrtValue.ortvalue_from_numpy(array))
-            session.run_with_iobinding(binding)
+            session.run_with_iobinding(binding, options)
             logits: Array = binding.get_outputs()[0].numpy()
             return logits
 

@@ -13,7 +13,7 @@ from ..units import ModelError
 from .answer import Answer
 from .engine import Engine
 from .loop import FEW_LOGITS_ROWS, SAVED_STATES, common_length
-from .state_tree import SPARE_STATES, StateTree
+from .state_tree import LEAST_STATES, StateTree
 from .tree_cache import Request, TreeCache
 
 CALL_TOKENS, LARGE_CALL_TOKENS, LEAST_CALL_TOKENS = 192, 512, 32
@@ -47,7 +47,7 @@ class Packer:
         self._in_time = 0
         self._spare = tokens - max(0, min(self.slots, (CALLS_CACHED + 1) * self._most))
         if state and self.slots > 0:
-            states = max(SPARE_STATES + 1, min(STATES_MAX, int(tokens * STATES_SHARE / state)))
+            states = max(LEAST_STATES, min(STATES_MAX, int(tokens * STATES_SHARE / state)))
             self.cache = StateTree(engine, states)
             self._spare -= states * state
 
@@ -107,7 +107,7 @@ class Packer:
         try:
             replies = self.cache.call(requests, new, rows, self.slots)
         except Exception:
-            self.cache.clear()
+            self.cache.shrink()
             self._most //= 2
             return [0] * len(answers)
         token_ms = max(1, clock_ns() - began_ns) / 1e6 / sum(one.tokens for one in replies)

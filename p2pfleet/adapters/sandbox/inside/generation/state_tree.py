@@ -7,8 +7,10 @@ can therefore continue only from a token whose states were saved.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import mmap
+from collections.abc import Sequence
 from itertools import pairwise
+from math import prod
 
 import numpy as np
 
@@ -19,12 +21,12 @@ from .names import KEPT, LENGTHS, PATHS, PLACES, STARTS
 from .sampling import Array
 from .tree_cache import ROOT, Call, Reply, Request, TreeCache
 
-SPARE_STATES = 2
-"""Beside one for each text: after the shared prefix, and where the call cuts a draft short."""
-PATHS_A_STATE = 6
+LEAST_STATES = 3
+"""After a text, after the shared prefix, and where a call cuts a draft short."""
+PATHS_A_STATE = 4
 """A path holds the state of one layer at a time, which is a small part of a text's states."""
-PADDED_TOKENS = 4
-"""The paths, padded to the longest, have at most about so many times the tokens of a full call."""
+PADDING_TOKENS = 256
+"""The most padded or repeated tokens in the paths. More would cost as much as a further call."""
 
 
 class _Paths(Call):
@@ -33,7 +35,6 @@ class _Paths(Call):
     def __init__(self, first: int, new: int, total: int, most: int) -> None:
         super().__init__({}, first, new, total)
         self.leaves: set[int] = set()
-        self._depths: dict[int, int] = {}
         self._most, self._longest = most, 0
 
     def keep(self, slots: Sequence[int]) -> bool:
@@ -50,25 +51,24 @@ class _Paths(Call):
             found.append(self.parents[found[-1]])
         return found[::-1]
 
-    def _add(self, parent: int, token: int) -> int | None:
-        depth = self._depths.get(parent, 0) + 1
-        count, longest = len(self.leaves) + (parent not in self.leaves), max(self._longest, depth)
-        if count > self._most or count * longest > PADDED_TOKENS * self._new_max:
-            return None
-        if (slot := super()._add(parent, token)) is not None:
-            self.leaves.discard(parent)
-            self.leaves.add(slot)
-            self._depths[slot], self._longest = depth, longest
-        return slot
-
-    def read(self, slot: int, tokens: Iterable[int]) -> list[int]:
+    def read(self, slot: int, tokens: Tokens) -> list[int]:
         """Return the slots of as many ``tokens`` after ``slot`` as the limits allow."""
-        found = [slot]
-        for token in tokens:
-            if (new := self.compute(found[-1], token)) is None:
+        found: list[int] = []
+        while len(found) < len(tokens) and (slot, tokens[len(found)]) in self.slots:
+            found.append(slot := self.slots[slot, tokens[len(found)]])
+        rest = tokens[len(found) :][: self._new_max - len(self.tokens)]
+        count = len(self.leaves) + (slot not in self.leaves)
+        longest = max(self._longest, len(self.path(slot)) - 1 + len(rest))
+        if count > self._most or count * longest - len(self.tokens) - len(rest) > PADDING_TOKENS:
+            return found
+        for token in rest:
+            if (new := self._add(slot, token)) is None:
                 break
-            found.append(new)
-        return found[1:]
+            self.leaves.discard(slot)
+            self.leaves.add(new)
+            found.append(slot := new)
+            self._longest = longest
+        return found
 
 
 class StateTree(TreeCache):
@@ -87,6 +87,11 @@ class StateTree(TreeCache):
         self._prefix: Tokens = ()
         self._previous: Tokens = ()
         self._feeds: dict[str, Array] = {}
+
+    def shrink(self) -> None:
+        """Forget all texts, and save half as many from now on."""
+        self.clear()
+        self._most = max(LEAST_STATES, self._most // 2)
 
     def past(self, text: Sequence[int]) -> list[Array]:
         """Return the cache and the states of the longest saved beginning of ``text``."""
@@ -111,7 +116,7 @@ class StateTree(TreeCache):
             others = {*starts[:number], *starts[number + 1 :]} - {(), self._prefix}
             if not call.keep(slots):
                 starts[number] = ()
-            elif grow and wanted and (not before or len(others) + SPARE_STATES < self._most):
+            elif grow and wanted and (not before or len(others) + 1 < self._most):
                 slots = slots + call.read(slots[-1], text[len(start) :])
                 starts[number] = read = text[: len(slots) - 1]
                 known[read], grow, advanced = slots, read == text, advanced or read != start
@@ -155,8 +160,8 @@ class StateTree(TreeCache):
             rows[ROOT] = len(rows)
         count = max(len(rows), len(kept))
         for at, old in enumerate(self._states):
-            self._states[at] = np.zeros((count, *old.shape[1:]), old.dtype)
-            self._states[at][: len(self._saved)] = old[: len(self._saved)]
+            self._states[at] = old if count <= len(old) else _grown(old, count)
+            self._states[at][len(self._saved) : count] = 0
         table = np.full((len(paths), max(map(len, paths)) - 1), -1, np.int64)
         for number, (_, *slots) in enumerate(paths):
             table[number, : len(slots)] = np.array(slots) - call.first
@@ -173,5 +178,14 @@ class StateTree(TreeCache):
         self._saved = {text: [moved[slot] for slot in slots] for text, slots in kept.items()}
 
     def _logits(self, feeds: dict[str, Array]) -> Array:
-        step = self.engine.in_place([*self._buffers, *self._states], len(self._states[0]))
+        step = self.engine.in_place([*self._buffers, *self._states], len(self._feeds[KEPT]))
         return step(feeds | self._feeds)
+
+
+def _grown(states: Array, rows: int) -> Array:
+    """Return a copy with more rows, outside the heap, whose gaps count against the memory limit."""
+    shape = rows, *states.shape[1:]
+    memory = mmap.mmap(-1, prod(shape) * states.itemsize, access=mmap.ACCESS_COPY)
+    found: Array = np.ndarray(shape, states.dtype, memory)
+    found[: len(states)] = states
+    return found

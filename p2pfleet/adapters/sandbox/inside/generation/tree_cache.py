@@ -84,6 +84,10 @@ class TreeCache:
         self._slots: dict[tuple[int, int], int] = {}  # by parent and token
         self._buffers: list[Array] = []
 
+    def shrink(self) -> None:
+        """Free the memory after a failed call."""
+        self.clear()
+
     def past(self, text: Sequence[int]) -> list[Array]:
         """Return the cache of as much of ``text`` as is here, in the form of a single text."""
         path = [ROOT]
