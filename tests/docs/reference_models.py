@@ -58,6 +58,7 @@ TINY = [
     ("AST", "classify", _SOUND, '"AST-AudioSet"', "ast-finetuned-audioset", 87),
     ("wav2vec2", "classify", _SOUND, '"Wav2Vec2"', "wav2vec2-base", 95),
     ("HuBERT", "classify", _SOUND, '"Hubert"', "hubert-base", 95),
+    ("Whisper turbo", "transcribe", "bench/real_sizes.py", "whisper-large-v3-turbo", 809),
 ]
 """The same, with the test's word for the family before a usual model."""
 OTHERS_REFUSED = [

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from p2pfleet.adapters.models import (
     ModelSource,
 )
-from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, option
 from p2pfleet.jobs.convert.environment import Converter, script_variables
 from p2pfleet.jobs.convert.footprint import checkpoint_bytes
 from p2pfleet.jobs.convert.staging import stage_settings, stage_weights
@@ -71,10 +71,10 @@ def export_checked(
             return attempt()
         except Mismatch as mismatch:
             failure = str(mismatch)
-        except P2pfleetError:
-            if failure:
-                converter.note(f"the first exporter's graph is not used, because {failure}")
-            raise
+        except P2pfleetError as error:
+            if not failure:
+                raise
+            converter.note(f"the other exporter fails too: {error.message}")
         if not generates or traced.exists():
             raise P2pfleetError(
                 f"{repository.spec} is not used, because its conversion fails the check: "
@@ -118,7 +118,10 @@ def run_exporter(
 
     runner = dataclasses.replace(converter, status=status)
     if failure := runner.run(list(map(str, command)), step, log, script_variables(work), limit_s):
+        remedy = (
+            f"Leave {option('precision')} out, or choose" if "be rounded" in failure else "Choose"
+        )
         raise P2pfleetError(
             f"{repository.spec} cannot be converted: {failure}.",
-            f"Choose another model. {checkpoint.example()} The details are in {log}",
+            f"{remedy} another model. {checkpoint.example()} The details are in {log}",
         )

@@ -79,14 +79,14 @@ class OnnxDecoder:
             quantiser.write_model(self._model, arrays, rounding, target, lambda _: status(step))
             del rounding
             if left := left_in_float32(target / "model.onnx"):
-                raise self._refusal(left)
+                raise self._refusal(left, "choose another")
             status("measuring the loss")
             return measure_loss(original, logits_of(target / "model.onnx", tokens))
         except (ModelError, quantiser.Unsuitable) as error:
             raise self._refusal(" ".join(str(error).split()).rstrip(".")[:300]) from None
 
-    def _refusal(self, reason: str) -> P2pfleetError:
+    def _refusal(self, reason: str, otherwise: str = "name the original") -> P2pfleetError:
         return usage_error(
             f"{option('precision')} cannot be applied to {self._source.onnx}: {reason}.",
-            "Leave the option out, or name the original language model.",
+            f"Leave the option out, or {otherwise} language model.",
         )

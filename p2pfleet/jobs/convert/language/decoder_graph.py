@@ -143,7 +143,7 @@ def refuse_states(model: Any) -> None:
     others = sorted(one for one in kinds if caches.DYNAMIC_LAYER_TYPE_MAPPING.get(one) not in plain)
     if others or not model._supports_default_dynamic_cache():
         raise exporter.Refusal(
-            f"its {' and '.join(others) or 'recurrent'} layers keep a state other than keys and "
+            "some of its layers keep a state other than keys and "
             "values, which can be exported only for Qwen3.5 and LFM2 without experts"
         )
 

@@ -24,7 +24,7 @@ CALLS_CACHED = 4
 FREE_TEXT_TOKENS = 8
 """So many tokens in a row without a forced one count as free text."""
 TIME_MARGIN = 3
-STATES_SHARE, STATES_MAX = 0.4, 32
+STATES_SHARE, STATES_MAX = 0.3, 32
 """The share of the free memory for the saved states of a tree, and their most useful number."""
 CACHE_SHARE = 2 / 3
 """The share of the rest for the group's cache. What remains is for reading and for logits."""

@@ -23,8 +23,8 @@ from .tree_cache import ROOT, Call, Reply, Request, TreeCache
 
 LEAST_STATES = 3
 """After a text, after the shared prefix, and where a call cuts a draft short."""
-PATHS_A_STATE = 4
-"""A path holds the state of one layer at a time, which is a small part of a text's states."""
+PATHS_A_STATE = 3
+"""So many paths take about the memory of a text's states, with copies of one layer's each."""
 PADDING_TOKENS = 256
 """The most padded or repeated tokens in the paths. More would cost as much as a further call."""
 
