@@ -6,6 +6,7 @@ import base64
 import zlib
 from collections.abc import Iterable
 from itertools import product
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -91,7 +92,7 @@ def _calls(length: int) -> dict[str, Any]:
         return [np.array(TABLE)[ids], np.append(past, ids, axis=1)]
 
     calls: list[list[int]] = []
-    reader = Reader(run, _layout(metadata={SHORT_TOKENS: "300"}, optional=[LONG]))
+    reader = _reader(run, _layout(metadata={SHORT_TOKENS: "300"}, optional=[LONG]))
     answer = Answer([1] * length, 4, Sampling(0, 1, 0, 0), [], [], 0)
     reader.read(answer, reference=True)
     reader.finish(answer)
@@ -210,12 +211,17 @@ def _answer(
     return _finished(Answer([5, 1], 8, sampling, ends, draft, GAP, set(map(tuple, stops)))).tokens
 
 
+def _reader(run: Any, layout: Layout) -> Reader:
+    engine: Any = SimpleNamespace(run=run, layout=layout)
+    return Reader(engine)
+
+
 def _finished(answer: Answer) -> Answer:
     def run(names: list[str], feeds: dict[str, Any]) -> list[Any]:
         ids = feeds["input_ids"]
         return [np.array(TABLE)[ids], np.append(feeds["past_key_values.0"], ids, axis=1)]
 
-    reader = Reader(run, _layout())
+    reader = _reader(run, _layout())
     reader.read(answer, reference=True)
     reader.finish(answer)
     answer.conclude(reader.read)

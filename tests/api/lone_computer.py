@@ -131,7 +131,7 @@ class LoneComputer:
         )
 
     async def _submit_part(self, request: Any, place: Any) -> Any:
-        assert (place["number"], place["last"], place["repeats"]) == (0, True, ())
+        assert (place["number"], place["last"], place.get("repeats", ())) == (0, True, ())
         reply = await self._submit(**request)
         data_dir = next(one.parent for one in Path(request["rows"]).parents if one.name == "client")
         index = row_index_path(data_dir, reply["job"])

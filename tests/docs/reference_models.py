@@ -77,6 +77,7 @@ REASONS = {
 NOTES = dict.fromkeys(("CLIP", "SigLIP", "SigLIP 2"), "texts or pictures; the larger tower counts")
 NOTES["Ministral 3"] = "name the version that ends in `-BF16`"
 NOTES["SmolLM3"] = "a benchmark also converts the real weights"
+NOTES["Whisper turbo"] = "a benchmark tries random weights of its real size"
 TASKS = ("generate", "embed", "rerank", "classify", "transcribe")
 
 

@@ -20,13 +20,13 @@ from p2pfleet.adapters.models import (
     open_repository,
     resolve_model,
 )
-from p2pfleet.adapters.models.architectures import tower_config
 from p2pfleet.adapters.models.cache import cached, file_sha256, onnx_paths
 from p2pfleet.adapters.models.layout import ADAPTER_CONFIG, ADAPTER_WEIGHTS, has_safetensors
 from p2pfleet.adapters.models.reading import check_weights
 from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.extras import need, require
+from p2pfleet.jobs.convert.architectures import tower_config
 from p2pfleet.jobs.convert.checked_export import (
     LANGUAGE_MODEL,
     ROUNDING,

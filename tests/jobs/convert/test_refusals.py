@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from p2pfleet import P2pfleetError
-from p2pfleet.adapters.models.architectures import KINDS, check_not_quantised
 from p2pfleet.adapters.models.layout import Unsupported
 from p2pfleet.jobs.convert import Converter, find_model
+from p2pfleet.jobs.convert.architectures import KINDS, check_not_quantised
 from p2pfleet.jobs.tasks import task_class
 from tests.adapters.models.test_resolving import hub  # noqa: F401
 from tests.jobs.convert.test_checkpoint import MODULES, PICTURES, SOUND, TEXT, config
