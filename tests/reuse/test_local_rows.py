@@ -101,7 +101,7 @@ def test_a_whole_answer_is_reused_under_each_limit_that_it_fits(capsys):
 def test_a_template_keeps_its_date_until_anew(monkeypatch, capsys):
     def day(number):
         clock = Mock(now=lambda: datetime(2027, 3, number, 12, tzinfo=UTC))
-        monkeypatch.setattr("p2pfleet.jobs.tasks.generate.chat_template.datetime", clock)
+        monkeypatch.setattr("p2pfleet.jobs.tasks.text.chat_template.datetime", clock)
 
     tiny_model.write_model(Path("chat"), "{{ strftime_now('%d') }}" + tiny_model.TEMPLATE)
     day(1)

@@ -210,7 +210,7 @@ class Week:
     def calendar(self):
         """A model's first run is in January, and its others in June."""
         now = datetime(2027, 6 if self.version in self.begun else 1, 15, tzinfo=UTC)
-        with patch("p2pfleet.jobs.tasks.generate.chat_template.datetime", now=lambda: now):
+        with patch("p2pfleet.jobs.tasks.text.chat_template.datetime", now=lambda: now):
             yield
         self.begun.add(self.version)
 

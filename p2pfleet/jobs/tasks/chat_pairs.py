@@ -12,14 +12,14 @@ from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.models import ModelSource
 from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.extras import require
-from p2pfleet.jobs.tasks.generate.chat_template import (
+from p2pfleet.jobs.tasks.model_config import ADVICE, read_json
+from p2pfleet.jobs.tasks.sources import BadItem
+from p2pfleet.jobs.tasks.text.chat_template import (
     ChatTemplate,
     Conversation,
     named_tokens,
     read_template,
 )
-from p2pfleet.jobs.tasks.model_config import ADVICE, read_json
-from p2pfleet.jobs.tasks.sources import BadItem
 from p2pfleet.jobs.tasks.text.config import transformer_config
 from p2pfleet.jobs.tasks.text.encoder import TextEncoder, pair_of, tokenised
 

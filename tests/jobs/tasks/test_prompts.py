@@ -21,7 +21,8 @@ from p2pfleet.adapters.outputs.result_rows import JobInputs
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.jobs.tasks import prepare_task, task_results
-from p2pfleet.jobs.tasks.generate import Generate, chat_template
+from p2pfleet.jobs.tasks.generate import Generate
+from p2pfleet.jobs.tasks.text import chat_template
 from tests.generation.tiny_model import END, START, TEMPLATE, chat, tokenizer, write_model
 
 HELLO = [{"role": "user", "content": "Hello"}]

@@ -12,7 +12,8 @@ from openai.types.chat import ChatCompletion
 from p2pfleet.adapters.inputs.row_index import read_row_index
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.tasks import prepare_task
-from p2pfleet.jobs.tasks.generate import Generate, chat_template
+from p2pfleet.jobs.tasks.generate import Generate
+from p2pfleet.jobs.tasks.text import chat_template
 from tests.generation.tiny_model import END, TEMPLATE, tokenizer, write_model
 from tests.jobs.tasks.test_prompts import (  # noqa: F401
     answer,

@@ -1,7 +1,7 @@
 """The task ``generate``: prompts become tokens on the publisher, one unit for each answer.
 
 ``requests`` reads prompts and OpenAI batch files, with ``prompt_template`` and ``formats``.
-``tokenizer`` applies the model's ``chat_template``, whose switch ``thinking`` sets. ``units``
+``tokenizer`` applies the model's chat template, whose switch ``thinking`` sets. ``units``
 writes the job. ``answers`` decodes the results, for ``fields`` and ``responses``.
 """
 

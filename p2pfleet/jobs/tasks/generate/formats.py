@@ -11,7 +11,6 @@ from functools import cached_property, lru_cache
 from typing import Any
 
 from p2pfleet.core.errors import P2pfleetError, option, usage_error
-from p2pfleet.jobs.tasks.generate.chat_template import Messages
 from p2pfleet.jobs.tasks.generate.choices import read_choices
 from p2pfleet.jobs.tasks.generate.fields import ANSWER
 from p2pfleet.jobs.tasks.masks import ANY_OBJECT, check_schema
@@ -20,6 +19,7 @@ from p2pfleet.jobs.tasks.masks.drafts import Normalized, validator
 from p2pfleet.jobs.tasks.masks.reading import Reader
 from p2pfleet.jobs.tasks.masks.schema import Plan, plan_of
 from p2pfleet.jobs.tasks.sources import BadItem
+from p2pfleet.jobs.tasks.text.chat_template import Messages
 from p2pfleet.jobs.tasks.text.encoder import read_text_file
 
 _EXAMPLE = '{"type": "object", "properties": {"rating": {"enum": [1, 2, 3]}}, "required": ["rating"]}'  # fmt: skip  # noqa: E501

@@ -13,7 +13,6 @@ import numpy as np
 from p2pfleet.adapters.inputs.tables.table import Table, add_note
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.core.model.decoding import TEMPERATURE_MAX, TOKENS_MAX
-from p2pfleet.jobs.tasks.generate.chat_template import Messages
 from p2pfleet.jobs.tasks.generate.formats import AnswerFormat, response_format
 from p2pfleet.jobs.tasks.generate.prompt_template import PromptTemplate
 from p2pfleet.jobs.tasks.generate.thinking import SWITCHES, switched
@@ -28,6 +27,7 @@ from p2pfleet.jobs.tasks.openai_batch import (
     texts_of,
 )
 from p2pfleet.jobs.tasks.sources import BadItem, Chunk, is_batch_file
+from p2pfleet.jobs.tasks.text.chat_template import Messages
 from p2pfleet.jobs.tasks.text.encoder import MAX_CHARACTERS, text_of
 
 RANGES = {

@@ -7,7 +7,7 @@ from typing import Any
 
 from p2pfleet.adapters.inputs.tables.table import add_note
 from p2pfleet.core.errors import option, usage_error
-from p2pfleet.jobs.tasks.generate.chat_template import ChatTemplate, Conversation
+from p2pfleet.jobs.tasks.text.chat_template import ChatTemplate, Conversation
 
 SWITCHES = ("enable_thinking", "thinking")
 """The variable of Qwen3, SmolLM3 and GLM, and that of Granite, DeepSeek and Kimi."""

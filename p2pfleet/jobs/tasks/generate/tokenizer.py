@@ -16,11 +16,11 @@ from p2pfleet.core.model.decoding import END_TOKENS_MAX
 from p2pfleet.extras import require
 from p2pfleet.jobs.submit.generation.long_texts import usable_context
 from p2pfleet.jobs.tasks.generate.answers import names_pattern
-from p2pfleet.jobs.tasks.generate.chat_template import Conversation, named_tokens, read_template
 from p2pfleet.jobs.tasks.generate.stops import StopSpeller
 from p2pfleet.jobs.tasks.masks import Masks
 from p2pfleet.jobs.tasks.model_config import interpreting, packed_tokenizer, read_json
 from p2pfleet.jobs.tasks.sources import BadItem
+from p2pfleet.jobs.tasks.text.chat_template import Conversation, named_tokens, read_template
 from p2pfleet.jobs.tasks.text.config import tokenizer_spec
 from p2pfleet.jobs.tasks.text.encoder import load_tokenizer, stated_limit
 

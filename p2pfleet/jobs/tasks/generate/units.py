@@ -20,7 +20,6 @@ from p2pfleet.core.rules.terms import FIRST_PART_ANSWERS
 from p2pfleet.core.wire.generation import UnitDecoding, prompt_bundle
 from p2pfleet.jobs.tasks.builder import SAME_INPUT, JobBuilder, RowLocation
 from p2pfleet.jobs.tasks.generate.answers import ASKED, CONTEXT, OPENED, REQUEST, USUAL
-from p2pfleet.jobs.tasks.generate.chat_template import Conversation, Messages
 from p2pfleet.jobs.tasks.generate.formats import AnswerFormat
 from p2pfleet.jobs.tasks.generate.requests import Request
 from p2pfleet.jobs.tasks.generate.thinking import Thinking, switched
@@ -30,6 +29,7 @@ from p2pfleet.jobs.tasks.openai_batch import CHOICE, PROMPT_TOKENS, custom_ids, 
 from p2pfleet.jobs.tasks.row_keys import Unlimited, key_of
 from p2pfleet.jobs.tasks.sources import BadItem, Chunk
 from p2pfleet.jobs.tasks.task_input import Size
+from p2pfleet.jobs.tasks.text.chat_template import Conversation, Messages
 
 DEFAULT_ANSWER_TOKENS, DEFAULT_THINKING_TOKENS = 256, 2_048
 ENCODED_ROWS, ENCODED_BYTES = 4_096, 4 * 2**20
