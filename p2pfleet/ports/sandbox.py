@@ -145,8 +145,8 @@ class Backend(msgspec.Struct, frozen=True, kw_only=True):
         """Return why this back end skips a job, whatever its owner allows; else an empty text."""
         if exact and not self.exact:
             return f"it is compared exactly, which the {self.name} back end does not support"
-        if self.in_browser and (STATE_OPS in needs or STATES in needs):
-            return HAS_STATES
+        if self.in_browser and (named := sorted({STATE_OPS, STATES}.intersection(needs))):
+            return f"{HAS_STATES} (it needs {', '.join(named)})"
         if self.in_browser and GENERATION in needs and GENERATION not in self.accepts:
             return NEEDS_GPU
         kinds = {CLASS if need.startswith(CLASS) else need for need in needs}

@@ -372,7 +372,7 @@ const MESSAGE = either({
   succession: fields(tag('succession'), listOf(SEALED, 1, 18), SEALED, orNil(SEALED)),
   offer: fields(
     tag('offer'), fields(integer(2 ** 20, 2 ** 40), integer(1, DAY_MS), integer(1, 2 ** 32)),
-    listOf(text(1, 32), 0, 16), boolean
+    listOf(text(1, 32), 0, 256), boolean
   ),
   spent: fields(tag('spent'), hash, integer(0, 95), boolean),
   proof: fields(tag('proof'), SEALED, SEALED),
