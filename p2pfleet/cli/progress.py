@@ -163,7 +163,11 @@ def _ahead(job: JobView) -> str:
     found, custody = job.get("outlook"), job.get("custody")
     if not (found and custody and custody.get("hosts")):
         return ""
-    if job.get("prepared", True):  # the time left is shown already
+    if later := job.get("postponed"):
+        text = (
+            f"this machine must be awake to publish {counted(later, 'long row')} after the others"
+        )
+    elif job.get("prepared", True):  # the time left is shown already
         text = "all rows are published"
     elif found["work_s"] is not None:
         text = f"volunteers have work for about {duration(max(1, found['work_s']))}"

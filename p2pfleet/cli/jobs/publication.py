@@ -261,6 +261,9 @@ class _Publication:
         from p2pfleet.api.task_run import run_task
 
         found = await run_task(link, asked.task, answer, asked.place.folder, self)
+        if found is None and asked.task.long_rows.waiting:
+            later = counted(asked.task.long_rows.waiting, "long row")
+            self.tell([f"the job lacks {later}. Run the command again to publish them."], ())
         if found is None and not (await JOB.call(link, job=job)).get("prepared", True):
             raise P2pfleetError(
                 "interrupted before all rows were published.", asked.again, ExitCode.INTERRUPTED

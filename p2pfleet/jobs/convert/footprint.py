@@ -25,6 +25,8 @@ CACHE_MARGIN: Final = 1.5
 """A fitted limit also has the attention scores of a long text, and a margin."""
 LOAD_FACTOR: Final = 3
 """A model in one file takes so many times its size while it loads."""
+_STATE_SETTINGS: Final = re.compile("'(linear_conv_kernel_dim|conv_L_cache|mrope_section)'")
+"""Those of linear attention, of convolutions and of multimodal positions."""
 
 
 class Footprint(NamedTuple):
@@ -40,6 +42,7 @@ class Footprint(NamedTuple):
         smaller: The size at each lower precision that it can be given, the highest first.
         token_bytes: The size of its KV cache for one token.
         tokens: The length of a usual row with its answer; 0 if that is unknown.
+        needs_states: Whether its job will have the need ``states``.
     """
 
     spec: str
@@ -51,6 +54,7 @@ class Footprint(NamedTuple):
     smaller: Mapping[str, int] = {}
     token_bytes: int = 0
     tokens: int = 0
+    needs_states: bool = False
 
     @classmethod
     def of_checkpoint(
@@ -63,8 +67,8 @@ class Footprint(NamedTuple):
             one: converted_bytes(config, size, one) for one in offered[: 3 if generates else 1]
         }
         weights, download = sizes.pop(offered[0]), _missing_bytes(repository, files, size)
-        cache = token_bytes(config) if generates else 0
-        return cls(repository.spec, download, weights, True, generates, precision, sizes, cache)
+        found = cls(repository.spec, download, weights, True, generates, precision, sizes)
+        return found._with_layers(config) if generates else found
 
     @classmethod
     def of_onnx(
@@ -82,8 +86,12 @@ class Footprint(NamedTuple):
             size, smaller = converted_bytes({}, size, str(precision)), {}
         elif re.search("q4|int4", file):
             precision = "int4"
-        cache = token_bytes(_config(repository)) if generates else 0
-        return cls(repository.spec, download, size, converts, generates, precision, smaller, cache)
+        found = cls(repository.spec, download, size, converts, generates, precision, smaller)
+        return found._with_layers(_config(repository)) if generates else found
+
+    def _with_layers(self, config: Mapping[str, Any]) -> Footprint:
+        has_states = _STATE_SETTINGS.search(repr(config)) is not None
+        return self._replace(token_bytes=token_bytes(config), needs_states=has_states)
 
     @property
     def disk_bytes(self) -> int:

@@ -15,7 +15,7 @@ from p2pfleet.adapters.models.reading import MAX_FOLDED_BYTES
 from p2pfleet.config.machine_share import share_of
 from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.core.model.memory import SMALL_CACHE_BYTES
-from p2pfleet.core.model.needs import GENERATION, IN_PLACE, WEIGHTS
+from p2pfleet.core.model.needs import GENERATION, IN_PLACE, STATES, WEIGHTS
 from p2pfleet.jobs.convert.footprint import MIB, Footprint
 from p2pfleet.jobs.report.markup import span
 from p2pfleet.jobs.submit.request import SubmitRequest
@@ -60,6 +60,7 @@ class Preflight:
         needs = [GENERATION] if model.generates else []
         needs += [WEIGHTS] if model.generates or model.weights_bytes > MAX_FOLDED_BYTES else []
         needs += [IN_PLACE] if _rows(model) else []
+        needs += [STATES] if model.needs_states else []
         found = None
         if self.ask is not None:
             found = self.ask({"needs": needs, "model_bytes": model.weights_bytes})

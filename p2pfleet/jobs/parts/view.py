@@ -157,7 +157,8 @@ def retried_view(view: JobView, retries: Sequence[Member], again: Sequence[JobVi
     joint["done"] = joint["settled"] + joint["failed"]
     if last["state"] == "completed" and joint["done"] < view["units"]:  # as releases retried
         joint["reason"] = "its retries left out unchecked units: remove them, then retry again"
-    if not view.get("prepared", True) and last["state"] != "active":  # a retry adds no rows
+    lacks_rows = view["state"] == INTERRUPTED or not view.get("prepared", True)
+    if lacks_rows and last["state"] != "active":  # a retry adds no rows
         joint |= {"state": view["state"], "reason": view["reason"]}
     return {**view, "retries": [one.job for one in retries], "with_retries": joint}
 

@@ -224,7 +224,7 @@ def _earned(
 def _expected(view: JobView, amount: int, rows: int, timed: bool) -> tuple[int, Size]:
     """Add the rows that are not published yet to a task's amount, and say how sure that is."""
     if view.get("prepared", True):
-        return amount, "exact"
+        return amount, "least" if view.get("postponed") else "exact"
     later = view.get("unpublished")
     if later is None or not rows:
         return amount, "least"

@@ -77,6 +77,7 @@ def test_progress_says_how_long_the_work_lasts_and_that_results_may_not_fit():
     line = _ahead(job | {"prepared": False, "preparing": True})
     assert ("work for about 2 h" in line, "no room" in line) == (True, True)
     assert _ahead(job) == "all rows are published"
+    assert "awake to publish 3 long rows" in _ahead(job | {"postponed": 3})
     found["lacking_bytes"] = 3 * 2**20
     assert "4 MiB more disk" in _ahead(job)
 

@@ -163,6 +163,15 @@ def test_the_length_of_the_usual_rows_counts(qwen, invoke, node, long, able):  #
     assert ("rows of about 12,300 tokens" in said) == (not able)
 
 
+def test_only_volunteers_that_run_states_count_for_a_hybrid(qwen, invoke, node):  # noqa: F811
+    hybrid = {"architectures": ["Lfm2ForCausalLM"], "model_type": "lfm2", "conv_L_cache": 3}
+    qwen.files["config.json"] = json.dumps(QWEN3_4B | hybrid).encode()
+    node.answers["capacity"] = lambda _: capacity(NEW)
+    Path("prompts.txt").write_text("Why?\n")
+    invoke("generate", "hf:org/name", "prompts.txt")
+    assert node.of("capacity")[0]["needs"] == ["generation", "weights", "states"]
+
+
 def test_only_layers_with_attention_have_a_cache():
     kinds = (["linear_attention"] * 3 + ["full_attention"]) * 8
     hybrid = {"num_hidden_layers": 32, "layer_types": kinds, "num_key_value_heads": 4}
