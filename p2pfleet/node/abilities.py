@@ -7,12 +7,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from p2pfleet import system
 from p2pfleet.config.node_file import NodeConfig
+from p2pfleet.core.model.capability import Grade
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.node.project import Project
 from p2pfleet.node.tabs.own_browser import browser_obstacle, jobs_bytes
-from p2pfleet.node.trust import TRUST_RISK, publishers_of, trust_obstacle
+from p2pfleet.node.trust import publishers_of, trust_obstacle, trust_risk
 from p2pfleet.ports.sandbox import Backend
 from p2pfleet.runtime.abilities import Gpu, Setup, Trust, Where, abilities
 from p2pfleet.runtime.replies.node import AbilitiesView
@@ -40,6 +42,7 @@ def abilities_view(
     *,
     trusted: Set[PeerId],
     confines: bool,
+    grade: Grade,
     probe: ProbeView | None = None,
 ) -> AbilitiesView:
     """Describe a volunteer's part in one project.
@@ -51,9 +54,10 @@ def abilities_view(
         network: The project's network.
         trusted: The keys that the owner has trusted outside ``node.toml``.
         confines: Whether that back end works, and may be given strangers' models.
+        grade: That of the native sandbox.
         probe: The GPU's last probe.
     """
-    offered, configured = trust_obstacle(config) is None, set(config.trusted_publishers)
+    offered, configured = trust_obstacle(config, grade) is None, set(config.trusted_publishers)
     native = configured.union(trusted if offered else ())
     keys = publishers_of(project, network).union(() if project else native)
     where: Where = "browser" if backend.in_browser else "native" if backend.open else "tabs"
@@ -79,7 +83,8 @@ def abilities_view(
             "trusted": sorted(map(peer_text, keys & native - configured)),
             "configured": sorted(map(peer_text, keys & configured)),
             "untrusted": sorted(map(peer_text, keys - native)),
-            "risk": TRUST_RISK,
+            "risk": trust_risk(),
+            "sandboxed": system.HAS_NAMESPACES,
         }
     else:
         for one in found["work"]:

@@ -120,6 +120,7 @@ class Machine:
     ) -> None:
         self.config, self.clock, self.store, self.packs = config, clock, store, packs
         self.executors = executors
+        self.native_grade = executors.trusted.report.capability.grade
         self.nodes: list[ProjectNode] = []
         self.working = trio.CancelScope()
         self._started_s = time.monotonic()
@@ -206,7 +207,7 @@ class Machine:
 
     async def _stored_trust(self) -> frozenset[PeerId]:
         found: set[PeerId] = set()
-        for node in [] if trust_obstacle(self.config) else list(self.nodes):
+        for node in [] if trust_obstacle(self.config, self.native_grade) else list(self.nodes):
             keys = await trio.to_thread.run_sync(trusted_in, [node.config.data_dir])
             consent = node.driver.node.consent  # on a full disk, it is ahead of the file
             found.update(filter(consent.lists, keys.difference(consent.retired)))
@@ -357,6 +358,7 @@ class Machine:
             network,
             trusted=self.trusted,
             confines=not (broken or consent.strangers()),
+            grade=self.native_grade,
             probe=None if browser is None else browser.probe,
         )
 

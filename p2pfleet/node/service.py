@@ -402,10 +402,11 @@ class NodeService:
 
     @rpc
     async def trust(self, peers: tuple[str, ...]) -> WorkView:
-        """Run these publishers' models without a sandbox, and reply as ``work`` does."""
+        """Trust these publishers' models, and reply as ``work`` does."""
         keys = [_peer(one) for one in peers]
         await self.keeper.save(names=False)
-        await trio.to_thread.run_sync(give_trust, self.machine.config, self.config.data_dir, keys)
+        config, grade = self.machine.config, self.machine.native_grade
+        await trio.to_thread.run_sync(give_trust, config, grade, self.config.data_dir, keys)
         await self.machine.apply_backend()
         return await self.work()
 

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 from pathlib import Path
-from typing import Final
 
 from p2pfleet import system
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
+from p2pfleet.core.model.capability import Grade
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.node.project import Project
@@ -19,17 +19,28 @@ from p2pfleet.node.project.files import project_lock, read_project
 from p2pfleet.node.project.trust_file import read_trust, write_trust
 from p2pfleet.node.projects import home_of, project_folders
 
-TRUST_RISK: Final = (
-    "A trusted publisher's models run without a sandbox. A harmful model, from that publisher or "
-    "from a thief of its key, could read, change or send your files and run programs as you."
-)
+
+def trusted_confinement() -> str:
+    """Return the words that complete "trusted models run"."""
+    return "in a sandbox of grade C" if system.HAS_NAMESPACES else "without a sandbox"
 
 
-def trust_obstacle(config: NodeConfig) -> P2pfleetError | None:
-    """Return why trust is not offered on this machine, if it is not."""
-    if system.HAS_NAMESPACES:
+def trust_risk() -> str:
+    """Return the warning that goes with every offer of trust."""
+    past = " that gets past its system call filter" if system.HAS_NAMESPACES else ""
+    return (
+        f"A trusted publisher's models run {trusted_confinement()}. A harmful model{past}, from "
+        "that publisher or from a thief of its key, could read, change or send your files and run "
+        "programs as you."
+    )
+
+
+def trust_obstacle(config: NodeConfig, grade: Grade) -> P2pfleetError | None:
+    """Return why trust is not offered here, if it is not. ``grade`` is the native sandbox's."""
+    if system.HAS_NAMESPACES and grade != "C":
         return usage_error(
-            "trust is offered only on systems without a native sandbox, and Linux has one.",
+            "on Linux, trust is offered only where the native sandbox has grade C, and here it has "
+            f"grade {grade}.",
             suggest("If jobs do not run in it, see '{}'.", "doctor"),
         )
     if not config.slots or config.devices.only:
@@ -52,13 +63,13 @@ def trusted_in(folders: Iterable[Path]) -> frozenset[PeerId]:
     return frozenset(key for folder in folders for key in read_trust(folder))
 
 
-def give_trust(config: NodeConfig, folder: Path, keys: Collection[PeerId]) -> None:
+def give_trust(config: NodeConfig, grade: Grade, folder: Path, keys: Collection[PeerId]) -> None:
     """Trust ``keys`` in the project of ``folder``.
 
     Raises:
         P2pfleetError: Trust is not offered here, or the project does not list a key.
     """
-    if obstacle := trust_obstacle(config):
+    if obstacle := trust_obstacle(config, grade):
         raise obstacle
     with project_lock(folder):
         project = read_project(folder)

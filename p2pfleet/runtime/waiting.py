@@ -92,7 +92,7 @@ _WORDS: dict[Cause, tuple[str, str]] = {
     "sandbox": (
         "{has} too weak a sandbox",
         "'p2pfleet doctor' on a volunteer says how to repair its sandbox; at grade C its owner can "
-        "also add this node to trusted_publishers.",
+        "also run 'p2pfleet work trust', or add this node to trusted_publishers.",
     ),
     "runtime": (
         "{has} an older ONNX Runtime than the job or the network requires",

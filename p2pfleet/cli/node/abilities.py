@@ -16,7 +16,7 @@ from p2pfleet.runtime.replies.node import AbilitiesView
 
 _REMEDIES: Final = {
     "gpu": "to turn the GPU on: p2pfleet work gpu on",
-    "trust": "to trust the project, with no sandbox: p2pfleet work trust",
+    "trust": "to trust the project, with {}: p2pfleet work trust",
     "memory": "to give more memory: p2pfleet ui",
 }
 
@@ -29,26 +29,31 @@ def work_lines(found: AbilitiesView, label: str = "can do") -> list[str]:
 def ability_lines(found: AbilitiesView, folder: Path) -> list[str]:
     """Add to :func:`work_lines` who is trusted, and the commands for the project in ``folder``."""
     lines, trust = work_lines(found), found["trust"]
+    sandbox = "a weak sandbox" if trust and trust.get("sandboxed") else "no sandbox"
     if trust and (trust["trusted"] or trust["configured"]):
-        lines += [f"trusted   {key}: no sandbox" for key in trust["trusted"]]
-        lines += [f"trusted   {key}: no sandbox, by node.toml" for key in trust["configured"]]
+        lines += [f"trusted   {key}: {sandbox}" for key in trust["trusted"]]
+        lines += [f"trusted   {key}: {sandbox}, by node.toml" for key in trust["configured"]]
         lines += [f"untrusted {key}: also publishes here" for key in trust["untrusted"]]
     wanted = {remedy for one in found["work"] for remedy in one["remedies"]}
     where = folder_option(folder)
-    return lines + [f"more work {text}{where}" for key, text in _REMEDIES.items() if key in wanted]
+    return lines + [
+        f"more work {text.format(sandbox)}{where}"
+        for key, text in _REMEDIES.items()
+        if key in wanted
+    ]
 
 
 def confirm_trust(output: Output, keys: Collection[PeerId], asks: bool) -> bool:
     """Show the keys and the risk. The answer is yes unless it ``asks``; then no is the default."""
-    from p2pfleet.node.trust import TRUST_RISK
+    from p2pfleet.node.trust import trust_risk, trusted_confinement
 
     text = (
         "With trust, this machine computes at native speed, and also generates text. "
-        f"{TRUST_RISK} It holds only for these keys, until 'p2pfleet work untrust' or 'leave':"
+        f"{trust_risk()} It holds only for these keys, until 'p2pfleet work untrust' or 'leave':"
     )
     for line in ("", *row("Trust", text), *sorted(f"{'':<10}{peer_text(key)}" for key in keys)):
         output.note(line)
-    return not asks or click.confirm("Run their models without a sandbox?", err=True)
+    return not asks or click.confirm(f"Run their models {trusted_confinement()}?", err=True)
 
 
 def confirm_gpu(output: Output, asks: bool) -> bool:

@@ -86,7 +86,8 @@ def summary_text(config: NodeConfig, trusts: bool = False) -> list[str]:
     if backend_for(config).in_browser:
         runs += " It downloads and starts browser software."
     runs += " Models reach the GPU." if config.devices.gpu else ""
-    runs += " Trusted publishers need no sandbox." if trusts else ""
+    if trusts:
+        runs += f" Trusted publishers need {'only grade C' if HAS_NAMESPACES else 'no sandbox'}."
     heat, daily = _heat_limit(config), config.energy.daily_mb
     watts = cpu_w(config.meter, os.cpu_count() or 1) * config.slots + config.meter.awake_w
     when = "plus the GPU's" if config.devices.gpu else "while computing"

@@ -174,6 +174,8 @@ def run_node(
 
 
 def _announce(output: Output, config: NodeConfig, node: RunningNode, first: bool) -> None:
+    from p2pfleet.node.trust import trusted_confinement
+
     peer = peer_text(node.peer)
     roles = ", ".join(config.roles) + (f", units at once: {config.slots}" if config.slots else "")
     output.note(f"node {peer} of network {plain_name(config.network.parameters.name)}: {roles}")
@@ -184,7 +186,7 @@ def _announce(output: Output, config: NodeConfig, node: RunningNode, first: bool
     if node.machine.report.backend.in_browser:
         output.note("strangers' jobs run only in a browser's sandbox")
     for key in sorted(map(peer_text, node.machine.trusted)):
-        output.note(f"models of the trusted publisher {key} run without a sandbox")
+        output.note(f"models of the trusted publisher {key} run {trusted_confinement()}")
     output.note(f"status: p2pfleet status{folder_option(config.data_dir)}")
     if output.as_json and first:
         document = {

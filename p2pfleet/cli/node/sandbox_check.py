@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from p2pfleet.cli.output import Output
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.model.capability import Grade
 from p2pfleet.core.rules.consent import STRANGERS_GRADES
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.system import HAS_NAMESPACES
@@ -68,7 +69,9 @@ def check_sandbox(config: NodeConfig) -> SandboxCheck:
     return SandboxCheck(problem, browser=True)
 
 
-def warn_of_sandbox(output: Output, config: NodeConfig, how: str, asks: bool) -> NodeConfig:
+def warn_of_sandbox(
+    output: Output, config: NodeConfig, how: str, asks: bool, trusts: bool = False
+) -> NodeConfig:
     """Say so if the node would run no stranger's job, and offer the browser if that would.
 
     Args:
@@ -76,20 +79,40 @@ def warn_of_sandbox(output: Output, config: NodeConfig, how: str, asks: bool) ->
         config: The configuration to check.
         how: What the user does to choose the browser later.
         asks: Whether to ask about the browser now.
+        trusts: Whether the user is about to trust a project.
 
     Returns:
         ``config``, with the browser if the user chose it. Nothing is saved.
     """
     check = check_sandbox(config)
     if check.problem:
-        jobs = "untrusted jobs" if config.trusted_publishers or not HAS_NAMESPACES else "jobs"
+        from p2pfleet.node.projects import project_folders
+        from p2pfleet.node.trust import trust_obstacle, trusted_in
+
+        offered = HAS_NAMESPACES and not trust_obstacle(config, native_grade())
+        trusts = offered and bool(trusts or trusted_in(project_folders(config.data_dir)))
+        some = trusts or config.trusted_publishers or not HAS_NAMESPACES
+        jobs = "untrusted jobs" if some else "jobs"
         output.note(f"Warning: this machine would run no {jobs}, because {check.problem}")
+        if offered and not some:
+            output.note(
+                "Grade C is enough for publishers that you trust with your files. To trust a "
+                "project's, use 'p2pfleet join' with --trust, or later 'p2pfleet work trust'."
+            )
     if check.browser:
         offer = "The node can run most jobs in a browser's sandbox instead, more slowly."
         output.note(offer if asks else f"{offer} To choose that, {how}.")
         if asks and click.confirm("Use the browser?", default=True, err=True):
             return with_browser(config)
     return config
+
+
+def native_grade() -> Grade:
+    """Return the grade with which trusted publishers' models would run."""
+    try:
+        return _native_report().capability.grade if HAS_NAMESPACES else "C"
+    except P2pfleetError:
+        return "none"
 
 
 def with_browser(config: NodeConfig) -> NodeConfig:

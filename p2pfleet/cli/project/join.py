@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 import click
 from click.core import ParameterSource
 
+from p2pfleet import system
 from p2pfleet.cli.node.abilities import ability_lines, confirm_gpu, confirm_trust, work_lines
 from p2pfleet.cli.node.agreement import (
     agreement_text,
@@ -25,7 +26,12 @@ from p2pfleet.cli.node.consent_screen import confirm, row
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.node.init import finish_setup, next_command, profile_option
 from p2pfleet.cli.node.joining import open_invitation, start_by, store_admission, with_known
-from p2pfleet.cli.node.sandbox_check import check_sandbox, warn_of_sandbox, with_browser
+from p2pfleet.cli.node.sandbox_check import (
+    check_sandbox,
+    native_grade,
+    warn_of_sandbox,
+    with_browser,
+)
 from p2pfleet.cli.options import machines_folder
 from p2pfleet.cli.output import Output, can_ask, exit_codes
 from p2pfleet.cli.project.texts import card, one_line
@@ -43,6 +49,7 @@ from p2pfleet.core.errors import (
 from p2pfleet.core.model.choice import SHARE_MAX
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkFile, plain_name
+from p2pfleet.core.rules.consent import STRANGERS_GRADES
 from p2pfleet.core.wire.messages import DISPLAY_NAME_MAX
 from p2pfleet.node import projects
 from p2pfleet.node.data_dir import folder_option, is_on, profile_file, remembered_network, set_up
@@ -117,8 +124,8 @@ class _Offer:
 )  # fmt: skip
 @click.option(
     "--trust", is_flag=True,
-    help="On Windows and macOS: run the models of the project's present publishers without a "
-    "sandbox. That is faster and also generates text, but puts your files at risk.",
+    help="Run the models of the project's present publishers without a sandbox (Windows, macOS), "
+    "or in one of grade C (Linux that allows no better). That puts your files at risk.",
 )  # fmt: skip
 @click.option(
     "--gpu", is_flag=True,
@@ -167,9 +174,13 @@ def join(
     chosen = with_browser(config) if browser else config
     if browser and (problem := check_sandbox(chosen).problem):
         raise usage_error(f"--browser does not work here, because {problem}", _UNCHANGED)
-    chosen = warn_of_sandbox(output, chosen, "join with --browser", can_ask(output) and not agree)
+    asks = can_ask(output) and not (agree or trust)
+    chosen = warn_of_sandbox(output, chosen, "join with --browser", asks, trust)
     asked = not (member and may_start(config))
-    if trust and (obstacle := trust_obstacle(chosen)):
+    if trust and native_grade() in STRANGERS_GRADES:  # one line may serve unequal machines
+        output.note(f"--trust is ignored: the native sandbox has grade {native_grade()} here.")
+        trust = False
+    if trust and (obstacle := trust_obstacle(chosen, native_grade())):
         raise obstacle
     chosen = with_gpu(chosen) if gpu else chosen
     keys = offer.publishers if trust else frozenset[PeerId]()
@@ -179,7 +190,7 @@ def join(
         confirm_gpu(output, asks=False)
     if asked or details:
         _consent(output, offer, chosen, keys, agree or not asked, details)
-    if asked and can_ask(output) and not (agree or trust or trust_obstacle(chosen)):
+    if asked and asks and not (system.HAS_NAMESPACES or trust_obstacle(chosen, native_grade())):
         chosen, keys = _offer_more(output, offer, chosen)
 
     folder, peer = _set_up(output, home, offer, profile, name, share)
@@ -188,7 +199,7 @@ def join(
     if chosen.devices.gpu != config.devices.gpu:
         set_keys(home, {"gpu": True})
     if keys:
-        give_trust(chosen, folder, keys)
+        give_trust(chosen, native_grade(), folder, keys)
     if asked and config.slots and not (agree and config.network.parameters.testnet):
         record_consent(output, load_config(None, data_dir=home), "--agree" if agree else "terminal")
     finish_setup(output, home, profile, agree)
@@ -263,6 +274,7 @@ def _abilities(offer: _Offer, config: NodeConfig, keys: frozenset[PeerId]) -> Ab
         offer.network,
         trusted=keys | trusted_in(projects.project_folders(config.data_dir)),
         confines=not check_sandbox(config).problem,
+        grade=native_grade(),
     )
 
 

@@ -97,6 +97,7 @@ class TrustView(TypedDict):
     configured: list[str]
     untrusted: list[str]
     risk: str
+    sandboxed: NotRequired[bool]
 
 
 class GpuChoice(TypedDict):

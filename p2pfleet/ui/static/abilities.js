@@ -52,14 +52,15 @@ export function trustCard({ projects, status }) {
   const offered = projects.filter((one) => one.abilities?.trust);
   if (!offered.length) return null;
   const section = ({ name, node, abilities: { trust } }) => {
-    const { trusted, configured, untrusted, risk } = trust;
+    const { trusted, configured, untrusted, risk, sandboxed } = trust;
+    const [how, label] = sandboxed ? ["in a sandbox of grade C", "Weak sandbox"] : ["without a sandbox", "No sandbox"];
     // The keys that were shown are sent, so a description that changes meanwhile adds none.
     const give = async () => {
-      if (confirm(`Run the models of these publishers without a sandbox?\n\n${risk}\n\n${untrusted.join("\n")}`) && (await act("trust", { peers: untrusted }, node))) toast("Trusted.");
+      if (confirm(`Run the models of these publishers ${how}?\n\n${risk}\n\n${untrusted.join("\n")}`) && (await act("trust", { peers: untrusted }, node))) toast("Trusted.");
     };
     const end = async () => (await act("untrust", {}, node)) && toast("The trust has ended.");
     const rows = (keys, tone, text) => keys.map((key) => h("li", badge(tone, text), " ", h("span.mono", key)));
-    const all = [...rows(trusted, "warning", "No sandbox"), ...rows(configured, "warning", "No sandbox, by node.toml"), ...rows(untrusted, "idle", "Not trusted")];
+    const all = [...rows(trusted, "warning", label), ...rows(configured, "warning", `${label}, by node.toml`), ...rows(untrusted, "idle", "Not trusted")];
     return h(
       "article.job",
       { "data-key": JSON.stringify([node, trusted, untrusted]) },

@@ -8,6 +8,7 @@ import pytest
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkParameters
+from p2pfleet.node.data_dir import PROFILES
 from p2pfleet.node.project import sign_project
 from p2pfleet.node.project.trust_file import read_trust
 from p2pfleet.runtime.crypto.signing import Signer
@@ -90,7 +91,27 @@ def test_trust_stays_with_its_project_and_untrust_reaches_all(invoke, home, link
     assert not list(home.rglob("trust.json"))
 
 
-def test_linux_is_offered_no_trust(invoke, home, tmp_path, monkeypatch) -> None:
-    sandbox(monkeypatch, "A")
-    done = invoke("join", project(tmp_path), "--agree", "--trust")
-    assert (done.exit_code, "native sandbox" in done.stderr, home.exists()) == (2, True, False)
+@pytest.mark.parametrize(("grade", "code"), [("A", 0), ("B", 0), ("none", 2)])
+def test_other_grades_than_c_get_no_trust(invoke, home, tmp_path, monkeypatch, grade, code) -> None:
+    sandbox(monkeypatch, grade)
+    done = invoke("join", link := project(tmp_path), "--agree", "--trust")
+    assert (done.exit_code, f"grade {grade}" in done.stderr) == (code, True)
+    assert "--trust" not in invoke("join", link, "--agree").stderr
+    assert invoke("work", "trust", "--yes").exit_code == 2
+    assert not list(home.rglob("trust.json"))
+
+
+@pytest.mark.parametrize("profile", sorted({*PROFILES} - {"publisher", "bootstrap", "host"}))
+def test_grade_c_is_explained_and_needs_the_flag(invoke, home, tmp_path, monkeypatch, profile):
+    sandbox(monkeypatch, "C", "there is none.")
+    line = ("join", project(tmp_path), "--agree", "--profile", profile)
+    said = invoke(*line).stderr
+    assert all(words in said for words in ("would run no jobs", "grade C", "--trust"))
+    assert not list(home.rglob("trust.json"))
+
+    done = invoke(*line, "--trust")
+
+    assert [read_trust(one.parent) for one in home.rglob("trust.json")] == [{KEY}]
+    said = " ".join(done.output.split())
+    assert "run in a sandbox of grade C" in said
+    assert not any(words in said for words in ("no jobs", "no sandbox", "without a sandbox"))

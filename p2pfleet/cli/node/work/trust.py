@@ -8,6 +8,7 @@ import click
 
 from p2pfleet.cli.node.abilities import confirm_gpu, confirm_trust
 from p2pfleet.cli.node.control import check_peer, client_of
+from p2pfleet.cli.node.sandbox_check import native_grade
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, can_ask, exit_codes
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
@@ -28,15 +29,17 @@ _peers = click.argument("peers", metavar="[PEER]...", nargs=-1)
 @click.option("--yes", is_flag=True, help="Accept the risk without a prompt, for scripts.")
 @located
 def trust(output: Output, place: DataDir, peers: tuple[str, ...], yes: bool) -> None:
-    """Run the models of the project's present publishers, or of PEER, without a sandbox.
+    """Trust the models of the project's present publishers, or of PEER.
 
-    This is for Windows and macOS, which otherwise compute in a browser. It is faster and also
-    generates text, but a harmful model could do all that you can do on this machine. A publisher
-    that the project adds later is not trusted.
+    Windows and macOS then run them without a sandbox instead of in a browser, which is faster and
+    also generates text. Linux needs trust only where its sandbox has grade C. A harmful model could
+    do all that you can do on this machine. A publisher that the project adds later is not trusted.
     """
     folder, keys = place.folder, frozenset(map(check_peer, peers))
     config, project = _config(folder), read_project(folder)
-    if obstacle := trust_obstacle(config):
+    # A running node decides by its own grade, which a service's restrictions may have lowered.
+    running = (client := client_of(place)).alive()
+    if obstacle := trust_obstacle(config, "C" if running else native_grade()):
         raise obstacle
     keys = keys or publishers_of(project, load_network(folder / NETWORK_FILE))
     if not keys:
@@ -51,10 +54,10 @@ def trust(output: Output, place: DataDir, peers: tuple[str, ...], yes: bool) -> 
         raise usage_error(
             "there is no terminal for the question.", "To accept the risk above, add --yes."
         )
-    if (client := client_of(place)).alive():
+    if running:
         client.call("trust", peers=sorted(map(peer_text, keys)))
     else:
-        give_trust(config, folder, keys)
+        give_trust(config, native_grade(), folder, keys)
     _show(output, config)
 
 
