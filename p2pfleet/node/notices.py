@@ -109,6 +109,10 @@ class Notices:
         problem = self._problem()
         return f"{problem}. {join_remedy(self.folder)}" if problem else self.node.outside
 
+    def refused(self) -> str:
+        """Like :meth:`outside`, but empty while waiting may still make the node a member."""
+        return self.outside() if self.node.roster.removed(self.node.me) or self._problem() else ""
+
     def _problem(self) -> str:
         node, refusals = self.node, self.network.turned_away
         if node.clock_fault:
@@ -121,8 +125,7 @@ class Notices:
         """Log each warning when it begins, for ever."""
         said: list[str] = []
         while True:
-            removed = self.node.me in self.node.roster.entries
-            outside = self.outside() if removed or self._problem() else ""
+            outside = self.refused()
             warnings = [self.identity()["warning"], outside and f"not a member: {outside}"]
             for one in warnings:
                 if one and one not in said:

@@ -11,6 +11,7 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import trio
 from libp2p.crypto.ed25519 import create_new_key_pair
 from libp2p.crypto.x25519 import create_new_key_pair as create_new_exchange_pair
@@ -104,7 +105,7 @@ class Assembly:
         publishes: Callable[[PeerId], bool],
         essential: Callable[[PeerId], bool],
     ) -> None:
-        self.config = config
+        self.config = config = msgspec.structs.replace(config, members_only=gate is not None)
         self.tasks = tasks
         self._listen = [parse_listen(text) for text in config.listen]
         announced = [parse_announced(text) for text in config.announce]
@@ -324,7 +325,10 @@ class Assembly:
             self.dialler.learn(peer, addresses)
 
     def _makes_room(self, newcomer: PeerId, here: Sequence[Session]) -> PeerId | None:
-        evicted = self.connection_manager.makes_room(newcomer, here)
+        shares = self.admission.shares
+        evicted = shares.gives_way(newcomer, [one.peer for one in here])
+        if evicted is None and not shares.over_share(newcomer):
+            evicted = self.connection_manager.makes_room(newcomer, here)
         if evicted is None and self.config.hosting:
             self.tasks.start_soon(self._tell_full, newcomer)
         return evicted

@@ -9,6 +9,9 @@ import msgspec
 from p2pfleet.core.rules.hosts import HOST_PEERS
 from p2pfleet.ports.network import PageRoute
 
+ROOM = 64
+"""The machines behind one address that the entry points of an open project are sized for."""
+
 
 class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Settings of :func:`open_network`. Durations in seconds, rates per second.
@@ -22,8 +25,8 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
     process of this node's own page forwards connections to the local channel ``page_channel``.
 
     ``max_peers`` bounds the peers that have a session. Up to ``spare_peers`` more may stay
-    connected for ``spare_s``, so that newcomers can query a full node's DHT. A node that is
-    ``hosting`` a project tells a refused peer why.
+    connected for ``spare_s``, so that newcomers can query a full node's DHT. A node that admits
+    ``members_only`` applies no limit by address after the handshake.
 
     A watched peer is pinged after ``beat_s`` of silence and dropped after ``silence_s``. Any other
     is pinged after ``ping_every_s``, and has ``ping_timeout_s`` to answer.
@@ -59,6 +62,7 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
     page_channel: str = ""
 
     hosting: bool = False
+    members_only: bool = False
     max_peers: int = 50
     target_peers: int = 24
     spare_peers: int = 16
@@ -162,23 +166,35 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
     super_seeding: bool = True
     piece_timeout_s: float = 45.0
 
+    def for_rooms(self, places: int) -> NetworkConfig:
+        """Raise the limits for a node that many machines behind one address have to reach."""
+        scale = -(-places // HOST_PEERS)
+        return msgspec.structs.replace(
+            self,
+            max_peers=places,
+            max_peers_per_address=max(ROOM, places // 4),
+            accepts_per_address_s=4.0,
+            failed_handshakes_per_address=2 * ROOM,
+            spare_peers=self.spare_peers * scale,
+            max_handshakes=self.max_handshakes * min(scale, 4),
+            held_bytes=self.held_bytes * scale,
+        )
+
     def for_host(self, places: int = HOST_PEERS) -> NetworkConfig:
         """Raise the limits for a project's host, on which every member may depend."""
         scale = -(-places // HOST_PEERS)
         return msgspec.structs.replace(
-            self,
+            self.for_rooms(places),
             hosting=True,
-            max_peers=places,
-            spare_peers=self.spare_peers * scale,
-            max_handshakes=self.max_handshakes * min(scale, 4),
-            held_bytes=self.held_bytes * scale,
             max_peers_on_loopback=512 * scale,
             relay_reservations=HOST_PEERS * scale,
+            relay_reservations_per_address=ROOM * scale,
             relay_circuits=1024 * scale,
             relay_circuits_per_peer=64,
             relay_bytes_per_s=32.0 * 2**20 * scale,
             serves=64 * min(scale, 2),
             bulk_connections=256 * scale,
+            bulk_connections_per_address=ROOM * scale,
             bulk_tickets=self.bulk_tickets * scale,
             super_seeding=False,
         )

@@ -1,6 +1,6 @@
 """Group IP addresses for limits, and cap the claims per unit from one block.
 
-Rate limits count by address **group**, and votes by the wider **block** (``protocol/claims.md``).
+Bans count by **group**, limits by **site**, and votes by **block** (``protocol/claims.md``).
 Keys are cheaper than networks, so a cap per /24 (IPv4) or /48 (IPv6) raises the cost of a Sybil
 attack, without preventing it. It is not part of certificates, because only directly connected peers
 can see an address.
@@ -26,6 +26,13 @@ def address_group(address: str) -> str:
     if host is None:
         return address
     return str(host if host.version == 4 else ipaddress.ip_network((host, 64), strict=False))
+
+
+def site_of(group: str) -> str:
+    """Return the /48 of an IPv6 group, since one customer may have all of it; else the group."""
+    if not group.endswith("::/64") or is_loopback(group):
+        return group
+    return str(ipaddress.ip_network(group).supernet(new_prefix=IPV6_BITS))
 
 
 def is_loopback(group: str) -> bool:

@@ -24,9 +24,8 @@ from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.verified import VerifiedAdmission
 from p2pfleet.node.machine import Machine
 from p2pfleet.node.owner.entry_points import published_endpoints
-from p2pfleet.node.project import read_project
 from p2pfleet.node.web.page_routes import stored_page_routes
-from p2pfleet.node.web.places import host_places
+from p2pfleet.node.web.places import with_places
 from p2pfleet.node.work_filter import WorkFilter
 from p2pfleet.ports.network import PAGE_CHANNEL
 from p2pfleet.ports.sandbox import Backend
@@ -204,12 +203,6 @@ def _bootstrap_peers(config: NodeConfig) -> tuple[PeerId, ...]:
     return tuple(sorted({parse_peer(one) for one in named if one}))
 
 
-def _is_host(config: NodeConfig, me: PeerId) -> bool:
-    """Return whether the stored description names this node as a host. The core reads it later."""
-    project = None if config.slots else read_project(config.data_dir)
-    return project is not None and any(host.peer == me for host in project.hosts)
-
-
 def _open_network(
     folder: Folder,
     clock: SystemClock,
@@ -232,10 +225,8 @@ def _open_network(
         relay=config.relay,
         target_peers=config.peers,
     )
-    if _is_host(config, link.node.me):
-        network_config = network_config.for_host(host_places(config))
     return open_network(
-        network_config.patient(config.timeout_multiplier),
+        with_places(network_config, config, link.node.me).patient(config.timeout_multiplier),
         seed=folder.seed,
         network=config.network.id,
         validator=announcement_validator(terms, clock, partial(forwards, link.node)),

@@ -1,21 +1,33 @@
-"""Size a host by its machine, and tell of the machines that get no place."""
+"""Choose how many peers a node takes, and tell of the machines that get no place."""
 
 from __future__ import annotations
 
 import logging
 import math
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 import trio
 
+from p2pfleet.adapters.network.config import ROOM, NetworkConfig
 from p2pfleet.config.node_file import NodeConfig
+from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.events import PlacesCounted
-from p2pfleet.core.model.ids import peer_text
-from p2pfleet.core.rules.hosts import HOST_FILES, Host, hosts_in, places_for
+from p2pfleet.core.model.ids import PeerId, peer_text
+from p2pfleet.core.rules.hosts import (
+    BASE_FILES,
+    HOST_FILES,
+    HOST_PEERS,
+    PLACE_FILES,
+    Host,
+    hosts_in,
+    places_for,
+)
 from p2pfleet.core.state.node.handlers import places
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.names import ADDRESS_FULL_PROTOCOL, FULL_PROTOCOL
+from p2pfleet.node.project import read_project
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.replies.node import HostPlacesView, ProjectNotice
 from p2pfleet.system import allow_open_files, usable_cores, usable_memory
@@ -38,6 +50,23 @@ def host_places(config: NodeConfig) -> int:
     """Return a host's places, and raise this process's limit on open files for them."""
     files = allow_open_files(HOST_FILES)
     return config.places or places_for(usable_memory().total // 2**20, usable_cores(), files)
+
+
+def with_places(network: NetworkConfig, config: NodeConfig, me: PeerId) -> NetworkConfig:
+    """Raise the limits of a host, of a project's owner or publisher, and of any closed network's
+    member, which may publish at any time. Reads the stored description before the core does."""
+    project = None
+    with suppress(P2pfleetError):  # the node reports a damaged file when it loads it
+        project = read_project(config.data_dir)
+    if project and not config.slots and any(host.peer == me for host in project.hosts):
+        return network.for_host(host_places(config))
+    closed = config.network.terms.closed
+    publishers = (project.description.owner, *project.description.publishers) if project else ()
+    if not (closed or me in publishers or config.places):
+        return network
+    count = config.places or (HOST_PEERS if closed else 2 * ROOM)
+    allow_open_files(BASE_FILES + PLACE_FILES * count)
+    return network.for_rooms(count)
 
 
 def _hosts(node: Node) -> tuple[Host, ...]:
@@ -77,7 +106,7 @@ class PlacesWatch:
                 text = f"{host} is full, with {one['places']:,} places"
                 found.append((f"{text}; machines without a place: {count:,}.", _MORE_PLACES))
             if count := one["waiting_at_addresses"]:
-                text = f"{host} takes eight connections from one IP address"
+                text = f"{host} limits the machines from one IP address"
                 found.append((f"{text}; machines beyond that: {count:,}.", _OTHER_ADDRESS))
         refusals = {} if node.connected_hosts() else self.network.refusals()
         for peer, page in _hosts(node):

@@ -1,4 +1,4 @@
-"""Tell the page's clients apart, and limit their rates in all and for each address group."""
+"""Tell the page's clients apart, and limit their rates in all and for each site."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from p2pfleet.adapters.browser.limits import ADDRESSES_MAX
 from p2pfleet.core.rules.rates.token_bucket import JointLimit, TokenBucket, buckets
-from p2pfleet.core.rules.subnets import address_group, parse_host
+from p2pfleet.core.rules.subnets import address_group, parse_host, site_of
 
 UNREADABLE: Final = "0.0.0.0"  # noqa: S104
 """The one client that all unreadable addresses count as."""
@@ -35,7 +35,8 @@ class RateLimit:
 
         A refusal takes no token, so one client cannot use up the total.
         """
-        return (JointLimit(self._each[client], self._total) if client else self._total).take()
+        site = site_of(client)
+        return (JointLimit(self._each[site], self._total) if site else self._total).take()
 
 
 class Clients:

@@ -23,6 +23,8 @@ from p2pfleet.adapters.browser import http
 from p2pfleet.adapters.browser.limits import Quota
 from p2pfleet.config.page import PageConfig
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.rules.subnets import site_of
+from p2pfleet.ports.network import PAGE_CHANNEL
 from p2pfleet.system import allow_open_files, listen
 from p2pfleet.system.nurseries import background
 from p2pfleet.ui.public.app import Site
@@ -43,7 +45,7 @@ ALL_CONNECTIONS: Final = Rate(per_s=1000, burst=2000)
 OWN_CONNECTIONS: Final = Rate(per_s=20, burst=1400)
 # Downloads of the program. With DOWNLOAD_S, the rate also bounds how many are open: 250.
 ALL_DOWNLOADS: Final = Rate(per_s=0.5, burst=100)
-OWN_DOWNLOADS: Final = Rate(per_s=0.05, burst=40)
+OWN_DOWNLOADS: Final = Rate(per_s=0.05, burst=64)
 DOWNLOAD_S, CHUNK_BYTES = 300.0, 64 * 1024
 BATCH_S: Final = 0.05
 """Connections are accepted this often. A batch halves the processor time of each."""
@@ -151,7 +153,7 @@ class _Server:
             await trio.to_thread.run_sync(stopped.wait, abandon_on_cancel=True)
 
     def _admit(self, peer: str) -> http.Answer | None:
-        client = self._clients.of_peer(peer)
+        client = site_of(self._clients.of_peer(peer))
         crowded = client and countOf(self._open.values(), client) >= OWN_CONNECTIONS_MAX
         if crowded or not self._connections.allows(client):
             return None
@@ -205,7 +207,9 @@ class _Server:
                 self._open.pop(scope, None)
                 scope.deadline = trio.current_time() + DOWNLOAD_S
             return response
-        with self._tunnels.hold(client) as allowed, suppress(OSError):
+        # The node limits other nodes by address itself, since only it can tell members apart.
+        party = "" if forward.channel == PAGE_CHANNEL else site_of(client)
+        with self._tunnels.hold(party) as allowed, suppress(OSError):
             if allowed:
                 self._open.pop(scope, None)
                 scope.deadline = math.inf

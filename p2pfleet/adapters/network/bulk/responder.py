@@ -85,7 +85,7 @@ class BlobResponder:
         """Hold a transfer slot. Each peer and address gets only some of the slots, so that a few
         slow readers cannot block everybody else."""
         most = self._config.serves_per_peer
-        place = self._places.of(library_id(peer).to_bytes())
+        place = self._places.site(library_id(peer).to_bytes())
         async with AsyncExitStack() as stack:
             await stack.enter_async_context(self._share(peer, most))
             if place is not None:

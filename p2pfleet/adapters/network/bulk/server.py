@@ -33,7 +33,7 @@ from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.streams import StreamFailed, TooLong
 from p2pfleet.core.errors import Malformed, Reject
 from p2pfleet.core.model.ids import PeerId
-from p2pfleet.core.rules.subnets import address_group, is_loopback
+from p2pfleet.core.rules.subnets import address_group, is_loopback, site_of
 from p2pfleet.core.wire import codec
 from p2pfleet.core.wire.blobs import BlobHeader, BlobRequest, CompressedRequest, NoTicket, Ticket
 from p2pfleet.core.wire.names import REQUESTS_AHEAD
@@ -130,9 +130,8 @@ class BulkServer:
         config = self._config
         if self._from.total() >= config.bulk_connections:
             return "too many bulk connections"
-        most = (
-            config.bulk_connections if is_loopback(group) else config.bulk_connections_per_address
-        )
+        exempt = config.members_only or is_loopback(group)  # only members get tickets
+        most = config.bulk_connections if exempt else config.bulk_connections_per_address
         if self._from[group] >= most:
             return f"more than {most} bulk connections from {group}"
         if self._shaking >= config.bulk_handshakes:
@@ -143,7 +142,7 @@ class BulkServer:
 
     async def _accepted(self, stream: trio.SocketStream) -> None:
         try:
-            group = address_group(str(stream.socket.getpeername()[0]))
+            group = site_of(address_group(str(stream.socket.getpeername()[0])))
         except OSError:
             await stream.aclose()
             return

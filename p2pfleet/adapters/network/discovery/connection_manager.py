@@ -224,8 +224,8 @@ class ConnectionManager:
                 sought.update({p: found[p] for p in random.sample(far, min(lacking, len(far)))})
             for peer in want.whom:
                 addresses = self._addresses(peer)
-                # The dial queue has a host's address from the description.
-                if self._essential(peer) or (addresses and not self._connected(peer)):
+                # The dial queue may have an address of its own, as it has for a host.
+                if self._essential(peer) or not self._connected(peer):
                     sought[peer] = addresses
         self._seek(sought)
 

@@ -126,6 +126,7 @@ class Rendezvous:
             ),
             validator_changed=True,
             strict_validation=True,
+            max_peers_per_subnet=0 if config.members_only else None,  # 0 is no limit
         )
         self._provides = Buckets(_PROVIDES_PER_S, _PROVIDES_AT_ONCE)
         replace(self._dht, "_check_provider_rate_limit", self._may_provide)

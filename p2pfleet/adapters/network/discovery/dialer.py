@@ -4,7 +4,8 @@ Addresses come from the bootstrap list, the saved address book, the LAN, the DHT
 themselves. They are dialled one by one; each failure doubles the peer's delay, with jitter. A peer
 that has connected before is *proven*: it is dialled first and kept through an outage. A node with
 no peers dials more addresses at once, since most of an old address book may be stale. A peer's page
-is dialled after its first addresses have failed.
+is dialled after its first addresses have failed. A node whose peers are all on its LAN keeps
+dialling the bootstrap nodes, since the machines of a room fill each other's ``target_peers``.
 """
 
 from __future__ import annotations
@@ -307,17 +308,28 @@ class Dialler:
     def _wanted(self) -> list[_Known]:
         """The peers that should be dialled now or later, the most promising first."""
         missing = self._config.target_peers - len(self._sessions) - len(self._dialling)
-        if missing <= 0 and not self._sought:
+        cut_off = missing <= 0 and self._has_only_neighbours()
+        if missing <= 0 and not self._sought and not cut_off:
             return []
         idle = [
             known
             for known in self._known.values()
-            if (missing > 0 or known.peer in self._sought)
+            if (missing > 0 or known.peer in self._sought or (cut_off and known.bootstrap))
             and known.peer not in self._dialling
             and self._idle(known.peer)
         ]
         idle.sort(key=lambda known: (known.peer not in self._sought, known.promise))
         return idle
+
+    def _has_only_neighbours(self) -> bool:
+        """Whether all peers are other machines of a local network, and none is a bootstrap node."""
+        peers, here = self._sessions.peers(), own_interfaces()
+        return bool(peers) and all(
+            not on_loopback(one.address)
+            and (at_home(one.address) or on_own_lan(one.address.split("/")[2], here))
+            and not (one.peer in self._known and self._known[one.peer].bootstrap)
+            for one in peers
+        )
 
     def _has_page(self, known: _Known) -> bool:
         return known.bootstrap and self._pages.is_due(library_id(known.peer))

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from contextlib import nullcontext
-from operator import countOf
+from contextlib import ExitStack, nullcontext
 from typing import Any, Protocol
 
 import trio
@@ -16,6 +15,7 @@ from multiaddr import Multiaddr
 
 from p2pfleet.adapters.network.addresses import CIRCUIT, is_relayed, parse_dialable
 from p2pfleet.adapters.network.config import NetworkConfig
+from p2pfleet.adapters.network.guard.address_shares import AddressShares, HandshakeQueue
 from p2pfleet.adapters.network.guard.bans import Bans
 from p2pfleet.adapters.network.guard.connection_gater import ConnectionGater
 from p2pfleet.adapters.network.guard.fault_isolation import (
@@ -32,11 +32,10 @@ from p2pfleet.adapters.network.names import resolve_host
 from p2pfleet.adapters.network.patches import replace
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.rules.rates.token_bucket import TokenBucket
-from p2pfleet.core.rules.subnets import address_group, is_loopback
+from p2pfleet.core.rules.subnets import address_group, is_loopback, site_of
 from p2pfleet.core.wire.names import ADDRESS_FULL_PROTOCOL, FULL_PROTOCOL
 
 MAX_CONNECTIONS_PER_PEER = 2
-_HANDSHAKES_PER_ADDRESS = 8
 _NOBODY = "this node is not accepting connections"
 _FULL = "too many peers are connected already"
 _ASK_FULL_HOST_S = 1800.0
@@ -92,8 +91,10 @@ class Admission:
         self._avoided: frozenset[PeerId] = frozenset()
         self.hosts: set[PeerId] = set()
         """The hosts at which this node has a place."""
-        self._surplus: dict[trio.lowlevel.Task, str] = {}
-        """The connections beyond their address's limit. Only an essential peer keeps one."""
+        self.shares = AddressShares(config)
+        self._queue = HandshakeQueue(config.handshake_s / 2)
+        self._sites: dict[trio.lowlevel.Task, str] = {}
+        """The site of each inbound connection, by the task that serves it."""
         self._pages = pages
         self._config = config
         self._swarm = swarm
@@ -141,28 +142,16 @@ class Admission:
         """Refuse these hosts, instead of the earlier ones."""
         self._avoided = hosts
 
-    def _is_crowded(self, group: str) -> bool:
-        config = self._config
-        limit = config.max_peers_on_loopback if is_loopback(group) else config.max_peers_per_address
-        return self._inbound[group] - countOf(self._surplus.values(), group) >= limit
-
     def _refusal_of_address(self, group: str) -> str | None:
         config = self._config
         if self._closed or self.alone or self._gater.traffic.offline:
             return _NOBODY
         if self._bans.banned(group):
             return f"{group} is banned for what its peers sent"
-        local = is_loopback(group)
-        # Only the handshake shows a host whether the caller is a publisher.
-        surplus = _HANDSHAKES_PER_ADDRESS if config.hosting else 0
-        if self._is_crowded(group) and countOf(self._surplus.values(), group) >= surplus:
-            return f"too many connections from {group}"
         if self._inbound.total() >= self.capacity * MAX_CONNECTIONS_PER_PEER:
             return "too many inbound connections"
         if self._shaking.total() >= config.max_handshakes:
             return "too many handshakes at once"
-        if not local and self._shaking[group] >= _HANDSHAKES_PER_ADDRESS:
-            return f"too many handshakes at once from {group}"
         return None
 
     async def _accepted(self, socket: Any, listening: Any) -> None:
@@ -175,25 +164,29 @@ class Admission:
             await _close_socket(socket)
             return
         group = address_group(str(remote[0]))
-        reason = self._refusal_of_address(group)
-        if reason is not None:
-            refused(None, reason)
-            self._gater.traffic.count(ATTEMPT_BYTES)
-            await _close_socket(socket)
-            return
-        if self._is_crowded(group):
-            self._surplus[trio.lowlevel.current_task()] = group
+        task, site = trio.lowlevel.current_task(), site_of(group)
+        self._sites[task] = site
         try:
-            with counting(self._inbound, group):
-                await trio.sleep(self._accepts.owe(1))
-                if not is_loopback(group):
-                    await trio.sleep(self._accepts_from[group.encode()].owe(1))
-                await trio.sleep(min(self._returns[group.encode()].owe(0), MAX_PAUSE_S))
-                muxed = await self._shake_hands(socket, listening, group)
+            with ExitStack() as counted:
+                async with self._queue.turn(site) as in_time:
+                    reason = self._refusal_of_address(group)
+                    if reason or not in_time:
+                        refused(None, reason or f"too many handshakes at once from {site}")
+                        self._gater.traffic.count(ATTEMPT_BYTES)
+                        return
+                    counted.enter_context(counting(self._inbound, site))
+                    await trio.sleep(self._accepts.owe(1))
+                    if not is_loopback(site):
+                        await trio.sleep(self._accepts_from[site].owe(1))
+                    await trio.sleep(min(self._returns[group.encode()].owe(0), MAX_PAUSE_S))
+                    muxed = await self._shake_hands(socket, listening, group)
                 if muxed is not None:
+                    if self._config.members_only:  # a member's handshake is refunded
+                        self._accepts_from[site].owe(-1)
                     await muxed.event_closed.wait()
         finally:
-            self._surplus.pop(trio.lowlevel.current_task(), None)
+            del self._sites[task]
+            self.shares.leave(task)
             await _close_socket(socket)
 
     async def _shake_hands(self, socket: Any, listening: Any, group: str) -> Any:
@@ -224,15 +217,12 @@ class Admission:
 
     async def _upgrade_admitted(self, secured: Any, identity: Any) -> Any:
         """Negotiate a muxer only with an admitted peer, so that others cost just a handshake."""
-        if self.refusal(identity) == _FULL:
-            await self._refusals.tell_caller(secured, identity, FULL_PROTOCOL)
-            refused(identity, _FULL)
-            raise _NotAdmitted(_FULL, banned=False)
-        self._check(identity)
-        peer = peer_of(identity)
-        if trio.lowlevel.current_task() in self._surplus and not (peer and self.essential(peer)):
-            await self._refusals.tell_caller(secured, identity, ADDRESS_FULL_PROTOCOL)
-            raise _NotAdmitted("too many connections from its address", banned=False)
+        if (reason := self._take_place(identity)) is not None:
+            self.shares.leave(trio.lowlevel.current_task())
+            await self._refusals.tell_caller(secured, identity, reason)
+            text = _FULL if reason == FULL_PROTOCOL else "too many peers from its address"
+            refused(identity, text)
+            raise _NotAdmitted(text, banned=False)
         try:
             muxed = await self._upgrade(secured, identity)
         except Exception as error:
@@ -240,6 +230,29 @@ class Admission:
             raise
         self.turned_away = 0
         return muxed
+
+    def _take_place(self, identity: Any) -> str | None:
+        """Count a peer for its site; return the protocol name of the reason if it gets no place.
+
+        Raises :class:`_NotAdmitted` for any other refusal.
+        """
+        task, peer, shares = trio.lowlevel.current_task(), peer_of(identity), self.shares
+        site = self._sites.get(task)
+        limited = peer is not None and not self.essential(peer)
+        if peer and site and limited:
+            shares.enter(task, peer, site)
+        if self.refusal(identity) == _FULL:
+            return FULL_PROTOCOL
+        self._check(identity)
+        if not (peer and site and limited):
+            return None
+        if shares.over_limit(site):
+            return ADDRESS_FULL_PROTOCOL
+        connected = self._swarm.connections
+        full = identity not in connected and len(connected) >= self._config.max_peers
+        # A site beyond its share gets no spare place either.
+        crowds = full and shares.over_share(peer) and not shares.gives_way(peer)
+        return FULL_PROTOCOL if crowds else None
 
     def _check(self, identity: Any) -> None:
         """Raises :class:`_NotAdmitted`."""
@@ -277,7 +290,8 @@ class Admission:
         if identity not in self._swarm.connections and peer not in self._adding:
             here = len(self._swarm.connections) + len(self._adding)
             if here >= self.capacity and not self.essential(peer):
-                return _FULL
+                calls = trio.lowlevel.current_task() in self._sites
+                return None if calls and self.shares.gives_way(peer) else _FULL
         return None
 
     async def add(self, muxed: Any, direction: str = "unknown") -> Any:

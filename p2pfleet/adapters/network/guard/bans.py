@@ -4,7 +4,8 @@ A peer is banned after ``reject_limit`` Rejects within ``reject_window_s``. A ba
 twice, because it costs a verification; a proven fault suffices alone. The first ban lasts
 ``ban_s``; each repeat within a day lasts six times as long, up to a day. An address is banned after
 ``address_ban_peers`` peer bans within an hour. Shared addresses (loopback, private, link-local and
-the node's own) are exempt, since one bad machine would lock out the others.
+the node's own) are exempt, since one bad machine would lock out the others. So are all
+addresses in a closed network, where only the handshake tells a member from its neighbour.
 
 Expiry uses the monotonic clock. Saved bans record their wall-clock start, so setting the clock back
 can restart a ban but not lengthen it.
@@ -91,6 +92,7 @@ class Bans:
         self._address_limit = config.address_ban_peers
         self._first_ms = round(config.ban_s * 1000)
         self._book = book
+        self._members_only = config.members_only
         self._own_addresses = own_addresses
         self._rejects = _Counted(round(config.reject_window_s * 1000))
         self._offences = _Counted(_OFFENCES_MS)
@@ -134,6 +136,8 @@ class Bans:
 
     def bannable(self, place: str) -> bool:
         """Whether an address may be banned: it must be public, and not this node's own."""
+        if self._members_only:
+            return False
         try:
             network = ipaddress.ip_network(place)
         except ValueError:

@@ -180,6 +180,10 @@ async def close_quietly(connection: Any) -> None:
         await connection.close()
 
 
+_OWN_STREAMS = 12
+"""A peer may open so many streams, however many its neighbours at the address have."""
+
+
 class StreamGuard:
     """Limits the number and rate of inbound streams, and contains their handlers' exceptions."""
 
@@ -207,8 +211,9 @@ class StreamGuard:
                 stream, f"more than {self._config.max_streams_per_peer} streams at once"
             )
             return
-        place = self._places.of(key)
-        if place and self._open_at[place] >= self._config.max_streams_per_peer * PEERS_A_PLACE:
+        place = self._places.site(key)
+        crowded = self._open_at[place] >= self._config.max_streams_per_peer * PEERS_A_PLACE
+        if place and crowded and self._open[key] >= _OWN_STREAMS:
             refused(identity, f"too many streams at once from {place}")
             await reset_quietly(stream)
             return

@@ -1,8 +1,8 @@
-"""Rate limits per peer and per address group (an IPv4 address or an IPv6 /64).
+"""Rate limits per peer and per site (an IPv4 address or an IPv6 /48).
 
-Keys are free to create but addresses are not, so usage counts against both. A group gets the
-allowance of a few peers. Loopback has no group limit: such a peer already runs on this machine, and
-a testnet puts a hundred nodes there.
+Keys are free to create but addresses are not, so usage counts against both. A site gets the
+allowance of a few peers. Loopback has no site limit: such a peer already runs on this machine, and
+a testnet puts a hundred nodes there. Members of a closed network have none either.
 """
 
 from __future__ import annotations
@@ -10,13 +10,14 @@ from __future__ import annotations
 from collections import Counter, OrderedDict
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import lru_cache
 from typing import Any
 
 import trio
 
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.core.rules.rates.token_bucket import JointLimit, LruTable, TokenBucket
-from p2pfleet.core.rules.subnets import address_group, is_loopback
+from p2pfleet.core.rules.subnets import address_group, is_loopback, site_of
 
 MAX_TRACKED_PEERS = 4096
 PEERS_A_PLACE = 4.0
@@ -43,12 +44,19 @@ def counting(counter: Counter[Any], key: object) -> Iterator[None]:
             del counter[key]
 
 
+def party_of(config: NetworkConfig, identity: Any, address: str) -> str:
+    """Return whom a limit by address charges: the site, or in a closed network the member."""
+    return f"member {identity}" if config.members_only else site_of(address_group(address))
+
+
 class AddressGroups:
-    """The address group of each connected peer; ``None`` for loopback and unknown peers."""
+    """The address group of each peer; ``None`` for loopback, members and unknown peers."""
 
     def __init__(self, config: NetworkConfig) -> None:
         self._loopback = config.budget_loopback
+        self._exempt = config.members_only
         self._places: dict[bytes, dict[int, str | None]] = {}
+        self._site_of = lru_cache(MAX_TRACKED_PEERS)(site_of)
 
     def group(self, address: str) -> str | None:
         """Return the group of an IP address; ``None`` if it has no group limit."""
@@ -57,6 +65,8 @@ class AddressGroups:
 
     def connected(self, connection: Any) -> None:
         """Record the address group of a new connection."""
+        if self._exempt:
+            return
         remote = connection.get_remote_address()
         group = self._way(connection) if remote is None else self.group(str(remote[0]))
         self._places.setdefault(connection.peer_id.to_bytes(), {})[id(connection)] = group
@@ -78,6 +88,11 @@ class AddressGroups:
         standing = self._places.get(key)
         return None if standing is None else next(reversed(standing.values()))
 
+    def site(self, key: bytes) -> str | None:
+        """Return the site of a peer's newest connection."""
+        group = self.of(key)
+        return None if group is None else self._site_of(group)
+
 
 class Buckets(LruTable[TokenBucket]):
     """One token bucket for each recent peer or address group, on trio's clock."""
@@ -96,7 +111,7 @@ class Budget:
 
     def __getitem__(self, key: bytes) -> JointLimit:
         """The limiter of the peer with this library id; outlives its connections."""
-        group = self._places.of(key)
+        group = self._places.site(key)
         if group is None:
             return JointLimit(self._peers[key])
         return JointLimit(self._peers[key], self._groups[group])

@@ -22,8 +22,9 @@ from libp2p.peer.id import ID
 from multiaddr import Multiaddr
 
 from p2pfleet.adapters.network.addresses import endpoint, is_relayed, usable
+from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.fault_isolation import describe, shielded
-from p2pfleet.adapters.network.guard.rate_limits import Buckets, remember
+from p2pfleet.adapters.network.guard.rate_limits import Buckets, party_of, remember
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.interfaces import own_interfaces
 from p2pfleet.adapters.network.nat.circuit import (
@@ -83,13 +84,14 @@ class Reachability:
 
     def __init__(
         self,
+        config: NetworkConfig,
         host: Any,
         peers: Callable[[], list[PeerId]],
         ports: Callable[[], list[int]],
         protect: Callable[[Any], Any],
         changed: Callable[[], None],
     ) -> None:
-        self._host = host
+        self._config, self._host = config, host
         self._peers = peers
         self._ports = ports
         self._protect = protect
@@ -182,8 +184,8 @@ class Reachability:
             if ask.type != Message.DIAL or ID(ask.dial.peer.id) != stream.muxed_conn.peer_id:
                 answer.dialResponse.status = Message.E_BAD_REQUEST
             elif remote is not None and (found := self._candidates(ask, remote[0])):
-                place = self._serves_place[address_group(remote[0]).encode()]
-                if place.take() and self._serves.take():
+                party = party_of(self._config, stream.muxed_conn.peer_id, remote[0])
+                if self._serves_place[party].take() and self._serves.take():
                     await self._try(stream.muxed_conn.peer_id, found, answer.dialResponse)
             await write_message(stream, answer)
             await finish(stream)

@@ -19,7 +19,7 @@ from libp2p.relay.circuit_v2.pb.circuit_pb2 import HopMessage, Status, StopMessa
 
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.fault_isolation import describe, refused, reset_quietly
-from p2pfleet.adapters.network.guard.rate_limits import Buckets
+from p2pfleet.adapters.network.guard.rate_limits import Buckets, party_of
 from p2pfleet.adapters.network.identity import peer_of
 from p2pfleet.adapters.network.muxer import MAX_WINDOW_BYTES
 from p2pfleet.adapters.network.nat.circuit import (
@@ -42,7 +42,6 @@ from p2pfleet.adapters.network.streams import (
 )
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.rules.rates.token_bucket import TokenBucket
-from p2pfleet.core.rules.subnets import address_group
 from p2pfleet.ports.traffic import OverBudget, TrafficLimit
 
 logger = logging.getLogger(__name__)
@@ -95,11 +94,11 @@ class Relay:
                 await _say(stream, Status.MALFORMED_MESSAGE)
 
     def _endpoint(self, identity: Any) -> str | None:
-        """Return the address group of a directly connected peer."""
+        """Return whom the limits by address charge for a directly connected peer."""
         for connection in self._host.get_network().get_connections(identity):
             found = None if connection.is_closed else remote_endpoint(connection)
             if found is not None:
-                return address_group(found[0])
+                return party_of(self._config, identity, found[0])
         return None
 
     # ---- reservations ------------------------------------------------------------------------
@@ -155,11 +154,13 @@ class Relay:
             return Status.PERMISSION_DENIED
         if target not in self._reserved:
             return Status.NO_RESERVATION
-        most = config.relay_circuits_per_peer
+        most, called = config.relay_circuits_per_peer, peer_of(target)
+        # Every volunteer of a private job needs a connection to its publisher.
+        needed = config.members_only and called is not None and self._essential(called)
         if (
             self.circuits >= config.relay_circuits
             or self._circuits[source] >= most
-            or self._circuits[target] >= most
+            or (self._circuits[target] >= most and not needed)
             or self._circuits[place] >= -(-config.relay_circuits // 2)
             or not self._requests[place.encode()].take()
             or not self._has_room(self.circuits + 1)

@@ -56,7 +56,9 @@ class Nat:
         self._listening = listening
         self._changed = changed
         self.mapper = PortMapper(str(host.get_id()), config.upnp_renew_s, self._mapped, published)
-        self.reachability = Reachability(host, self._witnesses, self._ports, protect, changed)
+        self.reachability = Reachability(
+            config, host, self._witnesses, self._ports, protect, changed
+        )
         self.punching = Punching(host, self._dialable, protect, address_filter.passes_on)
         if config.relay == "off":
             self.relay = self.circuits = None

@@ -65,6 +65,10 @@ class Roster(msgspec.Struct):
             return True
         return belongs(peer, self.entries, self.named, self.terms.signer)
 
+    def removed(self, peer: PeerId) -> bool:
+        """Whether the owner's list removes ``peer``, or withdraws the invitation that it used."""
+        return not self.member(peer) and (peer in self.entries or peer in self.named)
+
     def outside(self, peer: PeerId) -> str:
         """Return why ``peer`` is no member, with advice for its owner; empty for a member."""
         if self.member(peer):

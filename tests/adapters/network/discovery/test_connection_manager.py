@@ -334,7 +334,8 @@ async def test_a_target_peer_is_looked_up_once_and_dialled_at_its_address() -> N
     async with trio.open_nursery() as nursery:
         nursery.start_soon(attending.run)
         attending.attend((PeerTarget(KEY, 0, False, whom=(THREE, lost)),))
-        await until(lambda: sought[-1] == {THREE: ["/ip4/127.0.0.1/tcp/3"]} and len(dht.asked) == 2)
+        wanted = {THREE: ["/ip4/127.0.0.1/tcp/3"], lost: []}  # the dial queue may know the other
+        await until(lambda: sought[-1] == wanted and len(dht.asked) == 2)
         attending.attend((PeerTarget(KEY, 0, False, whom=(THREE, lost)),))
         await trio.sleep(0.2)
         nursery.cancel_scope.cancel()

@@ -105,6 +105,13 @@ def peer_targets(job: Job, present: Callable[[PeerId], bool], now: Millis) -> li
         relayed = job.relay.routes.get(0, ())
         voters = tuple([peer for peer in lacking.get(0, ()) if peer in relayed][:MATES_MAX])
         return [PeerTarget(meeting_key(job.id, 0), 0, False, whom=voters)] if voters else []
+    if job.private is not None and job.joined and not job.hosting:
+        # Only the publisher and its delegate have the keys.
+        holders = (job.manifest.publisher, job.private.delegation.peer)
+        others = [peer for peer in holders if peer is not None and peer != job.shards.me]
+        here = tuple(filter(present, others))
+        whom = tuple(peer for peer in others if peer not in here)
+        return [PeerTarget(meeting_key(job.id, 0), 0, False, here, whom)]
     if job.manifest.shards == 1 or not job.joined:
         return []
     call = _feeds(job, present, now) or call
