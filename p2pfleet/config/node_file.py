@@ -32,6 +32,7 @@ from p2pfleet.config.machine_share import (
     UNIT_MB,
     Megabytes,
     default_settings,
+    worker_settings,
 )
 from p2pfleet.config.network_file import MAX_BOOTSTRAP, NETWORK_FILE, load_network
 from p2pfleet.config.page import PAGE_KEYS, FileName, PageConfig, checked_page
@@ -81,6 +82,7 @@ class _PlainKeys(msgspec.Struct, frozen=True, kw_only=True):
     """The keys whose values ``NodeConfig`` takes as they are. A field here is all a key needs."""
 
     offline: bool = False
+    worker: bool = False
     announce: Annotated[tuple[str, ...], Meta(max_length=MAX_ANNOUNCED)] = ()
     bulk_port: Annotated[int, Meta(ge=0, le=65535)] = 0
     mdns: bool = True
@@ -267,7 +269,9 @@ def load_config(
     chosen = tuple(dict.fromkeys(values.get("roles", ("volunteer",)) if roles is None else roles))
     found = _find_network(file, folder, network, values.get("network"), mistakes)
     donates = found is not None and not found.parameters.testnet and "volunteer" in chosen
-    if donates and (file is None or sized):
+    if values.get("worker") and "volunteer" in chosen:
+        values |= worker_settings(values)
+    elif donates and (file is None or sized):
         values |= default_settings(folder)
     asked = values.get("slots") if slots is None else slots
     if roles is not None and slots is None and "volunteer" not in chosen:

@@ -41,6 +41,8 @@ from p2pfleet.node.service import NodeService
 from p2pfleet.node.web.page_watch import PageWatch
 from p2pfleet.node.web.places import PlacesWatch
 from p2pfleet.node.web.project_keeper import ProjectKeeper
+from p2pfleet.node.workers.pool import pool_of
+from p2pfleet.node.workers.remote import RemoteControl
 from p2pfleet.runtime.clock import SystemClock, watch_clock
 from p2pfleet.runtime.crypto.membership import ADMISSION_FILE, check_signatures, read_admission
 from p2pfleet.runtime.crypto.roster_gate import RosterGate, shown_by
@@ -64,6 +66,7 @@ class RunningNode:
     def __init__(self, node_service: NodeService, bans: BanService) -> None:
         self.job_service = node_service.jobs
         self.machine = node_service.machine
+        self.notices = node_service.notices
         self.peer = node_service.driver.node.me
         self.addresses = node_service.network.addresses
         services = (node_service, self.job_service, bans, node_service.figures)
@@ -209,7 +212,12 @@ async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> Non
     nursery.start_soon(watch_offers, driver, clock)
     nursery.start_soon(watch_clock, driver.node, clock, driver.submit)
     await services.bans.load()
+    pool = pool_of(config.data_dir) if config.worker and config.slots else None
+    if remote := pool and RemoteControl(machine, pool):
+        await remote.obey()
     await _restore(parts, keeper)
+    if remote:
+        nursery.start_soon(remote.run)
     nursery.start_soon(watch_space, config.data_dir, driver.submit)
     nursery.start_soon(keeper.run)
     nursery.start_soon(services.figures.run)

@@ -28,6 +28,8 @@ from p2pfleet.system.console import quote
 from p2pfleet.system.files import make_private_folder
 
 PROFILES = ("vehicle", "volunteer", "publisher", "bootstrap")
+WORKER = "worker"
+"""The profile of ``join`` and ``run`` that takes one of several data folders."""
 DEFAULT_NETWORK = NetworkFile(
     NetworkParameters("p2pfleet", puzzle_bits=DEFAULT_BITS, votes_a_subnet=DEFAULT_VOTES_A_SUBNET)
 )
@@ -200,6 +202,6 @@ def is_volunteer_profile(file: Path | None) -> bool:
 
 def profile_file(profile: str) -> Path:
     """Resolve ``--profile``, which is a path or one of ``PROFILES``."""
-    if profile in PROFILES and not Path(profile).is_file():
+    if profile in (*PROFILES, WORKER) and not Path(profile).is_file():
         return resource_path("nodes", profile, NODE_FILE)
     return Path(profile)

@@ -124,7 +124,7 @@ class Machine:
         self.nodes: list[ProjectNode] = []
         self.working = trio.CancelScope()
         self._started_s = time.monotonic()
-        self.restarts = self.restarting = False
+        self.restarts = self.restarting = self._winding_down = False
         self._nursery, self._liar = nursery, liar
         self.trusted: frozenset[PeerId] = frozenset()
         self._applying = trio.Lock()
@@ -287,8 +287,17 @@ class Machine:
 
     async def tell(self, event: ev.Event) -> None:
         """Pass an event to every node's core."""
+        if self._winding_down and isinstance(event, ev.PermissionChanged):
+            last = msgspec.structs.replace(event.permission, takes_units=False)
+            event = ev.PermissionChanged(last)
         for node in list(self.nodes):
             await node.driver.carry_out(event)
+
+    async def wind_down(self) -> None:
+        """Take no further units. Unlike the owner's ``finish``, this ends with the process."""
+        if not self._winding_down:
+            self._winding_down = True
+            await self.tell(ev.PermissionChanged(self.controller.permission))
 
     def act(self, effect: SetPaused) -> None:
         """Freeze, thaw or kill every project's children immediately."""

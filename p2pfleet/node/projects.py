@@ -120,13 +120,18 @@ def make_place(home: Path, network: NetworkFile) -> Path:
             )
         if folder == home and (home / NETWORK_FILE).exists():
             leave(home, home)
-        kept = home / LEFT / _folder_name(network)
+        kept = left_folder(home, network)
         if (kept / NETWORK_FILE).exists():
             _move(home, kept, folder)
         elif (imported := separate_folder(home, network)) and _is_unused(imported):
             _move(home, imported, folder)
     join_network(folder, network)
     return folder
+
+
+def left_folder(home: Path, network: NetworkFile) -> Path:
+    """Return where ``leave`` keeps the identity and the records of a project."""
+    return home / LEFT / _folder_name(network)
 
 
 def separate_folder(home: Path, network: NetworkFile) -> Path | None:
@@ -210,7 +215,7 @@ def finish_leaving(home: Path) -> None:
                     shutil.rmtree(folder / "packs", ignore_errors=True)
                 for name in ("pin.json", "trust.json"):
                     (folder / name).unlink(missing_ok=True)
-                kept = home / LEFT / _folder_name(load_network(folder / NETWORK_FILE))
+                kept = left_folder(home, load_network(folder / NETWORK_FILE))
                 if kept.exists():
                     kept.rename(f"{kept}-{time.time_ns()}")
                 _move(home, folder, kept)

@@ -21,6 +21,7 @@ from p2pfleet.core.errors import (
 from p2pfleet.system import channel
 from p2pfleet.system.clocks import awake_s
 from p2pfleet.system.console import quote
+from p2pfleet.system.shared_folders import holder_of
 
 CALL_S = 600.0
 SILENCE_S = 2.0
@@ -98,6 +99,13 @@ class ControlClient:
                     self._check_release(self._exchange(connection, "ping", {}))
                 return self._exchange(connection, method, params)
         except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError) as error:
+            if (holder := holder_of(self._data_dir)).elsewhere:
+                raise P2pfleetError(
+                    f"The node in {self._data_dir} was started on another machine "
+                    f"({holder.machine}), and cannot be reached from here.",
+                    "Run the command there. If that node has crashed, start it again.",
+                    ExitCode.NO_NODE,
+                ) from error
             raise P2pfleetError(
                 f"No node is running in {self._data_dir}.",
                 suggest("Start one with: {}", f"run --data-dir {quote(self._data_dir)}"),
@@ -152,8 +160,8 @@ class ControlClient:
         import psutil
 
         try:
-            pid = int((self._data_dir / "lock").read_bytes())
-            if psutil.Process(pid).status() != psutil.STATUS_STOPPED:
+            pid = holder_of(self._data_dir).pid
+            if not pid or psutil.Process(pid).status() != psutil.STATUS_STOPPED:
                 return None
         except (OSError, ValueError, OverflowError, psutil.Error):
             return None

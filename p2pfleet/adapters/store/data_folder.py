@@ -4,15 +4,25 @@ from __future__ import annotations
 
 import logging
 import os
+import shutil
 import stat
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from p2pfleet.adapters.store import lease
 from p2pfleet.core.errors import ExitCode, P2pfleetError, option
-from p2pfleet.durable_file import make_folder, os_errors_explained, replace_file
-from p2pfleet.system.files import exposure, open_file, read_at, restrict_command, try_lock, write_at
+from p2pfleet.durable_file import make_folder, os_errors_explained, replace_file, replacing
+from p2pfleet.system.files import exposure, opened, restrict_command, try_lock, write_at
 from p2pfleet.system.processes import alive
+from p2pfleet.system.shared_folders import (
+    NO_LOCK_SUPPORT,
+    holder_of,
+    is_shared,
+    lock_scope,
+    machine_name,
+)
 
 _log = logging.getLogger(__name__)
 
@@ -22,33 +32,125 @@ LAYOUT_VERSION = 1
 _LABEL = "p2pfleet data folder "
 _VERSION_FILE = "VERSION"
 _MAX_VERSION_BYTES = 200
+_reserved: set[Path] = set()
+
+
+class FolderInUse(P2pfleetError):
+    """Another process holds the data folder."""
+
+
+class _Leased(FolderInUse):
+    """Only a lease says so, whose holder may have died."""
 
 
 @contextmanager
 def lock_data_dir(path: Path) -> Iterator[Path]:
     """Hold the data folder ``path`` (made 0700 if missing) for this node; yields the folder.
 
-    The system lets go by itself when the process ends, however it ends. Raises
-    :class:`P2pfleetError` when another node holds it, its layout is of another version, or it
-    cannot be used.
+    The system releases the lock when the process ends, however it ends. On a network file system
+    the folder also has a lease, and after a crash on another machine this waits until that expires.
+
+    Raises:
+        P2pfleetError: Another node holds it, its layout is of another version, or it is unusable.
     """
-    with os_errors_explained(path):
-        make_folder(path)
-        if exposure(path, stat.S_IWGRP | stat.S_IWOTH):
-            _log.warning("%s is writable by other users; run: %s", path, restrict_command(path))
-        _check_version(path)
-        descriptor = open_file(path / "lock", os.O_RDWR | os.O_CREAT)
-    try:
+    with ExitStack() as stack:
+        try:
+            if path not in _reserved:
+                stack.enter_context(_holding(path))
+        except _Leased:
+            expired = dict(watch_leases([path], _log.warning)).get(path, "")
+            stack.enter_context(_holding(path, expired))
+        yield path
+
+
+@contextmanager
+def reserve_data_dir(path: Path, expired: str = "") -> Iterator[None]:
+    """Hold ``path`` with a lease, without waiting. The block may use :func:`lock_data_dir` on it.
+
+    ``expired`` is a result of :func:`watch_leases`. Raises as :func:`lock_data_dir` does.
+    """
+    with _holding(path, expired, leased=True):
+        _reserved.add(path)
+        try:
+            yield
+        finally:
+            _reserved.remove(path)
+
+
+def watch_leases(
+    folders: Iterable[Path], note: Callable[[str], None]
+) -> Iterator[tuple[Path, str]]:
+    """Yield each folder whose lease is released or expires, with its token. Renewed ones drop out.
+
+    ``note`` shows why this takes long.
+    """
+    tokens = {one: lease.token_of(one) for one in folders}
+    silent = {
+        one: token
+        for one, token in tokens.items()
+        if token.startswith("held") and lease.scope_of(token) != (lock_scope(one) or None)
+    }
+    step_s = lease.RENEW_S / 3
+    # Looks are counted instead of time, since no holder can renew while the server is down.
+    for look in range(round(lease.EXPIRY_S / step_s)):
+        if not silent:
+            return
+        if look == 9:
+            note(
+                f"The last node in {min(silent)} did not stop in good order. Waiting up to "
+                f"{lease.EXPIRY_S:.0f} s to be sure that it has ended."
+            )
+        time.sleep(step_s)
+        for folder, before in list(silent.items()):
+            if (token := lease.token_of(folder)) != before:
+                del silent[folder]
+                if token == lease.FREE:
+                    yield folder, ""
+    yield from silent.items()
+
+
+@contextmanager
+def _holding(path: Path, expired: str = "", leased: bool = False) -> Iterator[None]:
+    with ExitStack() as stack:
+        with os_errors_explained(path):
+            make_folder(path)
+            if exposure(path, stat.S_IWGRP | stat.S_IWOTH):
+                _log.warning("%s is writable by other users; run: %s", path, restrict_command(path))
+            _check_version(path)
+            # The file stays: deleting it would let two nodes lock two files of one name.
+            descriptor = stack.enter_context(opened(path / "lock", os.O_RDWR | os.O_CREAT))
         with os_errors_explained(path / "lock"):
-            _lock(path, descriptor)
+            has_lock, token = _lock(path, descriptor), lease.token_of(path)
+            if leased or token or not has_lock or is_shared(path):
+                scope = lock_scope(path) if has_lock else ""
+                ended = token in ("", lease.FREE) or lease.scope_of(token) == (scope or None)
+                own = lease.Lease(path, scope)
+                if not ((ended or token == expired) and own.take(token)):
+                    raise _held(path, _Leased)
+                stack.callback(own.release)
+                if not ended:
+                    _fence(path)
+            pid = f"{os.getpid()}\n".encode()
             os.ftruncate(descriptor, 0)
-            write_at(descriptor, f"{os.getpid()}\n".encode("ascii"), 0)
+            write_at(descriptor, pid + f"{machine_name()}\n".encode(), 0)
             if not (path / _VERSION_FILE).exists():
                 replace_file(path / _VERSION_FILE, f"{_LABEL}{LAYOUT_VERSION}\n".encode("ascii"))
-        yield path
-    finally:
-        # The file stays: deleting it would let two nodes lock two files of one name.
-        os.close(descriptor)
+            if lease.token_of(path):
+                os.fsync(descriptor)  # other machines see it only then
+        try:
+            yield
+        finally:
+            lease.confirm_lease(path)
+            with suppress(OSError):
+                os.ftruncate(descriptor, len(pid))
+
+
+def _fence(folder: Path) -> None:
+    """Replace the databases by copies, which a suspended holder does not have open."""
+    for pattern in ("*.sqlite", "*.sqlite-wal"):
+        for file in [*folder.glob(pattern), *folder.glob(f"packs/{pattern}")]:
+            with replacing(file) as copy:
+                shutil.copy(file, copy)
 
 
 def check_data_dir(path: Path) -> None:
@@ -57,13 +159,23 @@ def check_data_dir(path: Path) -> None:
         _check_version(path)
         with suppress(FileNotFoundError), (path / "lock").open("r+b") as file:
             _lock(path, file.fileno())
+        if (token := lease.token_of(path)).startswith("held"):
+            time.sleep(2 * lease.RENEW_S)
+            if lease.token_of(path) not in (token, lease.FREE):
+                raise _held(path, _Leased)
 
 
-def _lock(folder: Path, descriptor: int) -> None:
+def _lock(folder: Path, descriptor: int) -> bool:
+    """Take the file lock; return ``False`` if the file system has no locks."""
     try:
         try_lock(descriptor)
     except BlockingIOError as error:
-        raise _held(folder, read_at(descriptor, 32, 0)) from error
+        raise _held(folder) from error
+    except OSError as error:
+        if error.errno not in NO_LOCK_SUPPORT:
+            raise
+        return False
+    return True
 
 
 def _check_version(folder: Path) -> None:
@@ -96,18 +208,23 @@ def _check_version(folder: Path) -> None:
         )
 
 
-def _held(folder: Path, content: bytes) -> P2pfleetError:
-    text = content.decode("ascii", "replace").strip()
-    holder = int(text) if text.isdecimal() else 0
-    if holder and not alive(holder):
-        return P2pfleetError(
-            f"a child process left behind by an earlier node (pid {holder}, ended) is using "
+def _held(folder: Path, kind: type[FolderInUse] = FolderInUse) -> FolderInUse:
+    holder = holder_of(folder)
+    if holder.elsewhere:
+        return kind(
+            f"a node on another machine ({holder.machine}, pid {holder.pid}) is using {folder}.",
+            "Run the command there. To compute on several machines that share this folder, join "
+            f"with --profile worker, or give each its own {option('data_dir')}.",
+        )
+    if kind is FolderInUse and holder.pid and not alive(holder.pid):
+        return kind(
+            f"a child process left behind by an earlier node (pid {holder.pid}, ended) is using "
             f"{folder}.",
             "Find the process that has the file 'lock' there open (with fuser, lsof or Resource "
             "Monitor), stop it, and start again.",
         )
-    return P2pfleetError(
-        f"another node (pid {holder or 'unknown'}) is using {folder}.",
+    return kind(
+        f"another node (pid {holder.pid or 'unknown'}) is using {folder}.",
         f"Stop that node, or choose another {option('data_dir')} for this one. If it is just "
         "starting, try again in a moment.",
     )

@@ -2,6 +2,9 @@
 
 One connection writes and one reads, each with its own lock, so threads can share them and long
 reads do not block the writer. Commits are durable (write-ahead log, ``synchronous=FULL``).
+
+SQLite's log has an index in a memory-mapped file, which does not work over a network file system.
+There the index is kept in this process's memory, and other processes read a copy of the database.
 """
 
 from __future__ import annotations
@@ -9,7 +12,9 @@ from __future__ import annotations
 import logging
 import os
 import re
+import shutil
 import sqlite3
+import tempfile
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
@@ -18,6 +23,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
+from p2pfleet.adapters.store.lease import confirm_lease
 from p2pfleet.core.errors import DiskTrouble, ExitCode, P2pfleetError, option
 from p2pfleet.durable_file import (
     CHECK_DISK,
@@ -28,7 +34,8 @@ from p2pfleet.durable_file import (
     os_errors_explained,
     sync_folder,
 )
-from p2pfleet.system.files import open_file, opened, replace, sync_file
+from p2pfleet.system.files import open_file, opened, replace, sync_file, try_lock
+from p2pfleet.system.shared_folders import NO_LOCK_SUPPORT, is_shared
 
 _log = logging.getLogger(__name__)
 
@@ -42,6 +49,9 @@ _CACHE_KIB = 512
 _COMPACT_BYTES = 2**20
 _HEAD_BYTES = 512
 _ROWS_AT_ONCE = 64
+_LOG_HEADER_BYTES = 32
+_COPY_ATTEMPTS = 10
+_ONE_PROCESS, _ONE_CONNECTION = "unix-excl", "unix-none"
 _MAGIC = b"SQLite format 3\x00"
 _APPLICATION_ID = slice(68, 72)
 _DAMAGED = {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_FORMAT}
@@ -79,8 +89,8 @@ class Database:
         self._kind = kind
         self._writer = writer
         self._reader = reader
-        self._write_lock = threading.Lock()
-        self._read_lock = threading.Lock()
+        self._write_lock = threading.RLock()
+        self._read_lock = self._write_lock if reader is writer else threading.RLock()
 
     @classmethod
     def open(cls, path: Path, kind: DatabaseKind) -> Database:
@@ -91,15 +101,18 @@ class Database:
         """
         with os_errors_explained(path):
             make_folder(path.parent)
+            vfs = _vfs_for(path.parent)
             if path.exists():
                 _check_head(path, kind)
             else:
-                _create(path, kind)
-        writer = _connect(path, kind)
+                _create(path, kind, vfs)
+        writer = _connect(path, kind, vfs)
         try:
             _check(writer, path, kind)
             _migrate(writer, path, kind)
-            reader = _connect(path, kind)
+            if vfs == _ONE_CONNECTION:
+                return cls(path, kind, writer, writer)
+            reader = _connect(path, kind, vfs)
         except BaseException:
             writer.close()
             raise
@@ -123,6 +136,7 @@ class Database:
         """
         with self._write_lock, _explained(self._path, self._kind), _transaction(self._writer):
             yield self._writer
+        confirm_lease(self._path)  # before anything is announced as durable
 
     def rows(self, query: str, parameters: Sequence[Any] = ()) -> list[Any]:
         """All rows of a query, as tuples, of what is committed. Raises as ``transaction``."""
@@ -149,6 +163,7 @@ class Database:
 
     def close(self) -> None:
         """Close both connections, after what is running now; idempotent."""
+        confirm_lease(self._path)  # closing deletes the log by its name
         with self._read_lock, suppress(sqlite3.Error):
             self._reader.close()
         with self._write_lock, suppress(sqlite3.Error):
@@ -179,11 +194,56 @@ def check_database(path: Path, kind: DatabaseKind) -> None:
 
 def read_only(path: Path) -> sqlite3.Connection:
     """Connect to a database that a node may be using, without changing or migrating it."""
-    # Unless it is immutable, even a reader leaves a log and its index beside the file.
-    mode = "mode=ro" if os.path.exists(log_path(path)) else "mode=ro&immutable=1"
+    if not os.path.exists(log_path(path)):
+        # Unless it is immutable, even a reader leaves a log and its index beside the file.
+        return sqlite3.connect(f"{_uri(path)}?mode=ro&immutable=1", uri=True)
+    if is_shared(path):
+        return _Snapshot(path)
+    return sqlite3.connect(f"{_uri(path)}?mode=ro", uri=True)
+
+
+class _Snapshot(sqlite3.Connection):
+    """A connection to a temporary copy of a database and its log."""
+
+    def __init__(self, path: Path) -> None:
+        try:
+            self._folder = tempfile.TemporaryDirectory()
+            copy = Path(self._folder.name, path.name)
+            if not any(_copied(path, copy) for _ in range(_COPY_ATTEMPTS)):
+                raise sqlite3.OperationalError("it changes too fast to be read")
+        except OSError as error:
+            raise sqlite3.OperationalError(f"it cannot be copied for reading: {error}") from error
+        super().__init__(f"{_uri(copy)}?vfs={_ONE_CONNECTION}", uri=True)
+        self.executescript("PRAGMA locking_mode = EXCLUSIVE; PRAGMA query_only = 1")
+
+    def close(self) -> None:
+        super().close()
+        self._folder.cleanup()
+
+
+def _copied(path: Path, copy: Path) -> bool:
+    """Copy a database that may be in use, and return whether the copy is consistent.
+
+    Each page that changes meanwhile is also in the log, until that restarts with a new header.
+    """
+
+    def generation() -> bytes | int:
+        with suppress(FileNotFoundError), log_path(path).open("rb") as log:
+            if header := log.read(_LOG_HEADER_BYTES):
+                return header
+        return path.stat().st_mtime_ns
+
+    before = generation()
+    shutil.copyfile(path, copy)
+    log_path(copy).unlink(missing_ok=True)
+    with suppress(FileNotFoundError):
+        shutil.copyfile(log_path(path), log_path(copy))
+    return generation() == before
+
+
+def _uri(path: Path) -> str:
     # SQLite takes no host in a URI, so a network share's name becomes part of the path.
-    uri = re.sub(r"^file://(?=[^/])", "file:////", path.absolute().as_uri())
-    return sqlite3.connect(f"{uri}?{mode}", uri=True)
+    return re.sub(r"^file://(?=[^/])", "file:////", path.absolute().as_uri())
 
 
 def insert_rows(
@@ -211,12 +271,32 @@ def log_path(path: Path) -> Path:
     return path.with_name(path.name + "-wal")
 
 
-def _connect(path: Path, kind: DatabaseKind) -> sqlite3.Connection:
+def _vfs_for(folder: Path) -> str:
+    """Choose how SQLite locks the databases in ``folder``; empty for its default."""
+    if not is_shared(folder):
+        return ""
+    with tempfile.TemporaryFile(dir=folder) as probe:
+        try:
+            try_lock(probe.fileno())
+        except OSError as error:
+            if error.errno not in NO_LOCK_SUPPORT:
+                raise
+            return _ONE_CONNECTION  # the data folder's lease keeps other processes out
+    return _ONE_PROCESS
+
+
+def _connect(path: Path, kind: DatabaseKind, vfs: str) -> sqlite3.Connection:
     with _explained(path, kind):
         connection = sqlite3.connect(
-            path, timeout=_BUSY_TIMEOUT_SECONDS, isolation_level=None, check_same_thread=False
+            f"{_uri(path)}?vfs={vfs}" if vfs else path,
+            uri=bool(vfs),
+            timeout=_BUSY_TIMEOUT_SECONDS,
+            isolation_level=None,
+            check_same_thread=False,
         )
         try:
+            if vfs == _ONE_CONNECTION:
+                connection.execute("PRAGMA locking_mode = EXCLUSIVE")
             connection.execute("PRAGMA trusted_schema = 0")
             connection.execute("PRAGMA cell_size_check = 1")
             connection.execute("PRAGMA foreign_keys = 1")
@@ -231,7 +311,7 @@ def _connect(path: Path, kind: DatabaseKind) -> sqlite3.Connection:
         return connection
 
 
-def _create(path: Path, kind: DatabaseKind) -> None:
+def _create(path: Path, kind: DatabaseKind, vfs: str) -> None:
     """Make a complete database beside ``path`` and then name it ``path``.
 
     So an empty or half-made file under that name is always damage, never a young database that
@@ -243,7 +323,7 @@ def _create(path: Path, kind: DatabaseKind) -> None:
     for suffix in ("", "-wal", "-shm", "-journal"):
         fresh.with_name(fresh.name + suffix).unlink(missing_ok=True)
     os.close(open_file(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL))
-    with closing(_connect(fresh, kind)) as connection:
+    with closing(_connect(fresh, kind, vfs)) as connection:
         with _explained(fresh, kind):
             connection.execute(f"PRAGMA application_id = {kind.application_id}")
         _migrate(connection, fresh, kind)

@@ -19,6 +19,7 @@ from p2pfleet.adapters.telemetry.sensors.heat import cpu_heat
 from p2pfleet.cli.node.consent_screen import confirm, row
 from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.node.sandbox_check import SandboxField, check_sandbox, warn_of_sandbox
+from p2pfleet.cli.node.workers import mention_workers, selected_pools
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, can_ask, exit_codes
 from p2pfleet.config.machine_share import AGREEMENT_FILE, MachineShare
@@ -29,6 +30,7 @@ from p2pfleet.core.rules.energy.limits import below_critical
 from p2pfleet.core.rules.energy.metering import cpu_w
 from p2pfleet.node.data_dir import DataDir, folder_option, make_folder
 from p2pfleet.node.projects import PROJECTS, project_folders
+from p2pfleet.node.workers.pool import pool_of
 from p2pfleet.runtime.replies.node import STATUS
 from p2pfleet.system import HAS_NAMESPACES, usable_cores, usable_memory
 from p2pfleet.system.browsers import browser_name
@@ -46,6 +48,8 @@ UPNP_NOTE: Final = (
     "The node may ask your router to forward two ports for each project while it runs (UPnP); "
     "'upnp = false' in node.toml prevents that."
 )
+_ROUTER: Final = "Your router may be asked to forward ports (UPnP). "
+_NAMED: Final = "A closed project's owner sees this machine's name. "
 How = Literal["terminal", "--agree", "node.toml"]
 
 
@@ -98,12 +102,15 @@ def summary_text(config: NodeConfig, trusts: bool = False) -> list[str]:
         f"MiB of memory for models, and {config.disk_mb:,} MiB of disk.",
         "Power": f"About {watts:.0f} W extra {when}. "
         + ("No heat limit." if heat is None else f"Pauses at {heat:g} °C."),
-        "Network": "Peers and a project's web server see your IP address. Your router may be asked "
-        "to forward ports (UPnP). "
+        "Network": f"Peers and a project's web server see your IP address. {_ROUTER}"
         + (f"At most {daily:,.10g} MB a day." if daily else "No daily traffic limit."),
         "To stop": "'p2pfleet pause' pauses. 'p2pfleet leave' or 'p2pfleet agreement withdraw' "
         "ends it." + (" Add your --data-dir to each." if folder_option(config.data_dir) else ""),
     }
+    if config.worker:
+        rows["Uses"] += " It adapts at every start."
+        rows["Network"] = rows["Network"].replace(_ROUTER, _ROUTER * bool(config.upnp) + _NAMED)
+        rows["To stop"] = "'p2pfleet pause' pauses all workers, and 'p2pfleet leave' ends them."
     return [line for label, text in rows.items() for line in row(label, text)]
 
 
@@ -140,6 +147,12 @@ def agreement_text(config: NodeConfig) -> list[str]:
         "To uninstall": f"Stop the node (a service: p2pfleet service uninstall), delete {folder}, "
         "then uninstall p2pfleet (docs/install.md).",
     }
+    if config.worker:
+        pool = pool_of(config.data_dir) or config.data_dir
+        rows["Cores"] += " At every start, cores and memory follow what the worker is allotted."
+        rows["Privacy"] = _NAMED + rows["Privacy"]
+        rows["To change"] = f"Edit {quote(pool / NODE_FILE)}, which has the limits of each worker."
+        rows["To withdraw"] = f"p2pfleet leave{folder_option(pool)}   ends all workers"
     return [
         *_heading(config),
         *(line for label, text in rows.items() for line in row(label, text, indent=14)),
@@ -419,6 +432,12 @@ def withdraw(output: Output, place: DataDir) -> None:
     if folder.parent.name == PROJECTS and (folder.parent.parent / AGREEMENT_FILE).exists():
         folder = folder.parent.parent  # one answer covers all projects
         place = DataDir(folder, None)
+    if selected_pools(folder):
+        raise usage_error(
+            "workers agree anew with every 'join --agree', so a withdrawal would not hold.",
+            suggest("Remove that line from your scripts, and end the workers with: {}", "leave"),
+        )
+    mention_workers(output, folder, "leave")
     share = None
     with suppress(P2pfleetError):  # a damaged file must not prevent a withdrawal
         share = _file(folder).load().share

@@ -10,6 +10,7 @@ import click
 from p2pfleet import __version__
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.node.abilities import ability_lines
+from p2pfleet.cli.node.workers import mention_workers, order_workers, selected_pools, show_workers
 from p2pfleet.cli.options import located, parse_duration
 from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import Advice, ExitCode, Malformed, find_commands, suggest, usage_error
@@ -37,6 +38,10 @@ def status(output: Output, place: DataDir) -> None:
     from p2pfleet.node.owner.recovery_file import left_behind
     from p2pfleet.node.project.document import key_change_text
 
+    if pools := selected_pools(place.folder):
+        show_workers(output, pools)
+        return
+    mention_workers(output, place.folder, "status")
     reply = client_of(place).call(STATUS.name)  # --json shows it as the node's release wrote it
     found = STATUS.decode(reply)
     energy = found["energy"]
@@ -192,6 +197,8 @@ def sandbox_text(sandbox: SandboxView) -> str:
 @located
 def pause(output: Output, place: DataDir, for_ms: int | None) -> None:
     """Stop computing immediately; the node stays on the network. The pause survives a restart."""
+    if order_workers(output, place.folder, "pause", for_ms):
+        return
     decided = PAUSE.call_sync(client_of(place), for_ms=for_ms)
     until = f"for {duration(for_ms / 1000)}" if for_ms else suggest("until '{}'", "resume")
     output.result({"paused": True, "for_ms": for_ms, "energy": decided}, ["paused " + until])
@@ -201,6 +208,8 @@ def pause(output: Output, place: DataDir, for_ms: int | None) -> None:
 @located
 def finish(output: Output, place: DataDir) -> None:
     """Finish the running units, then stop computing."""
+    if order_workers(output, place.folder, "finish"):
+        return
     decided = FINISH.call_sync(client_of(place))
     lines: list[str | Advice] = [decided["sentence"], suggest("undo with '{}'", "resume")]
     output.result({"finishing": True, "energy": decided}, lines)
@@ -210,6 +219,8 @@ def finish(output: Output, place: DataDir) -> None:
 @located
 def resume(output: Output, place: DataDir) -> None:
     """Resume computing, subject to the energy policy."""
+    if order_workers(output, place.folder, "resume"):
+        return
     decided = RESUME.call_sync(client_of(place))
     going_on = decided["action"] != "pause"
     output.result(

@@ -24,23 +24,44 @@ if TYPE_CHECKING:
     from p2pfleet.runtime.crypto.membership import OpenedInvitation
 
 
-def open_invitation(invitation: str) -> OpenedInvitation:
+def open_invitation(invitation: str, expired_too: bool = False) -> OpenedInvitation:
     """Read an invitation from its text or its file, and verify it.
 
     Raises:
-        P2pfleetError: It is unreadable, invalid or expired.
+        P2pfleetError: It is unreadable, invalid, or without ``expired_too`` expired.
     """
-    from p2pfleet.node.notices import utc_text
     from p2pfleet.runtime.crypto.membership import read_invitation
 
     opened = read_invitation(_text_of(invitation))
+    if not expired_too:
+        check_expiry(opened)
+    require_bootstrap(opened.network.bootstrap)
+    return opened
+
+
+def check_expiry(opened: OpenedInvitation) -> None:
+    """Raise :class:`P2pfleetError` if the invitation has expired."""
+    from p2pfleet.node.notices import utc_text
+
     if opened.invitation.expires_ms < time.time_ns() // 10**6:
         raise usage_error(
             f"The invitation has expired ({utc_text(opened.invitation.expires_ms)}).",
             "Ask the network's owner for another.",
         )
-    require_bootstrap(opened.network.bootstrap)
-    return opened
+
+
+def is_admitted(folder: Path, network: NetworkFile) -> bool:
+    """Whether the identity in ``folder`` is a member of ``network``, as far as the folder knows."""
+    from p2pfleet.adapters.store.identity import load_identity, peer_of
+    from p2pfleet.adapters.store.sqlite_store import stored_membership
+    from p2pfleet.runtime.restore import restored_roster
+
+    known = remembered_network(folder)
+    if known is None or known.id != network.id or not (folder / "identity.key").exists():
+        return False
+    stored = stored_membership(folder / "node.sqlite")
+    roster = restored_roster(known, stored, time.time_ns() // 10**6)
+    return roster.member(peer_of(load_identity(folder / "identity.key")))
 
 
 def with_known(network: NetworkFile, folder: Path) -> NetworkFile:

@@ -15,7 +15,8 @@ from msgspec.structs import replace
 from p2pfleet.cli.node.agreement import may_start, settle_agreement, with_upnp_consent
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.node.init import agree_option
-from p2pfleet.cli.options import located
+from p2pfleet.cli.node.workers import check_can_compute, only_pool, selected_pools
+from p2pfleet.cli.options import located, parse_duration, stacked
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NO_PROJECT, NodeConfig, load_config
@@ -24,6 +25,7 @@ from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import plain_name
 from p2pfleet.node.data_dir import (
     DEFAULT_NETWORK,
+    WORKER,
     DataDir,
     folder_option,
     is_volunteer_profile,
@@ -33,13 +35,26 @@ from p2pfleet.node.data_dir import (
 from p2pfleet.node.logs import log_to_stderr
 from p2pfleet.node.projects import finish_leaving, project_folders
 from p2pfleet.node.signals import Interruptions
+from p2pfleet.node.workers.lifetime import Lifetime
+from p2pfleet.node.workers.pool import take_folder
 from p2pfleet.system.console import wait_for_end_of_input
 
 if TYPE_CHECKING:
     from p2pfleet.node.app import RunningNode
 
+lifetime_options = stacked(
+    click.option(
+        "--for", "for_ms", type=parse_duration, metavar="TIME",
+        help="Stop after TIME, such as 8h. The node takes no new units shortly before.",
+    ),
+    click.option(
+        "--exit-when-idle", "idle_ms", type=parse_duration, metavar="TIME",
+        help="Stop after TIME without work, such as 10m, once the results are handed over.",
+    ),
+)  # fmt: skip
 
-@click.command(epilog=exit_codes(ExitCode.DAMAGED))
+
+@click.command(epilog=exit_codes(ExitCode.NO_PEERS, ExitCode.DAMAGED))
 @click.option(
     "--profile", metavar="FILE",
     help="A configuration file or profile name (default: node.toml in the data folder).",
@@ -55,6 +70,7 @@ if TYPE_CHECKING:
     help="Also compute and generate text on the GPU, through a browser; models then reach its "
     "driver. 'p2pfleet work gpu on' saves this choice.",
 )  # fmt: skip
+@lifetime_options
 @agree_option
 @located
 def run(
@@ -66,17 +82,28 @@ def run(
     slots: int | None,
     agree: bool,
     gpu: bool = False,
+    for_ms: int | None = None,
+    idle_ms: int | None = None,
+    lifetime: Lifetime | None = None,
 ) -> None:
     """Run a node until SIGINT or SIGTERM.
 
     Once ready, the node prints its addresses on standard error, and with --json as a document on
     standard output. Killing it is safe: it resumes from its stored state.
 
-    A volunteer's first start shows the volunteer agreement and asks you to accept it.
+    A volunteer's first start shows the volunteer agreement and asks you to accept it. With
+    --profile worker, the node takes a free folder of the workers that have joined.
     """
     from p2pfleet.node.abilities import with_gpu
     from p2pfleet.node.telemetry_setup import read_sources
 
+    lifetime = lifetime or Lifetime(for_ms, idle_ms)
+    if profile == WORKER or (not (profile or place.network) and selected_pools(place.folder)):
+        hold = click.get_current_context().with_resource
+        hold(Interruptions().raised())
+        taken = hold(take_folder(only_pool(place.folder), output.note, grow=False))
+        output.place = place = DataDir(taken, None)
+        profile = None
     file, home = profile_file(profile) if profile else None, place.folder
     finish_leaving(home)
 
@@ -102,7 +129,9 @@ def run(
         asks = not may_start(config)
         settle_agreement(output, config, agree)
         config = with_upnp_consent(output, load() if asks else config)  # it may set 'browser'
-        if not run_node(output, config, projects=True, first=not start):
+        if config.worker:
+            check_can_compute(config)
+        if not run_node(output, config, projects=True, first=not start, lifetime=lifetime):
             return
         finish_leaving(home)
         if not project_folders(home):
@@ -119,8 +148,9 @@ def run_node(
     while_stdin: bool = False,
     projects: bool = False,
     first: bool = True,
+    lifetime: Lifetime | None = None,
 ) -> bool:
-    """Run a node until a signal, or with ``while_stdin`` until standard input ends.
+    """Run a node until a signal, the end of ``lifetime``, or that of stdin (``while_stdin``).
 
     With ``projects`` it serves all projects of the data folder. The result is whether it stopped in
     order to start again with other projects. Only the ``first`` start prints a JSON document.
@@ -133,14 +163,15 @@ def run_node(
     log_to_stderr("debug" if output.debug else config.log_level)
 
     torn = again = False
+    why: str | P2pfleetError | None = None
 
-    async def serve(node: RunningNode) -> None:
+    async def serve(node: RunningNode) -> str | P2pfleetError:
         nonlocal again
         gc.freeze()
         _announce(output, config, node, first)
         try:
             with page_beside(config.data_dir, config.page):
-                await trio.sleep_forever()
+                return await (lifetime or Lifetime()).wait(node.machine, node.notices)
         finally:
             again = projects and node.machine.restarting
             if again:
@@ -161,7 +192,7 @@ def run_node(
                 stop_note=lambda: output.note("stopping (interrupt again to force)"),
                 until=stdin_ended if while_stdin else None,
             )
-            torn, again = ended.torn, again and not ended.interrupted
+            torn, again, why = ended.torn, again and not ended.interrupted, ended.result
     except KeyboardInterrupt:
         again = False  # interrupted before the node had started
     if torn:
@@ -169,7 +200,10 @@ def run_node(
             "the node did not shut down in time and was terminated.",
             "No data is lost. If this happens again, report it with the end of the node's log.",
         )
-    output.note("the projects or settings have changed" if again else "stopped")
+    if isinstance(why, P2pfleetError):
+        raise why
+    stopped = f"stopped: {why}" if why else "stopped"
+    output.note("the projects or settings have changed" if again else stopped)
     return again
 
 

@@ -6,9 +6,9 @@ import os
 import sys
 import tempfile
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
 import click
 from click.core import ParameterSource
@@ -24,14 +24,23 @@ from p2pfleet.cli.node.agreement import (
 )
 from p2pfleet.cli.node.consent_screen import confirm, row
 from p2pfleet.cli.node.identity_setup import make_identity
-from p2pfleet.cli.node.init import finish_setup, next_command, profile_option
-from p2pfleet.cli.node.joining import open_invitation, start_by, store_admission, with_known
+from p2pfleet.cli.node.init import finish_setup, next_command
+from p2pfleet.cli.node.joining import (
+    check_expiry,
+    is_admitted,
+    open_invitation,
+    start_by,
+    store_admission,
+    with_known,
+)
+from p2pfleet.cli.node.run import lifetime_options, run
 from p2pfleet.cli.node.sandbox_check import (
     check_sandbox,
     native_grade,
     warn_of_sandbox,
     with_browser,
 )
+from p2pfleet.cli.node.workers import check_can_compute
 from p2pfleet.cli.options import machines_folder
 from p2pfleet.cli.output import Output, can_ask, exit_codes
 from p2pfleet.cli.project.texts import card, one_line
@@ -52,7 +61,16 @@ from p2pfleet.core.model.network import NetworkFile, plain_name
 from p2pfleet.core.rules.consent import STRANGERS_GRADES
 from p2pfleet.core.wire.messages import DISPLAY_NAME_MAX
 from p2pfleet.node import projects
-from p2pfleet.node.data_dir import folder_option, is_on, profile_file, remembered_network, set_up
+from p2pfleet.node.data_dir import (
+    PROFILES,
+    WORKER,
+    DataDir,
+    folder_option,
+    is_on,
+    profile_file,
+    remembered_network,
+    set_up,
+)
 from p2pfleet.node.owner.hosting import is_reachable
 from p2pfleet.node.owner.hosts import name_of
 from p2pfleet.node.project import (
@@ -66,7 +84,10 @@ from p2pfleet.node.project import (
 )
 from p2pfleet.node.project.links import Link, fetch_project, parse_fingerprint, parse_link
 from p2pfleet.node.project.source import is_public_name
+from p2pfleet.node.signals import Interruptions
 from p2pfleet.node.trust import give_trust, publishers_of, trust_obstacle, trusted_in
+from p2pfleet.node.workers.lifetime import Lifetime
+from p2pfleet.node.workers.pool import pool_for, take_folder
 from p2pfleet.runtime.replies.node import AbilitiesView
 
 if TYPE_CHECKING:
@@ -74,6 +95,7 @@ if TYPE_CHECKING:
 
 PUZZLE_BITS_MAX = 26
 """A key takes about half an hour with this many, and twice as long with each further bit."""
+INVITATION_VARIABLE = "P2PFLEET_INVITATION"
 _INVITATION = "p2pfleet-invitation-"
 _SCREEN_LINES = 19
 """With the question, 20."""
@@ -90,6 +112,8 @@ class _Offer:
     link: Link | None = None
     invitation: OpenedInvitation | None = None
     protected: bool = True
+    admitted: bool = False
+    """This machine is a member already, so the invitation need not be valid any more."""
 
     @property
     def publishers(self) -> frozenset[PeerId]:
@@ -102,8 +126,8 @@ class _Offer:
         return self.project.description.name
 
 
-@click.command(epilog=exit_codes(ExitCode.UNTRUSTED, ExitCode.DAMAGED))
-@click.argument("link")
+@click.command(epilog=exit_codes(ExitCode.UNTRUSTED, ExitCode.NO_PEERS, ExitCode.DAMAGED))
+@click.argument("link", required=False)
 @click.option(
     "--agree", is_flag=True,
     help="Consent to this project and accept the volunteer agreement, without a prompt.",
@@ -131,16 +155,21 @@ class _Offer:
     "--gpu", is_flag=True,
     help="Also compute on the GPU; models then reach its driver (in node.toml: gpu).",
 )  # fmt: skip
-@profile_option
+@click.option(
+    "--profile", type=click.Choice((*PROFILES, WORKER)), default="volunteer", show_default=True,
+    help="The kind of node to set up. A worker is unattended, uses all that it is allotted, and "
+    "can share its home folder with other workers.",
+)  # fmt: skip
 @click.option(
     "--start/--no-start", default=None,
     help="Run the node afterwards (default: ask on a terminal, otherwise do not).",
 )  # fmt: skip
+@lifetime_options
 @machines_folder
 def join(
     output: Output,
     home: Path,
-    link: str,
+    link: str | None,
     agree: bool,
     name: str | None,
     share: int | None,
@@ -150,6 +179,8 @@ def join(
     browser: bool = False,
     trust: bool = False,
     gpu: bool = False,
+    for_ms: int | None = None,
+    idle_ms: int | None = None,
 ) -> None:
     """Help the project at LINK with this machine.
 
@@ -157,6 +188,9 @@ def join(
     file). The command checks the owner's signature and this machine's sandbox, shows who asks for
     what, and changes nothing unless you agree. A machine can join several projects; 'p2pfleet
     leave' undoes it.
+
+    Other users can read a command line, so give an invitation as a file. Without LINK, the variable
+    P2PFLEET_INVITATION is used.
     """
     from p2pfleet.config.editing import set_keys
     from p2pfleet.node.abilities import with_gpu
@@ -164,10 +198,25 @@ def join(
 
     context = click.get_current_context()
     name = None if name is None else one_line("--name", name, DISPLAY_NAME_MAX, empty=True)
-    offer = _checked(output, home, _open(link, home))
+    lifetime, worker = Lifetime(for_ms, idle_ms), profile == WORKER
+    if lifetime.limited and not start:
+        raise click.UsageError("--for and --exit-when-idle need --start.")
+    from_variable = os.environ.pop(INVITATION_VARIABLE, "").strip()  # no child inherits it
+    if not (link := link or from_variable):
+        raise click.UsageError(f"missing argument 'LINK', and {INVITATION_VARIABLE} is not set.")
+    offer = _open(link)
+    if worker:
+        pool = pool_for(home, offer.network)
+        if not agree:
+            _show_workers_terms(output, offer, pool, details)
+        context.with_resource(Interruptions().raised())
+        home = context.with_resource(take_folder(pool, output.note))
+        output.place = DataDir(home, None)
+        projects.finish_leaving(home)
+    offer = _checked(output, home, offer)
     config = _preview(home, offer.network, profile)
     if (home / NODE_FILE).exists():
-        if context.get_parameter_source("profile") is ParameterSource.COMMANDLINE:
+        if not worker and context.get_parameter_source("profile") is ParameterSource.COMMANDLINE:
             output.note(f"--profile does not apply: {home / NODE_FILE} exists and is kept.")
         profile = "volunteer" if config.slots else "publisher"
     member = any(is_on(one, offer.network) for one in projects.project_folders(home))
@@ -184,6 +233,8 @@ def join(
         raise obstacle
     chosen = with_gpu(chosen) if gpu else chosen
     keys = offer.publishers if trust else frozenset[PeerId]()
+    if worker and start:
+        check_can_compute(chosen, bool(keys))
     if keys:
         confirm_trust(output, keys, asks=False)
     if gpu:
@@ -193,6 +244,7 @@ def join(
     if asked and asks and not (system.HAS_NAMESPACES or trust_obstacle(chosen, native_grade())):
         chosen, keys = _offer_more(output, offer, chosen)
 
+    before = _joined_state(home, offer.network)
     folder, peer = _set_up(output, home, offer, profile, name, share)
     if chosen.devices.browser != config.devices.browser:
         choose_browser(home)
@@ -210,13 +262,21 @@ def join(
         )
     if offer.project is not None and (warning := _out_of_reach(offer.project, offer.link)):
         output.note(warning)
-    if offer.invitation is not None and not member:
+    if offer.invitation is not None and not (member or offer.admitted):
         output.note(start_by(offer.invitation))
-    restart = not member or offer.invitation is not None or (name, share) != (None, None)
+    invited = offer.invitation is not None and before != _joined_state(home, offer.network)
+    restart = not member or invited or (name, share) != (None, None)
     restart = restart or chosen != config or bool(keys)
     running = projects.apply_projects(home) if restart else projects.reload_network(folder)
 
-    used = home if config.slots else folder
+    if running and start:
+        runs = f"A node is already running in {home}, so no other was started."
+        advice = "To run several, use --profile worker."
+        if lifetime.limited:
+            raise P2pfleetError(runs, f"--for and --exit-when-idle do not apply to it. {advice}")
+        output.note(f"{runs} {advice}")
+
+    used = home.parent if worker else home if config.slots else folder
     where = folder_option(used)
     go_on = f"p2pfleet status{where}" if running and config.slots else next_command(profile, used)
     check, able = check_sandbox(chosen), _abilities(offer, chosen, keys)
@@ -224,8 +284,8 @@ def join(
     if running and gpu:
         for warning in gpu_warnings(not config.devices.gpu):
             output.note(warning)
-    unasked = able and not (chosen.devices.gpu or chosen.devices.browser or able["trust"])
-    startable = config.slots > 0 and not running
+    unasked = able and not (worker or chosen.devices.gpu or chosen.devices.browser or able["trust"])
+    startable = config.slots > 0 and not (running or worker)
     output.result(
         {
             "peer": peer,
@@ -253,11 +313,26 @@ def join(
     if start is None and startable and can_ask(output):
         start = may_start(config) and click.confirm("Start the node now?", default=True, err=True)
     if start and not running:
-        from p2pfleet.cli.node.run import run
-
         sys.stdout.flush()
         output.as_json = False  # the one document has been printed
-        context.invoke(run, data_dir=home)
+        context.invoke(run, data_dir=home, lifetime=lifetime)
+
+
+def _show_workers_terms(output: Output, offer: _Offer, pool: Path, details: bool) -> NoReturn:
+    config = _preview(pool, offer.network, WORKER)
+    _consent(output, offer, config, frozenset(), True, details)
+    raise usage_error(
+        "a worker is unattended, and asks no questions.",
+        f"{_UNCHANGED} To consent to the above, repeat the command with --agree.",
+    )
+
+
+def _joined_state(home: Path, network: NetworkFile) -> list[bytes]:
+    """Return what an invitation changes, and a node reads only at its start."""
+    from p2pfleet.runtime.crypto.membership import ADMISSION_FILE
+
+    files = [projects.place_for(home, network) / name for name in (NETWORK_FILE, ADMISSION_FILE)]
+    return [one.read_bytes() for one in files if one.is_file()]
 
 
 def _abilities(offer: _Offer, config: NodeConfig, keys: frozenset[PeerId]) -> AbilitiesView | None:
@@ -307,7 +382,7 @@ def _out_of_reach(project: Project, link: Link | None) -> str:
     )
 
 
-def _open(text: str, home: Path) -> _Offer:
+def _open(text: str) -> _Offer:
     """Read and verify what LINK names."""
     path, _, fingerprint = (text, "", "") if os.path.isfile(text) else text.partition("#")
     link, document = None, b""
@@ -320,9 +395,8 @@ def _open(text: str, home: Path) -> _Offer:
         fingerprint = parse_fingerprint(fingerprint)
     invited = _INVITATION.encode() in document.replace(b"\0", b"") and b'"format"' not in document
     if invited or text == "-" or text.lstrip().startswith(_INVITATION):
-        opened = open_invitation(text)
-        network = with_known(opened.network, projects.place_for(home, opened.network))
-        return _Offer(network, invitation=opened)
+        opened = open_invitation(text, expired_too=True)
+        return _Offer(opened.network, invitation=opened)
     if path.endswith(".toml") or (not is_file and _names_a_file(path)):
         raise usage_error(
             f"{path[:120]} is no link, project.json or invitation." if is_file
@@ -365,6 +439,12 @@ def _names_a_file(text: str) -> bool:
 
 def _checked(output: Output, home: Path, offer: _Offer) -> _Offer:
     """Compare an offer with what this machine knows. Raises :class:`P2pfleetError`."""
+    if offer.invitation is not None:
+        folder = projects.place_for(home, offer.network)
+        places = (folder, projects.left_folder(home, offer.network))
+        if not (admitted := any(is_admitted(one, offer.network) for one in places)):
+            check_expiry(offer.invitation)
+        offer = replace(offer, network=with_known(offer.network, folder), admitted=admitted)
     network, project, protected = offer.network, offer.project, offer.protected
     local_link = offer.link is None or offer.link.is_local
     stays_here = local_link and network.bootstrap and all(map(on_loopback, network.bootstrap))

@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.cli.node.workers import leave_pool, mention_workers, selected_pools
 from p2pfleet.cli.options import machines_folder
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.cli.project.withdrawal import withdraw_name
@@ -16,6 +17,7 @@ from p2pfleet.core.errors import ExitCode, suggest, usage_error
 from p2pfleet.core.model.choice import SHARE_MAX
 from p2pfleet.node import projects
 from p2pfleet.node.data_dir import folder_option
+from p2pfleet.node.workers.pool import joined_folders
 
 
 @click.command(name="list", epilog=exit_codes(ExitCode.DAMAGED))
@@ -62,6 +64,10 @@ def leave(output: Output, home: Path, name: str | None) -> None:
     """
     from p2pfleet.adapters.store import load_or_create_identity, peer_of
 
+    if pools := selected_pools(home):
+        _leave_as_workers(output, home, pools, name)
+        return
+    mention_workers(output, home, "leave")
     found = _find(home, name)
     folder = Path(found["folder"])
     owner, key = load_network(folder / NETWORK_FILE).owner, folder / "identity.key"
@@ -82,7 +88,21 @@ def leave(output: Output, home: Path, name: str | None) -> None:
     output.result({**document, "name_stays_on": named.pages}, [*lines, *named.lines])
 
 
+def _leave_as_workers(output: Output, home: Path, pools: list[Path], name: str | None) -> None:
+    folders = [joined_folders(pool)[0] for pool in pools]
+    found = _find(home, name, folders)
+    pool = Path(found["folder"]).parent
+    rest = [_row(one) for one in folders if one.parent != pool]
+    running = leave_pool(output, pool)
+    lines = [f"left {found['name']}; a script or a job that runs 'p2pfleet join' would join again"]
+    if running:
+        lines.append(f"workers that are still stopping, and then delete their data: {running}")
+    document = {"left": found["name"], "network": found["network"], "projects": rest}
+    output.result({**document, "stopping": running}, lines)
+
+
 def _show(output: Output, home: Path) -> None:
+    mention_workers(output, home, "status")
     rows = [_row(one) for one in projects.project_folders(home)]
     total = sum(row["share"] for row in rows)
     lines = table(
@@ -109,9 +129,9 @@ def _row(folder: Path) -> dict[str, Any]:
     }
 
 
-def _find(home: Path, name: str | None) -> dict[str, Any]:
+def _find(home: Path, name: str | None, among: list[Path] | None = None) -> dict[str, Any]:
     """Return the one project that ``name`` selects. Raises :class:`P2pfleetError`."""
-    rows = [_row(one) for one in projects.project_folders(home)]
+    rows = [_row(one) for one in among or projects.project_folders(home)]
     if not rows:
         raise usage_error(f"{home} has no project.", suggest("Join one with: {}", "join LINK"))
     found = [row for row in rows if name is None or _is_called(row, name.strip().casefold())]

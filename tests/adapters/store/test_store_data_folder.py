@@ -59,7 +59,7 @@ def test_a_second_node_in_the_same_process_is_refused(tmp_path: Path) -> None:
             lock_data_dir(tmp_path),
         ):
             pass
-        assert (tmp_path / "lock").read_text() == f"{os.getpid()}\n"
+        assert (tmp_path / "lock").read_text().splitlines()[0] == str(os.getpid())
 
 
 def test_two_folders_are_two_nodes(tmp_path: Path) -> None:

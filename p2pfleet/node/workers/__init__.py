@@ -1,0 +1,1 @@
+"""Unattended nodes: the data folders of workers, and when a node ends by itself."""
