@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -18,6 +18,7 @@ from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.ids import Cid, JobId, PeerId, cid_from_sha256, parse_peer
+from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.messages import Manifest
@@ -27,6 +28,8 @@ from p2pfleet.node.owner.entry_points import published_endpoints
 from p2pfleet.node.web.page_routes import stored_page_routes
 from p2pfleet.node.web.places import with_places
 from p2pfleet.node.work_filter import WorkFilter
+from p2pfleet.node.workers.models import SharedModels
+from p2pfleet.node.workers.pool import pool_of
 from p2pfleet.ports.network import PAGE_CHANNEL
 from p2pfleet.ports.sandbox import Backend
 from p2pfleet.ports.traffic import TrafficLimit
@@ -282,7 +285,7 @@ def _executor(
         disk=disk,
         metering=machine.metering,
         is_quantised=is_quantised,
-        link_blob=partial(packs.link_from, config.beside / "packs") if config.beside else None,
+        link_blob=_linker(config, packs),
         offer_to=offer_to,
         outdated=outdated,
         sharing=InputSharing(
@@ -301,3 +304,10 @@ def _manifest_of(store: SqliteStore, job: JobId) -> Manifest | None:
     """Read a stored job's manifest. Blocks."""
     stored = store.job(job)
     return None if stored is None else stored_manifest(stored.manifest)
+
+
+def _linker(config: NodeConfig, packs: FilePacks) -> Callable[[BlobRef], None] | None:
+    """Return how the node gets a model from a neighbouring data folder, if it has any."""
+    if config.worker and pool_of(config.data_dir):
+        return SharedModels(config.data_dir, packs).link
+    return partial(packs.link_from, config.beside / "packs") if config.beside else None
