@@ -308,6 +308,7 @@ MESSAGE = tagged(
         marks=octets(0, 16_384))),
     ("spent", "Spent", record(job=HASH, step=whole(0, 95), measured=boolean)),
     ("name", "Named", record(name=text(0, 40, f"{LINE}*"))),
+    ("hostname", "MachineNamed", record(name=text(0, 40, f"{LINE}*"))),
     ("unnamed", "NameDropped", record()),
     ("statements", "Statements", record(after=COUNT, statements=many(SEALED, 0, 64))),
     ("held", "StatementsHeld", record(sequence=COUNT)),

@@ -16,6 +16,7 @@ from p2pfleet.core.model.record import Record
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout
 from p2pfleet.core.wire.messages import (
     Amounts,
+    MachineNamed,
     Manifest,
     Message,
     NameDropped,
@@ -621,7 +622,7 @@ class KeepFigures(_Effect, frozen=True, tag="KeepFigures"):
     """Take in a ``FiguresReceived``, without what ``peer`` is not entitled to say."""
 
     peer: PeerId
-    message: StatementsHeld | TaskProgress | Amounts | NameDropped
+    message: StatementsHeld | TaskProgress | Amounts | NameDropped | MachineNamed
 
 
 class ReviewBans(_Effect, frozen=True, tag="ReviewBans"):

@@ -19,6 +19,7 @@ from p2pfleet.core.wire.messages import (
     Entrusted,
     Follow,
     HostState,
+    MachineNamed,
     NameDropped,
     Offer,
     Places,
@@ -62,7 +63,7 @@ class Started(_Event, frozen=True, tag="Started"):
     """First event of a run. ``wall_ms`` is the wall clock at this event's ``now``.
 
     ``sampling_secret`` is 32 random bytes, new in every run. It decides which units this node
-    audits, so that no peer can predict them.
+    audits, so that no peer can predict them. Only a worker has a ``machine_name``.
     """
 
     incarnation: int
@@ -70,6 +71,7 @@ class Started(_Event, frozen=True, tag="Started"):
     software: str
     addresses: tuple[str, ...]
     sampling_secret: bytes = msgspec.field(default=bytes(32), name="coin")
+    machine_name: str = ""
 
 
 class AddressesChanged(_Event, frozen=True, tag="AddressesChanged"):
@@ -370,7 +372,7 @@ class FiguresReceived(_Event, frozen=True, tag="FiguresReceived"):
     """``peer`` sent a message that is only shown to people, or the answer to one."""
 
     peer: PeerId
-    message: StatementsHeld | TaskProgress | Amounts | NameDropped
+    message: StatementsHeld | TaskProgress | Amounts | NameDropped | MachineNamed
 
 
 class PublisherLeaving(_Event, frozen=True, tag="PublisherLeaving"):

@@ -65,7 +65,13 @@ def message_event(
             return ev.SpentReceived(peer, job, step, measured)
         case ms.Named(name=name):
             return ev.NameReceived(peer, name)
-        case ms.StatementsHeld() | ms.TaskProgress() | ms.Amounts() | ms.NameDropped():
+        case (
+            ms.StatementsHeld()
+            | ms.TaskProgress()
+            | ms.Amounts()
+            | ms.NameDropped()
+            | ms.MachineNamed()
+        ):
             return ev.FiguresReceived(peer, message)
         case ms.Statements(after=after, statements=sent):
             opened = tuple(v for v in map(verify, sent) if isinstance(v, vf.VerifiedStatement))

@@ -56,6 +56,7 @@ from p2pfleet.runtime.offers import watch_offers
 from p2pfleet.runtime.replies.node import ProjectNotice
 from p2pfleet.runtime.restore import restore
 from p2pfleet.system.processes import lift_open_files_limit, tune_malloc
+from p2pfleet.system.shared_folders import machine_name
 
 STOP_S = 1.5
 
@@ -246,7 +247,8 @@ async def _restore(parts: Parts, keeper: ProjectKeeper) -> None:
     incarnation = await trio.to_thread.run_sync(store.next_incarnation, incarnation)
     sampling_secret = secrets.token_bytes(32)
     software = f"p2pfleet/{__version__}"
-    await driver.submit(ev.Started(incarnation, wall_ms, software, told, sampling_secret))
+    name = machine_name() if config.worker else ""
+    await driver.submit(ev.Started(incarnation, wall_ms, software, told, sampling_secret, name))
     await driver.submit(ev.NameChosen(config.display_name))
     await keeper.reload()
     notes = config.data_dir / SUBMITTED

@@ -73,7 +73,8 @@ def remove(output: Output, folder: Path, file: str, who: tuple[str, ...]) -> Non
 def list_(output: Output, folder: Path, file: Path | None) -> None:
     """List the members of the network in FILE (default: the data folder's).
 
-    The owner also sees the invitations that have not expired.
+    The owner also sees the invitations that have not expired, and the machine on which each worker
+    last ran.
     """
     network = remembered_network(folder) if file is None else load_network(file)
     if network is None:
@@ -108,11 +109,15 @@ def _report(output: Output, folder: Path, change: Change) -> None:
     _show(output, rows, invitations, changed=change.changed, told=change.told)
 
 
+def _label(row: Member) -> str:
+    return f"{row['name']} on {row['machine']}".lstrip() if row.get("machine") else row["name"]
+
+
 def _show(output: Output, rows: list[Member], invitations: list[Issued], **more: Any) -> None:
     now_ms = time.time_ns() // 10**6
     valid = [one for one in invitations if one.expires_ms > now_ms]
     lines = [
-        f"{row['peer']}  {row['how'] if row['admitted'] else 'removed':<10}  {row['name']}".rstrip()
+        f"{row['peer']}  {row['how'] if row['admitted'] else 'removed':<10}  {_label(row)}".rstrip()
         for row in rows
     ]
     for one in valid:

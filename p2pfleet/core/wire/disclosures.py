@@ -13,7 +13,16 @@ from typing import Literal
 import msgspec
 
 Audience = Literal[
-    "everybody", "connected", "job", "publisher", "project", "page", "delegate", "lan", "own"
+    "everybody",
+    "connected",
+    "job",
+    "publisher",
+    "project",
+    "owner",
+    "page",
+    "delegate",
+    "lan",
+    "own",
 ]
 
 AUDIENCES: Mapping[Audience, str] = {
@@ -22,6 +31,7 @@ AUDIENCES: Mapping[Audience, str] = {
     "job": "the volunteers of the same shard, the publisher, and any peer that asks them",
     "publisher": "the publisher of a job that your node worked on",
     "project": "the owner, the publishers and the hosts of each project that you have joined",
+    "owner": "the owner of a closed project",
     "page": "the web server of the page of each project that you have joined",
     "delegate": "the volunteer that you name",
     "lan": "everybody on your LAN",
@@ -77,6 +87,14 @@ DISCLOSURES: tuple[Disclosure, ...] = (
             "forgets it at the next contact; until then 'p2pfleet status' names the pages."
         ),
         fields={"Named": "name", "NameDropped": ""},
+    ),
+    Disclosure(
+        key="host-name",
+        what="only with the worker profile: this machine's host name, without its domain",
+        to="owner",
+        why="The owner can tell the members apart. No public page shows it.",
+        off="Join with another profile.",
+        fields={"MachineNamed": "name"},
     ),
     Disclosure(
         key="addresses",

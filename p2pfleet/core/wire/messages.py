@@ -924,6 +924,12 @@ class NameDropped(Packed, frozen=True, tag="unnamed"):
     """The answer to an empty :class:`Named`: no name of the receiver is kept. Since version 1.6."""
 
 
+class MachineNamed(Packed, frozen=True, tag="hostname"):
+    """To a closed network's owner: a worker's host name, not for the public. Since version 1.7."""
+
+    name: DisplayName
+
+
 class Statements(Packed, frozen=True, tag="statements"):
     """To a project's owner and hosts: the sender's next WorkStatements above the sequence
     ``after``, in order. Without any, it only asks for a StatementsHeld. Since version 1.6.
@@ -1058,6 +1064,7 @@ Message = (
     | Spent
     | Named
     | NameDropped
+    | MachineNamed
     | Statements
     | StatementsHeld
     | TaskProgress

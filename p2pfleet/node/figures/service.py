@@ -20,6 +20,7 @@ from p2pfleet.core.model.ids import JobId, PeerId, parse_peer
 from p2pfleet.core.wire.messages import (
     Amounts,
     JobAmount,
+    MachineNamed,
     NameDropped,
     PeerRecord,
     StatementsHeld,
@@ -147,6 +148,8 @@ class FiguresService:
             case ef.KeepFigures(message=StatementsHeld(sequence=sequence)):
                 self.reporter.acknowledged(peer, sequence)
                 await self.reporter.send()
+            case ef.KeepFigures(message=MachineNamed(name=name)):
+                await self.names.keep_machine(peer, name)
             case ef.KeepFigures(message=NameDropped()):
                 self.holders.dropped(peer)
             case ef.KeepFigures(message=Amounts(jobs=jobs)):

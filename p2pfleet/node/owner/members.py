@@ -58,6 +58,7 @@ def remove_members(file: Path, folder: Path, who: Sequence[str]) -> Change:
 
 def known_members(network: NetworkFile, folder: Path) -> list[Member]:
     """Return the owner, the listed keys, and the invited peers that the folder's node knows."""
+    from p2pfleet.node.owner.names import machine_names_file
     from p2pfleet.runtime.crypto.membership import listed
 
     owner = network.owner
@@ -73,6 +74,9 @@ def known_members(network: NetworkFile, folder: Path) -> list[Member]:
         mine = merged.get(row["peer"], row)
         admitted = row["admitted"] and mine["admitted"]
         merged[row["peer"]] = {**mine, "name": mine["name"] or row["name"], "admitted": admitted}
+    for peer, name in machine_names_file(folder).load().items():
+        if peer in merged:
+            merged[peer]["machine"] = name
     return list(merged.values())
 
 

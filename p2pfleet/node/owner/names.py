@@ -1,4 +1,4 @@
-"""The display names that volunteers have told this node (``protocol/projects.md``)."""
+"""The names that volunteers have told this node (``protocol/projects.md``)."""
 
 from __future__ import annotations
 
@@ -23,6 +23,12 @@ def names_file(folder: Path) -> JsonFile[dict[str, str]]:
     return JsonFile(folder / "names.json", {}, advice, dict[str, DisplayName])
 
 
+def machine_names_file(folder: Path) -> JsonFile[dict[str, str]]:
+    """Return where each worker of a closed network last ran, by peer id. No page shows that."""
+    advice = "Delete it; workers tell their machines' names again when they connect."
+    return JsonFile(folder / "worker-names.json", {}, advice, dict[str, DisplayName])
+
+
 class Names:
     """Keeps the names of peers that ``earned`` credit in ``names.json``, and the others in memory.
 
@@ -36,6 +42,7 @@ class Names:
         self.hidden: frozenset[PeerId] = frozenset()
         """The banned peers, whose names are not shown."""
         self._file = names_file(folder)
+        self._machines_file, self._machines = machine_names_file(folder), dict[str, str]()
         self._earned = earned
         self._here = here
         self._heard: dict[PeerId, str] = {}
@@ -46,6 +53,7 @@ class Names:
     async def load(self) -> None:
         """Read the saved names. Raises :class:`P2pfleetError` if the file is damaged."""
         self._saved = await trio.to_thread.run_sync(self._file.load)
+        self._machines = await trio.to_thread.run_sync(self._machines_file.load)
         for peer, name in self._saved.items():
             with suppress(Malformed):
                 self._kept[parse_peer(peer)] = name
@@ -62,6 +70,13 @@ class Names:
         if name := " ".join(name.split()):
             table[peer] = name
         self._limit(self._heard, HEARD_MAX)
+
+    async def keep_machine(self, peer: PeerId, name: str) -> None:
+        """Save the name of a member's machine. Raises :class:`P2pfleetError`."""
+        if self._machines.get(peer_text(peer)) != name:
+            known = dict([*self._machines.items(), (peer_text(peer), name)][-HEARD_MAX:])
+            await trio.to_thread.run_sync(self._machines_file.save, known)
+            self._machines = known
 
     async def save(self) -> None:
         """Write the names of those who have earned credit by now. Raises :class:`P2pfleetError`."""

@@ -65,6 +65,7 @@ class Member(TypedDict):
     name: str
     admitted: bool
     how: Literal["owner", "listed", "invited"]
+    machine: NotRequired[str]
 
 
 class ProjectBan(TypedDict):

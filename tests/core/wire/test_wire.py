@@ -131,6 +131,7 @@ SAMPLES: tuple[Any, ...] = (
     ms.Leaving(SAMPLE.job),
     ms.Named("Ann"),
     ms.NameDropped(),
+    ms.MachineNamed("pc-07"),
     FIGURES,
     ms.OpenPart(SAMPLE.job, 300, 5),
     ms.PeerShare(BOB, 5, 700),

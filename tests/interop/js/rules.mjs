@@ -355,6 +355,7 @@ const MESSAGE = either({
   leaving: fields(tag('leaving'), hash),
   ask: fields(tag('ask')),
   name: fields(tag('name'), text(0, 40)),
+  hostname: fields(tag('hostname'), text(0, 40)),
   unnamed: fields(tag('unnamed')),
   tabs: fields(tag('tabs'), TABS, counter, counter, listOf(fields(hash, text(0, 200, LINE)), 0, 64)),
   blocks: fields(

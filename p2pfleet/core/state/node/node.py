@@ -134,6 +134,7 @@ class Node(NodeState):
         self.wall_offset = event.wall_ms - now
         self.skew.set_at = now
         self.software = event.software
+        self.machine_name = event.machine_name
         self.addresses = event.addresses
         return []
 

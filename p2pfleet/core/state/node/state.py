@@ -109,6 +109,7 @@ class NodeState(msgspec.Struct):
     incarnation: int = 0
     software: str = ""
     display_name: str = ""
+    machine_name: str = ""
     addresses: tuple[str, ...] = ()
     wall_offset: int = 0
     restored: bool = False

@@ -9,7 +9,7 @@ from p2pfleet.core.effects import Effect, KeepFigures, KeepStatements, Report
 from p2pfleet.core.errors import Reject
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
 from p2pfleet.core.state.node.state import NodeState
-from p2pfleet.core.wire.messages import Amounts, TaskProgress
+from p2pfleet.core.wire.messages import Amounts, MachineNamed, TaskProgress
 
 
 def statement_readers(node: NodeState) -> frozenset[PeerId]:
@@ -41,6 +41,9 @@ def on_figures(node: NodeState, event: ev.FiguresReceived, now: Millis) -> list[
         known = node.jobs.get(job) or node.ended.get(job)
         return known is not None and known.manifest.publisher == peer
 
+    if isinstance(message, MachineNamed):
+        owns = node.roster.closed and node.roster.terms.signer == node.me
+        return [KeepFigures(peer, message)] if owns and node.roster.member(peer) else []
     if isinstance(message, Amounts):
         jobs = tuple(one for one in message.jobs if theirs(one.job) and node.book.worked(one.job))
         return [KeepFigures(peer, Amounts(jobs))] if jobs else []

@@ -15,7 +15,7 @@ from p2pfleet.core.state.node.handlers import bans
 from p2pfleet.core.state.node.handlers.consent import look_again
 from p2pfleet.core.state.node.handlers.departures import drop_strangers
 from p2pfleet.core.state.node.state import NodeState
-from p2pfleet.core.wire.messages import Deliver, Named, Succession
+from p2pfleet.core.wire.messages import Deliver, MachineNamed, Named, Succession
 from p2pfleet.core.wire.verified import VerifiedDescription
 
 TELLINGS = 3
@@ -34,7 +34,14 @@ def readers(node: NodeState, peers: Iterable[PeerId]) -> tuple[PeerId, ...]:
 
 def tell_all(node: NodeState, peers: tuple[PeerId, ...]) -> list[Effect]:
     """Send the description, and then the requirement, which may need its key changes."""
-    return [*tell(node, peers), *node.consent.tell(readers(node, peers))]
+    return [*tell(node, peers), *node.consent.tell(readers(node, peers)), *_machine(node, peers)]
+
+
+def _machine(node: NodeState, peers: tuple[PeerId, ...]) -> list[Effect]:
+    """Send a worker's host name to the owner of a closed network."""
+    owner = node.roster.terms.signer if node.machine_name and node.roster.closed else None
+    able = tuple(peer for peer in peers if peer == owner and peer in node.membership.fleet_aware)
+    return [Send(able, MachineNamed(node.machine_name))] if able else []
 
 
 def tell(node: NodeState, peers: Iterable[PeerId]) -> list[Effect]:
