@@ -20,7 +20,7 @@ from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.config.toml_file import read_toml, write_file
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.energy import Order
-from p2pfleet.core.model.network import NetworkFile
+from p2pfleet.core.model.network import NetworkFile, plain_name
 from p2pfleet.durable_file import os_errors_explained, replacing
 from p2pfleet.node.data_dir import WORKER, make_folder, profile_text
 from p2pfleet.system.shared_folders import machine_name
@@ -53,7 +53,7 @@ class Report(msgspec.Struct, frozen=True):
 
 def pool_for(home: Path, network: NetworkFile) -> Path:
     """Return the folder that holds the workers of ``network``."""
-    return home / WORKERS / f"{network.parameters.name}-{network.id.hex()[:16]}"
+    return home / WORKERS / f"{plain_name(network.parameters.name)}-{network.id.hex()[:16]}"
 
 
 def pool_of(folder: Path) -> Path | None:
