@@ -7,6 +7,7 @@ identities as there have been workers at one time (``protocol/decisions/0076-wor
 from __future__ import annotations
 
 import itertools
+import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -18,7 +19,7 @@ import msgspec
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.config.toml_file import read_toml, write_file
-from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, suggest
 from p2pfleet.core.model.energy import Order
 from p2pfleet.core.model.network import NetworkFile, plain_name
 from p2pfleet.durable_file import os_errors_explained, replacing
@@ -52,8 +53,11 @@ class Report(msgspec.Struct, frozen=True):
 
 
 def pool_for(home: Path, network: NetworkFile) -> Path:
-    """Return the folder that holds the workers of ``network``."""
-    return home / WORKERS / f"{plain_name(network.parameters.name)}-{network.id.hex()[:16]}"
+    """Return the folder that holds the workers of ``network``. ``home`` may be that already."""
+    name = f"{plain_name(network.parameters.name)}-{network.id.hex()[:16]}"
+    if home.parts[-2:] == (WORKERS, name):
+        return home
+    return (home if home.name == WORKERS else home / WORKERS) / name
 
 
 def pool_of(folder: Path) -> Path | None:
@@ -68,7 +72,7 @@ def pools_in(folder: Path) -> list[Path]:
     found = [folder] if folder.parent.name == WORKERS else []
     with suppress(OSError):
         found += sorted((folder if folder.name == WORKERS else folder / WORKERS).iterdir())
-    return [pool for pool in found if joined_folders(pool)]
+    return [one for one in found if os.path.exists(one / NODE_FILE) and joined_folders(one)]
 
 
 def folders_in(pool: Path) -> list[Path]:
@@ -131,7 +135,7 @@ def take_folder(pool: Path, note: Callable[[str], None], grow: bool = True) -> I
         else:
             raise P2pfleetError(
                 f"all folders in {pool} are in use.",
-                "To add a worker, run: p2pfleet join INVITATION --agree --start --profile worker",
+                suggest("To add a worker: {}", "join INVITATION --agree --start --profile worker"),
             )
         write_file(folder / NODE_FILE, read_toml(pool / NODE_FILE)[0])
         yield folder
