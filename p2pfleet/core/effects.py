@@ -448,7 +448,10 @@ class Withdraw(_Effect, frozen=True, tag="Withdraw"):
 
 
 class ShutJob(_Effect, frozen=True, tag="ShutJob"):
-    """Stop a job's work and its sandbox. Unpin the blobs in ``unpin``, or all unless ``keep``."""
+    """Stop a job's work and its sandbox. Unless ``keep``, delete all its blobs but the model.
+
+    Those in ``unpin`` may be evicted from now on.
+    """
 
     job: JobId
     keep: bool

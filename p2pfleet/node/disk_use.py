@@ -47,13 +47,14 @@ def open_packs(folder: Path, quota_bytes: int, store: Store) -> FilePacks:
     return FilePacks(folder / "packs", quota_bytes, is_own=is_own)
 
 
-def input_blobs(packs: FilePacks, table: Cid) -> list[Cid]:
+def input_blobs(packs: FilePacks, table: Cid, only_weights: bool = False) -> list[Cid]:
     """Return the packs and weights that a unit table names; none if it is gone. Blocks."""
     try:
         found = decode_table(packs.read(table))
     except (KeyError, Malformed, P2pfleetError):
         return []
-    return [*found.packs, *(blob.cid for blob in options_of(found).weights)]
+    weights = [blob.cid for blob in options_of(found).weights]
+    return weights if only_weights else [*found.packs, *weights]
 
 
 def reserve_for_records(folder: Path, packs: FilePacks, quota_bytes: int) -> None:

@@ -1,4 +1,4 @@
-"""Remove finished jobs that this node published from the data folder.
+"""Delete the data of finished jobs: own ones on request, and those of other publishers at once.
 
 Removal first marks the job in the store, in one transaction, then deletes its notes, then its
 blobs. A removal interrupted by a crash is completed at the next start.
@@ -6,24 +6,40 @@ blobs. A removal interrupted by a crash is completed at the next start.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import logging
+import math
+import sys
+import time
+from collections.abc import Container, Sequence
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
+import trio
+
 from p2pfleet.adapters.inputs.row_index import row_index_path
-from p2pfleet.adapters.store import FilePacks
-from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
-from p2pfleet.core.model.ids import JobId
+from p2pfleet.adapters.store import FilePacks, SqliteStore
+from p2pfleet.core.effects import CloseJob, ForgetJob
+from p2pfleet.core.errors import Malformed, P2pfleetError, suggest, usage_error
+from p2pfleet.core.model.ids import Cid, JobId
 from p2pfleet.core.state.job.job import REMOVED
+from p2pfleet.core.state.node.job_registry import ENDED_MAX, JOBS_MAX
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.results.items import failures_path
 from p2pfleet.jobs.submit.rows.staging import discard_staged
-from p2pfleet.node.disk_use import input_blobs
+from p2pfleet.node.disk_use import input_blobs, open_packs
 from p2pfleet.ports.store import Store, StoredJob
 from p2pfleet.runtime.crypto.signing import stored_manifest
 from p2pfleet.runtime.job_note import note_path
 
+log = logging.getLogger(__name__)
+
 JOB_BYTES: Final = 32
+RETAINED_S: Final = 30 * 86_400
+"""How long unused models stay. So do blobs of unknown jobs, since no job lasts longer."""
+SWEEP_EVERY_S: Final = 3_600.0
+SWEEP_PAUSE_S: Final = 2.0
+RETRY_S: Final = 10.0
 
 
 class FinishedJobs:
@@ -56,8 +72,8 @@ class FinishedJobs:
             stored = self._store.job(job)
             if stored is None or not stored.own:
                 raise usage_error(
-                    f"The job {job.hex()[:12]} was not published by this node; its data is "
-                    "released automatically when it ends.",
+                    f"The job {job.hex()[:12]} was not published by this node; its inputs and "
+                    "results are deleted here when it ends.",
                     suggest("'{}' lists the jobs that can be removed.", "job list --own"),
                 )
             if not _is_over(stored):
@@ -91,11 +107,105 @@ class FinishedJobs:
             if stored is None:
                 # With a note, the store may have been lost while peers still know the job.
                 if not note_path(self._notes, owner.hex()).exists():
-                    self._packs.unpin(owner)
+                    self._packs.disown(owner)
             elif stored.state == REMOVED:
                 self.clear(stored.job)
-            elif not stored.own and _is_over(stored):
-                self._packs.unpin(owner)
+
+
+class ForeignData:
+    """Deletes the inputs and outputs of other publishers' ended jobs, and unused models.
+
+    It deletes whatever no job has pinned, and so also finds what a crash left behind.
+
+    Args:
+        cached: The unpinned inputs of open jobs.
+    """
+
+    def __init__(self, store: SqliteStore, packs: FilePacks, cached: Container[Cid] = ()) -> None:
+        self._store, self._packs, self._cached = store, packs, cached
+        self._due = trio.Event()
+        self._publishes, self._had_jobs = True, False
+        self._logged = ""
+
+    def load(self) -> None:
+        """Read the stored jobs, and mark the models that lack their mark. Blocks.
+
+        Call it before any sweep, and after :meth:`FinishedJobs.tidy`.
+        """
+        jobs = self._store.jobs()
+        self._publishes = any(one.own for one in jobs)  # then an orphan may be an own result
+        self._had_jobs = not all(one.own for one in jobs)
+        users: dict[Cid, tuple[JobId, Cid]] = {}
+        for one in [job for job in jobs if not job.own][-JOBS_MAX - ENDED_MAX :]:
+            with suppress(Malformed):
+                manifest = stored_manifest(one.manifest)
+                if manifest.model not in users or self._packs.has(manifest.table):
+                    users[manifest.model] = one.job, manifest.table
+        for model in sorted(self._packs.unmarked(users)):
+            job, table = users[model]
+            weights = input_blobs(self._packs, table, only_weights=True)
+            self._packs.add_models(job, [model, *weights])
+        self._release(dropped=True)
+
+    def schedule(self) -> None:
+        """Sweep soon, because a job has ended."""
+        self._had_jobs = True
+        self._due.set()
+
+    async def run(self) -> None:
+        """Sweep now, when a job has ended, and every hour, until cancelled."""
+        while True:
+            self._due = trio.Event()
+            done = await trio.to_thread.run_sync(self.sweep)
+            await trio.sleep(SWEEP_PAUSE_S)  # many jobs may end together
+            with trio.move_on_after(SWEEP_EVERY_S if done else RETRY_S):
+                await self._due.wait()
+
+    def sweep(self, retained_s: float = RETAINED_S) -> bool:
+        """Delete what is due, and return whether all of it is gone. Blocks."""
+        try:
+            self._release(dropped=False)  # a download may have ended after its job
+            self._packs.sweep(time.time() - retained_s, self._publishes, self._cached)
+            databases = (self._store, self._packs) if self._had_jobs else ()
+            return all(one.erase_deleted() for one in databases)
+        except P2pfleetError as error:
+            if str(error) != self._logged:
+                self._logged = str(error)
+                log.warning("the data of ended jobs cannot be deleted yet: %s", error)
+            return False
+
+    def close(self) -> None:
+        """Sweep once more after the node has stopped, since it may never start again. Blocks."""
+        self._cached = ()
+        with suppress(P2pfleetError):
+            self._release(dropped=True)
+        self.sweep()
+
+    def _release(self, dropped: bool) -> None:
+        """Unpin the ended jobs. ``dropped`` ones can return at any time while the core runs."""
+        for owner in self._packs.foreign_owners():
+            stored = self._store.job(JobId(owner))
+            state = "refused" if stored is None else stored.state
+            if dropped if state == "refused" else state != "active":
+                self._had_jobs = True
+                self._packs.release(owner)
+
+
+def delete_foreign_data(folder: Path) -> None:
+    """Delete all jobs of other publishers from a folder in which no node runs. Receipts stay.
+
+    Raises:
+        P2pfleetError: A database cannot be used.
+    """
+    with closing(SqliteStore.open(folder / "node.sqlite")) as store:
+        for one in store.jobs():
+            if not one.own and not _is_over(one):
+                store.apply([CloseJob(one.job, "refused", None), ForgetJob(one.job)])
+        if (folder / "packs").exists():
+            with closing(open_packs(folder, sys.maxsize, store)) as packs:
+                data = ForeignData(store, packs)
+                data.load()
+                data.sweep(retained_s=-math.inf)
 
 
 def _is_over(stored: StoredJob) -> bool:

@@ -213,6 +213,11 @@ def finish_leaving(home: Path) -> None:
             if (folder / LEAVING).exists():
                 if not any((folder / "submitted").glob("*")):  # it holds only other people's data
                     shutil.rmtree(folder / "packs", ignore_errors=True)
+                if (folder / "node.sqlite").exists():
+                    from p2pfleet.node.job_cleanup import delete_foreign_data
+
+                    with suppress(P2pfleetError):  # a damaged database must not prevent leaving
+                        delete_foreign_data(folder)
                 for name in ("pin.json", "trust.json"):
                     (folder / name).unlink(missing_ok=True)
                 kept = left_folder(home, load_network(folder / NETWORK_FILE))

@@ -202,6 +202,17 @@ class Packs(BlobReader, Protocol):
         """Delete those of these blobs that nobody has pinned."""
         ...
 
+    def add_models(self, owner: bytes, cids: Sequence[Cid]) -> None:
+        """Mark these blobs as the model of another publisher's job, so that they outlast it."""
+        ...
+
+    def release(self, owner: bytes, cids: Sequence[Cid] | None = None) -> None:
+        """Let these blobs of another publisher's open job be evicted when room is needed.
+
+        Without ``cids`` the job is over here, and all that only it needed is due for deletion.
+        """
+        ...
+
     def unpin(self, owner: bytes, cids: Sequence[Cid] | None = None) -> None:
         """Remove the pins of ``owner`` on ``cids``, or all of its pins."""
         ...

@@ -208,13 +208,12 @@ def test_the_command_works_where_no_node_runs(tmp_path: Path) -> None:
 
 def test_a_start_lets_go_of_what_a_killed_process_held(opened: Callable[[], Publisher]) -> None:
     here = opened()
-    own, strange = here.publish(1), here.publish(2, own=False)
+    own = here.publish(1)
     here.packs.pin(b"about to publish", [cid_of(MODEL)])
 
     here.shelf.tidy()
 
     assert here.packs.owners() == [own]
-    assert strange not in here.packs.owners()
 
 
 def test_a_start_unpins_a_deleted_job_but_not_an_own_one_that_the_store_lost(

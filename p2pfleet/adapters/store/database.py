@@ -47,6 +47,7 @@ _LOG_KEPT_BYTES = 16 * 2**20
 # A cache that fills soon: what a node takes in memory shows in its first minutes.
 _CACHE_KIB = 512
 _COMPACT_BYTES = 2**20
+_REWRITTEN_BYTES = 16 * 2**20
 _HEAD_BYTES = 512
 _ROWS_AT_ONCE = 64
 _LOG_HEADER_BYTES = 32
@@ -147,15 +148,36 @@ class Database:
         """Rewrite the file if over half of it is free. A failure leaves it as it was."""
         with self._write_lock:
             try:
-                free, pages, size = (
-                    self._writer.execute(f"PRAGMA {name}").fetchone()[0]
-                    for name in ("freelist_count", "page_count", "page_size")
-                )
-                if 2 * free > pages and free * size >= _COMPACT_BYTES:
+                free_bytes, used_bytes = self._sizes()
+                if free_bytes > used_bytes and free_bytes >= _COMPACT_BYTES:
                     self._writer.execute("VACUUM")
                     self._writer.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
             except sqlite3.Error as error:
                 _log.info("%s keeps its size: %s", self._path, error)
+
+    def erase_deleted(self) -> bool:
+        """Remove the last traces of deleted rows from the files. Return whether that worked.
+
+        The write-ahead log still holds them. So may the unused parts of pages, which only a rewrite
+        clears; that is skipped for a large file. It fails at once while somebody reads.
+        """
+        with self._write_lock, _explained(self._path, self._kind):
+            free_bytes, used_bytes = self._sizes()
+            if free_bytes and used_bytes <= _REWRITTEN_BYTES:
+                self._writer.execute("VACUUM")
+            self._writer.execute("PRAGMA busy_timeout = 0")
+            try:
+                return not self._writer.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()[0][0]
+            finally:
+                self._writer.execute(f"PRAGMA busy_timeout = {_BUSY_TIMEOUT_SECONDS * 1000:.0f}")
+
+    def _sizes(self) -> tuple[int, int]:
+        """Return the bytes in free pages, and in all others."""
+        free, pages, size = (
+            self._writer.execute(f"PRAGMA {name}").fetchone()[0]
+            for name in ("freelist_count", "page_count", "page_size")
+        )
+        return free * size, (pages - free) * size
 
     def damaged(self, reason: str) -> P2pfleetError:
         """The error to raise when what was read makes no sense."""
@@ -299,6 +321,7 @@ def _connect(path: Path, kind: DatabaseKind, vfs: str) -> sqlite3.Connection:
                 connection.execute("PRAGMA locking_mode = EXCLUSIVE")
             connection.execute("PRAGMA trusted_schema = 0")
             connection.execute("PRAGMA cell_size_check = 1")
+            connection.execute("PRAGMA secure_delete = 1")  # a failure's reason can quote an input
             connection.execute("PRAGMA foreign_keys = 1")
             connection.execute("PRAGMA journal_mode = WAL")
             connection.execute("PRAGMA synchronous = FULL")

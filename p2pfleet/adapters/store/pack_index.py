@@ -4,6 +4,9 @@ The files are authoritative for contents. A blob is *evictable* if it and its me
 other than *spare* ones. The column ``spare`` is 1 for an input, and for an output the time at which
 it was saved, in seconds.
 
+A blob without any pin is *garbage*, unless ``retained`` lists it: as a model, or as an *orphan*,
+whose job is unknown because a database was lost. An orphan may be somebody's only copy of a result.
+
 Members are keyed by hash, so each insert would write a different page. New members therefore stay
 *unsorted*, as one row per pack and a copy in memory, and are inserted about ten thousand at a time.
 """
@@ -12,7 +15,7 @@ from __future__ import annotations
 
 import sqlite3
 import struct
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import cache
 from operator import itemgetter
@@ -41,6 +44,11 @@ _HAS_PIN = (
     "(EXISTS (SELECT 1 FROM pins WHERE pins.cid = blobs.cid AND {0})"
     " OR EXISTS (SELECT 1 FROM members JOIN pins ON pins.cid = members.cid"
     "  WHERE members.pack = blobs.number AND {0}))"
+)
+
+_PINNED_BY = (
+    "SELECT cid FROM pins WHERE owner = ?1 UNION SELECT blobs.cid FROM pins"
+    " JOIN members ON members.cid = pins.cid JOIN blobs ON number = pack WHERE owner = ?1"
 )
 
 _MIGRATIONS = (
@@ -76,6 +84,15 @@ _MIGRATIONS = (
             pack INTEGER NOT NULL REFERENCES blobs (number) ON DELETE CASCADE,
             members BLOB NOT NULL
         )"""
+    ),
+    # Version 4. Models and orphans. What earlier versions left unpinned becomes overdue orphans.
+    statements(
+        """CREATE TABLE retained (
+            cid BLOB PRIMARY KEY NOT NULL,
+            model INTEGER NOT NULL,
+            since_s INTEGER NOT NULL
+        ) WITHOUT ROWID""",
+        "INSERT INTO retained SELECT cid, 0, 0 FROM blobs WHERE cid NOT IN (SELECT cid FROM pins)",
     ),
 )
 PACK_INDEX = DatabaseKind(
@@ -340,3 +357,75 @@ class PackIndex:
                 connection.executemany("DELETE FROM pins WHERE owner = ? AND cid = ?", rows)
                 return
             connection.execute("DELETE FROM pins WHERE owner = ?", (owner,))
+
+    # ---- the blobs of other publishers' jobs ---------------------------------------------------
+
+    def loosen(self, owner: bytes, cids: Iterable[Cid]) -> None:
+        """Make the pins of ``owner`` on ``cids`` spare."""
+        with self._database.transaction() as connection:
+            rows = [(owner, cid) for cid in cids]
+            connection.executemany("UPDATE pins SET spare = 1 WHERE owner = ? AND cid = ?", rows)
+
+    def add_models(self, owner: bytes, cids: Sequence[Cid], now_s: int) -> None:
+        """Mark blobs as a model of ``owner``. They need not be here yet."""
+        with self._database.transaction() as connection:
+            for cid in cids:
+                connection.execute("INSERT OR IGNORE INTO pins VALUES (?, ?, 1)", (owner, cid))
+                connection.execute("REPLACE INTO retained VALUES (?, 1, ?)", (cid, now_s))
+
+    def add_orphans(self, cids: Iterable[Cid], now_s: int) -> None:
+        """Retain blobs whose job is unknown."""
+        with self._database.transaction() as connection:
+            rows = [(cid, now_s) for cid in cids]
+            connection.executemany("INSERT OR IGNORE INTO retained VALUES (?, 0, ?)", rows)
+
+    def pins_of(self, owner: bytes) -> list[Cid]:
+        """Return what ``owner`` pinned, and the packs that hold any of it."""
+        self._sort_in()
+        return [cid for (cid,) in self._database.rows(_PINNED_BY, (owner,))]
+
+    def models(self) -> set[Cid]:
+        """Return the blobs that are marked as models."""
+        return {cid for (cid,) in self._database.rows("SELECT cid FROM retained WHERE model")}
+
+    def release(self, owner: bytes, now_s: int) -> None:
+        """Unpin all of ``owner``. Its models count as used now, and none of it is an orphan."""
+        self._sort_in()
+        its = f"cid IN ({_PINNED_BY})"
+        with self._database.transaction() as connection:
+            connection.execute(f"DELETE FROM retained WHERE NOT model AND {its}", (owner,))  # noqa: S608
+            connection.execute(f"UPDATE retained SET since_s = ?2 WHERE {its}", (owner, now_s))  # noqa: S608
+            connection.execute("DELETE FROM pins WHERE owner = ?", (owner,))
+
+    def expire(self, before_s: float, keep_orphans: bool, arriving: Container[Cid | None]) -> None:
+        """Stop retaining the unpinned blobs that are older, or neither here nor ``arriving``."""
+        rows = self._database.rows(
+            "SELECT cid, since_s < ? AND (model OR NOT ?) AS old FROM retained"
+            " WHERE cid NOT IN (SELECT cid FROM pins)"
+            " AND (old OR cid NOT IN (SELECT cid FROM blobs))",
+            (before_s, keep_orphans),
+        )
+        if gone := [(cid,) for cid, old in rows if old or cid not in arriving]:
+            with self._database.transaction() as connection:
+                connection.executemany("DELETE FROM retained WHERE cid = ?", gone)
+
+    def is_wanted(self, cid: Cid) -> bool:
+        """Whether exactly this content is pinned or retained."""
+        query = "SELECT 1 FROM pins WHERE cid = ?1 UNION SELECT 1 FROM retained WHERE cid = ?1"
+        return bool(self._database.rows(query, (cid,)))
+
+    def garbage(self, after: int) -> list[tuple[int, Cid]]:
+        """Return a page of the garbage as (number, blob), from the number ``after`` on."""
+        query = (
+            f"SELECT number, cid FROM blobs WHERE number > ? AND NOT {_HAS_PIN.format('1')}"  # noqa: S608
+            " AND cid NOT IN (SELECT cid FROM retained) ORDER BY number LIMIT ?"
+        )
+        rows = self._database.rows(query, (after, _PAGE_ROWS))
+        if rows and self._unsorted:  # one of those members may be pinned
+            self._sort_in()
+            return self.garbage(after)
+        return rows
+
+    def erase_deleted(self) -> bool:
+        """Remove the traces of deleted hashes, since a short output can be guessed."""
+        return self._database.erase_deleted()

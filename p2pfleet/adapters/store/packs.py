@@ -50,7 +50,7 @@ class FilePacks:
 
     ``quota_bytes`` bounds blobs and arriving blobs together; ``min_free_bytes`` of the disk stay
     free for others. What nobody needs goes when room is needed (see ``PackIndex.evictable``);
-    after that, arriving blobs that nobody holds or pinned.
+    after that, arriving blobs that nobody holds or pinned. :meth:`sweep` deletes garbage earlier.
 
     ``is_own`` tells the pins of the user's own jobs by their owner. What they need is exempt from
     the quota. So are the outputs that were saved last, which the next run is likely to reuse.
@@ -86,10 +86,14 @@ class FilePacks:
             self._partial_folder = root / "partial"
             make_folder(self._partial_folder)
             self._files = BlobFiles(root)
+        indexed = (root / "packs.sqlite").exists()
         self._index = PackIndex.open(root / "packs.sqlite")
         try:
             with os_errors_explained(root):
                 self._files.remove_temporary()
+                if not indexed:
+                    found = (cid for _, _, files in self._files.ranges() for cid in files)
+                    self._index.add_orphans(found, int(time.time()))
                 self._reconcile()
                 self._find_arriving()
             self._kept_bytes = self._index.total_bytes()
@@ -334,7 +338,7 @@ class FilePacks:
     def pinned_bytes(self) -> dict[bytes, int]:
         """Return how much each job of another publisher has pinned."""
         with self._lock:
-            held = self._index.held_by(one for one in self.owners() if not self._is_own(one))
+            held = self._index.held_by(self.foreign_owners())
             return {owner: sum(blobs.values()) for owner, blobs in held}
 
     def has_spare(self, owner: bytes) -> bool:
@@ -358,6 +362,62 @@ class FilePacks:
             self._index.unpin(owner)
             self._exempt = None
         return sum(length for _, length in blobs)
+
+    # ---- the blobs of other publishers' jobs ---------------------------------------------------
+
+    def foreign_owners(self) -> list[bytes]:
+        """Return the jobs of other publishers that have pinned something."""
+        return [owner for owner in self.owners() if not self._is_own(owner)]
+
+    def add_models(self, owner: bytes, cids: Sequence[Cid]) -> None:
+        with self._lock:
+            self._index.add_models(owner, cids, int(time.time()))
+
+    def unmarked(self, models: Iterable[Cid]) -> set[Cid]:
+        """Return those of ``models`` that are here, and were not given to :meth:`add_models`."""
+        with self._lock:
+            return set(self._index.places(list(set(models) - self._index.models()), any_copy=True))
+
+    def release(self, owner: bytes, cids: Sequence[Cid] | None = None) -> None:
+        with self._lock:
+            if cids is None:
+                self._index.release(owner, int(time.time()))
+            else:
+                self._index.loosen(owner, cids)
+
+    def disown(self, owner: bytes) -> None:
+        """Turn the blobs of a job that the store has lost into orphans."""
+        with self._lock:
+            self._index.add_orphans(self._index.pins_of(owner), int(time.time()))
+            self.unpin(owner)
+
+    def sweep(self, before_s: float, keep_orphans: bool, cached: Container[Cid] = ()) -> None:
+        """Delete the blobs and partial downloads that nobody has pinned.
+
+        Args:
+            before_s: Models and orphans go only if they were last used before this time.
+            keep_orphans: Keep orphans of any age.
+            cached: The unpinned inputs of open jobs, which stay.
+        """
+        with self._lock, os_errors_explained(self._partial_folder):
+            arriving = {name: named_cid(name.partition(".")[0]) for name in self._arriving}
+            self._index.expire(before_s, keep_orphans, set(arriving.values()))
+            for name, cid in arriving.items():
+                if cid is not None and cid not in cached and not self._index.is_wanted(cid):
+                    (self._partial_folder / name).unlink(missing_ok=True)
+                    del self._arriving[name]
+        number = 0
+        while True:
+            with self._lock:  # page by page, so that open jobs go on meanwhile
+                if not (page := self._index.garbage(number)):
+                    return
+                number = page[-1][0]
+                self._drop([cid for _, cid in page if cid not in cached])
+
+    def erase_deleted(self) -> bool:
+        """Remove the traces of deleted blobs from the index; ``False`` if a reader prevents it."""
+        with self._lock:
+            return self._index.erase_deleted()
 
     # ---- keeping (under the lock, but for the writing of bytes) --------------------------------
 

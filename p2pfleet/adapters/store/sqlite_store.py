@@ -113,6 +113,10 @@ class SqliteStore:
         """Shrink the file if most of it is unused, as after the deletion of a flood of jobs."""
         self._database.compact()
 
+    def erase_deleted(self) -> bool:
+        """Remove the traces of deleted rows; ``False`` if a reader prevents that."""
+        return self._database.erase_deleted()
+
     def next_incarnation(self, now_ms: int) -> int:
         with self._database.transaction() as connection:
             row = connection.execute("SELECT value FROM node WHERE name = 'incarnation'").fetchone()

@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
+import trio
+
 from p2pfleet.adapters.browser.engine import VERSION as TAB_ENGINE
 from p2pfleet.adapters.network import NetworkConfig, OpenNetwork, open_network
 from p2pfleet.adapters.network.offline import OfflineNetwork
@@ -23,6 +25,7 @@ from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.verified import VerifiedAdmission
+from p2pfleet.node.job_cleanup import ForeignData
 from p2pfleet.node.machine import Machine
 from p2pfleet.node.owner.entry_points import published_endpoints
 from p2pfleet.node.web.page_routes import stored_page_routes
@@ -77,6 +80,7 @@ class Parts:
     work_filter: WorkFilter
     members: RosterGate | None
     uploads: UploadMeter
+    foreign: ForeignData
 
 
 class _CoreLink:
@@ -127,8 +131,12 @@ async def open_parts(
     traffic = UploadMeter(limit, partial(_own_models, node), line, clock)
     disk = machine.disk if folder.store is machine.store else DiskWatch(folder.packs.check_room)
     recorder = Recorder(config.data_dir / "recording") if config.recording else None
+    cache = InputStore(folder.packs, min(CACHE_BYTES, node.custody_bytes))
+    foreign = ForeignData(folder.store, folder.packs, cache)
     async with _open_network(folder, clock, link, members, traffic) as network:
-        link.executor = _executor(machine, folder, signer, link, network, traffic, disk)
+        link.executor = _executor(
+            machine, folder, signer, link, network, traffic, disk, cache, foreign
+        )
         link.driver = Driver(
             node,
             store=folder.store,
@@ -154,8 +162,12 @@ async def open_parts(
                 work_filter,
                 members,
                 traffic,
+                foreign,
             )
         finally:
+            if node.restored:
+                with trio.CancelScope(shield=True):
+                    await trio.to_thread.run_sync(foreign.close)
             if recorder is not None:
                 recorder.close()
 
@@ -256,6 +268,8 @@ def _executor(
     network: OpenNetwork,
     traffic: UploadMeter,
     disk: DiskWatch,
+    cache: InputStore,
+    foreign: ForeignData,
 ) -> Executor:
     config, packs, node = folder.config, folder.packs, link.node
 
@@ -290,12 +304,13 @@ def _executor(
         outdated=outdated,
         sharing=InputSharing(
             network.inputs,
-            InputStore(packs, min(CACHE_BYTES, node.custody_bytes)),
+            cache,
             node.proxy_allowance,
             node.keepers,
             traffic.is_busy,
         ),
         hosts=node,
+        released=foreign.schedule,
         resident=config.offline,
     )
 

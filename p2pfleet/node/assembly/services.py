@@ -18,6 +18,7 @@ from p2pfleet.jobs.submit.prepare import NodeServices, prepare, read_signature
 from p2pfleet.jobs.submit.submitter import Submitter
 from p2pfleet.node.assembly.parts import Parts
 from p2pfleet.node.ban_service import BanService
+from p2pfleet.node.figures.counting import REMOVED_PUBLIC
 from p2pfleet.node.figures.page import PublicFigures
 from p2pfleet.node.figures.reporter import WorkReporter
 from p2pfleet.node.figures.service import FiguresService
@@ -49,7 +50,8 @@ async def load_services(
 ) -> Services:
     """Build the services and read their files.
 
-    ``nursery`` keeps a spare child for submissions, and measures the upload for estimates.
+    ``nursery`` keeps a spare child for submissions, measures the upload for estimates, and deletes
+    the data of ended jobs.
     """
     config, _, store, packs = parts.folder
     machine, driver, network = parts.machine, parts.driver, parts.network
@@ -65,6 +67,8 @@ async def load_services(
     await own_machines.load()
     visitors = Visitors(config, driver, parts.executor.visitors, machine.executors.strangers)
     jobs = await _job_service(parts, SpareBench(nursery))
+    await trio.to_thread.run_sync(parts.foreign.load)
+    nursery.start_soon(parts.foreign.run)
     nursery.start_soon(parts.uploads.run)
     stated = FigureStore(config.data_dir)
     keeper = ProjectKeeper(config, driver, network, store, parts.signer, clock, stated.has_share)
@@ -100,12 +104,13 @@ def _figures(
 ) -> FiguresService:
     config, _, store, packs = parts.folder
     folder, driver, clock = config.data_dir, parts.driver, parts.machine.clock
+    marks = folder / REMOVED_PUBLIC
     figures = FiguresService(
         driver=driver,
         store=stated,
         reporter=WorkReporter(folder, driver, store, stated, jobs.counter, parts.signer, clock),
         page=PublicFigures(
-            driver.node, stated, keeper.names, packs, parts.executor.fetch, jobs.job, clock
+            driver.node, stated, keeper.names, packs, parts.executor.fetch, jobs.job, clock, marks
         ),
         names=keeper.names,
         holders=NameHolders(folder, driver.node),

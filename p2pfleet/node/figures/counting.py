@@ -43,7 +43,7 @@ from p2pfleet.runtime.job_note import SUBMITTED, JobNote, note_path
 from p2pfleet.runtime.replies.jobs import JobView, with_retries
 
 REMOVED_PUBLIC: Final = "public-jobs"
-"""The folder in which releases up to 0.4.0 left an empty file for each removed public job."""
+"""Marks public jobs whose tables are gone. Releases up to 0.4.0 marked removed own jobs here."""
 _SETTLED, _CERTIFIED = LETTERS["settled"], LETTERS["certified"]
 
 

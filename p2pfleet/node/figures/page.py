@@ -12,6 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Final
 
 import trio
@@ -54,7 +55,11 @@ class _Sums:
 
 
 class PublicFigures:
-    """The figures of one node. ``describe`` returns the view of a job that it knows."""
+    """The figures of one node. ``describe`` returns the view of a job that it knows.
+
+    ``marks`` gets an empty file for each job that only its table showed to be public, since the
+    table is deleted when the job ends.
+    """
 
     def __init__(
         self,
@@ -65,7 +70,9 @@ class PublicFigures:
         fetch: Fetch,
         describe: Callable[[JobId], Awaitable[JobView]],
         clock: Clock,
+        marks: Path,
     ) -> None:
+        self._marks = marks
         self._node, self._store, self._names, self._packs = node, store, names, packs
         self._fetch, self._describe, self._clock = fetch, describe, clock
         self._public: dict[JobId, bool] = {}
@@ -140,9 +147,18 @@ class PublicFigures:
                         await self._fetch(job, ref, sources)
         if unknown:
             found = await trio.to_thread.run_sync(
-                lambda: {job: table_is_public(self._packs, one) for job, one in unknown}
+                lambda: {job: self._is_public(job, one) for job, one in unknown}
             )
             self._public |= {job: public for job, public in found.items() if public is not None}
+
+    def _is_public(self, job: JobId, manifest: Manifest) -> bool | None:
+        mark = self._marks / job.hex()
+        public = mark.exists() or table_is_public(self._packs, manifest)
+        if public:
+            with suppress(OSError):
+                self._marks.mkdir(exist_ok=True)
+                mark.touch()
+        return public
 
     async def _work(self, publishers: frozenset[PeerId]) -> Work:
         """Rank the named volunteers by operations, the only measure that all kinds share."""

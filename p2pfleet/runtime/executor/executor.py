@@ -109,6 +109,7 @@ class Executor:
         sharing: Exchanges inputs with other volunteers.
         hosts: Knows the project's hosts. It needs ``sharing``.
         offer_to: Gives the back end for a publisher, and the needs that its jobs may have.
+        released: Called when another publisher's job is over here, and its blobs can be deleted.
         resident: Keep the children of the last own model for as long as the node runs.
     """
 
@@ -137,8 +138,10 @@ class Executor:
         outdated: Outdated = lambda publisher: "",
         sharing: InputSharing | None = None,
         hosts: HostView | None = None,
+        released: Callable[[], None] = lambda: None,
         resident: bool = False,
     ) -> None:
+        self._released = released
         self._me = me
         self._offer_to = offer_to
         self._outdated = outdated
@@ -168,6 +171,7 @@ class Executor:
         self._opening: dict[JobId, trio.Event] = {}
         self._checkers: dict[JobId, ItemChecker] = {}
         self._scopes: dict[JobId, list[trio.CancelScope]] = {}
+        self._wanted: set[JobId] = set()
         self._leaving: set[JobId] = set()
         self._traffic = traffic
         self._unit_bytes: dict[JobId, int] = {}  # a unit's transfer that did not fit
@@ -269,6 +273,7 @@ class Executor:
             case ef.Fetch():
                 self._downloads.begin(effect)
             case ef.OpenJob(job=job):
+                self._wanted.add(job)
                 opening = partial(self._open, effect)
                 final = not self._is_host  # there, an unexpected error may be a lack of memory
                 self._start(job, opening, lambda why: [ev.JobUnavailable(job, why, final)])
@@ -388,6 +393,8 @@ class Executor:
             if not own:
                 smallest = min(unit.length for unit in units.units)
                 await self._check_room(effect.job, (table, model, *weights), smallest)
+                cids = [ref.cid for ref in (model, *weights)]
+                await trio.to_thread.run_sync(self._packs.add_models, bytes(effect.job), cids)
             if self._link_blob is not None:
                 for ref in (model, *weights):
                     await trio.to_thread.run_sync(self._link_blob, ref)
@@ -543,6 +550,7 @@ class Executor:
                 assert self._nursery is not None
                 self._nursery.start_soon(self._end_warm_children, children, job)
         if not keep:
+            self._wanted.discard(job)
             self._unit_bytes.pop(job, None)
             self._writer.leave(job)
         if not keep and scopes:
@@ -562,9 +570,9 @@ class Executor:
     async def _release_pins(self, job: JobId, cids: Sequence[Cid] | None = None) -> None:
         if self._sharing is not None:
             await self._sharing.store.forget(job)
-        while True:
+        while cids is not None or job not in self._wanted:  # a dropped job may have returned
             try:
-                await trio.to_thread.run_sync(self._packs.unpin, bytes(job), cids)
+                await trio.to_thread.run_sync(self._packs.release, bytes(job), cids)
             except DiskTrouble as error:
                 self._disk.report(error)
                 await self._disk.room()
@@ -572,6 +580,8 @@ class Executor:
                 log.warning("the blobs of job %s stay pinned: %s", job.hex()[:8], error)
                 return
             else:
+                if cids is None:
+                    self._released()
                 return
 
 

@@ -51,6 +51,11 @@ class InputStore:
     def __init__(self, packs: Packs, limit: int) -> None:
         self.packs, self.limit = packs, limit
         self._files: OrderedDict[Cid, tuple[object, int]] = OrderedDict()
+        self.arriving: dict[Cid, object] = {}  # the inputs that are downloaded into files, by job
+
+    def __contains__(self, cid: object) -> bool:
+        """Whether an open job keeps this file. May be called from any thread."""
+        return cid in self.arriving or cid in self._files
 
     async def add(self, owner: object, inputs: Sequence[bytes]) -> None:
         """Store inputs, each under its own CID. Raises :class:`P2pfleetError`."""
@@ -63,6 +68,7 @@ class InputStore:
     async def added(self, owner: object, cid: Cid, length: int) -> None:
         """Count a stored file, and delete the oldest others beyond the limit."""
         self._files[cid] = owner, length
+        self.arriving.pop(cid, None)
         total, old = sum(size for _, size in self._files.values()), []
         while total > self.limit and len(self._files) > 1:
             oldest, (_, size) = self._files.popitem(last=False)
@@ -73,13 +79,14 @@ class InputStore:
 
     async def forget(self, owner: object) -> None:
         """Delete the inputs of a job that has ended here."""
+        self.arriving = {cid: whose for cid, whose in self.arriving.items() if whose != owner}
         old = [cid for cid, (whose, _) in self._files.items() if whose == owner]
         for cid in old:
             del self._files[cid]
         try:
             await trio.to_thread.run_sync(self.packs.discard, old)
         except P2pfleetError as error:
-            log.debug("inputs stay until they are evicted: %s", error)
+            log.debug("inputs stay until the next clean-up: %s", error)
 
 
 @dataclass
@@ -246,6 +253,7 @@ class InputCache:
             if ref.length <= INPUT_IN_MEMORY_BYTES:
                 blob = MemoryBlob(ref)
             else:
+                self.store.arriving[own(ref).cid] = self._owner
                 blob = await trio.to_thread.run_sync(self.store.packs.partial, ref)
             await self._bulk.fetch(blob if moved is None else _Watched(blob, moved), [source])
             if isinstance(blob, MemoryBlob):

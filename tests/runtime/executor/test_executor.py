@@ -80,8 +80,23 @@ async def test_a_suspended_job_unpins_its_model_and_keeps_its_outputs(packs: Fil
         output = cid_from_sha256((await there.next(UnitExecuted)).digest)
         there.act(ShutJob(JOB, keep=True, unpin=(manifest.model,)))
         await until(lambda: not packs._index.pinned_by(manifest.model))
-    packs.remove(bytes(JOB))  # deletes exactly what the job still pins
-    assert (packs.has(manifest.model), packs.has(output)) == (True, False)
+    assert [cid for cid, _ in packs._index.evictable() if packs._index.is_wanted(cid)] == [
+        manifest.model
+    ]
+    assert packs._index.pinned_by(output) == [JOB]
+
+
+@guarded()
+async def test_a_dropped_job_that_returns_at_once_is_not_released(packs, monkeypatch):
+    released = []
+    monkeypatch.setattr(packs, "release", lambda job, cids: released.append(job))
+    async with bench(packs) as there:
+        manifest = job_of(packs, INPUT)
+        there.act(ShutJob(JOB, keep=False))
+        await there.open(manifest)
+        assert released == []
+        there.act(ShutJob(JOB, keep=False))
+        await until(lambda: released)
 
 
 @guarded()

@@ -7,11 +7,13 @@ import msgspec
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
 from p2pfleet.core.rules.rates.backoff import backoff
 from p2pfleet.core.state.job.job import Ended, Job
+from p2pfleet.core.wire.messages import Sealed
 
 JOBS_MAX = 512
 JOBS_A_PUBLISHER = 128
 ENDED_MAX = 256
 TOMBSTONES_MAX = 65_536
+CLOSURES_MAX = 8_192
 DROPPED_MAX = 4_096
 RETURN_MS = 60_000
 RETURN_MAX_MS = 6 * 3_600_000
@@ -45,6 +47,8 @@ class JobRegistry(msgspec.Struct):
         refused: The tombstones of jobs that this node could not run.
         unmet: The open jobs whose needs this node met once, and no longer does.
         rejudged: The open jobs whose next refusal may stem from an earlier back end.
+        closures: Those of the jobs worked for that have left ``ended``, until they expire. A peer
+            that was off keeps a job's data until it gets the closure.
     """
 
     open: dict[JobId, Job] = {}
@@ -60,10 +64,15 @@ class JobRegistry(msgspec.Struct):
     refused: dict[JobId, bool] = {}
     unmet: dict[JobId, bool] = {}
     rejudged: dict[JobId, bool] = {}
+    closures: dict[JobId, Sealed] = {}
 
     def knows(self, job: JobId) -> bool:
         """Whether the job is open here, or has ended."""
         return job in self.open or job in self.tombstones
+
+    def closure(self, job: JobId) -> Sealed | None:
+        """Return the closure of an ended job, if it is known."""
+        return self.ended[job].closure if job in self.ended else self.closures.get(job)
 
     def full_for(self, publisher: PeerId) -> bool:
         """Whether a publisher has as many open jobs as one may."""
@@ -142,6 +151,10 @@ class JobRegistry(msgspec.Struct):
             return []
         unworked = [one for one in self.ended if one in self.unworked]
         oldest = unworked[0] if 2 * len(unworked) >= ENDED_MAX else next(iter(self.ended))
+        if self.worked(oldest) and (closure := self.closure(oldest)) is not None:
+            self.closures[oldest] = closure
+            if len(self.closures) > CLOSURES_MAX:
+                del self.closures[next(iter(self.closures))]
         return [self.ended.pop(oldest)]
 
     def worked(self, job: JobId) -> bool:
@@ -155,6 +168,7 @@ class JobRegistry(msgspec.Struct):
         self.tombstones = {job: until for job, until in self.tombstones.items() if until >= wall_ms}
         self.abandoned = {job: until for job, until in self.abandoned.items() if until >= wall_ms}
         self.refused = {job: True for job in self.refused if job in self.tombstones}
+        self.closures = {job: one for job, one in self.closures.items() if job in self.tombstones}
         self.unworked = {
             job: sure
             for job, sure in self.unworked.items()

@@ -167,7 +167,7 @@ class Node(NodeState):
 
     def _stop(self, event: ev.StopRequested, now: Millis) -> list[Effect]:
         self.stopping = True
-        effects: list[Effect] = []
+        effects = jobs.drop_unlisted(self)  # the tick that would drop them may not come
         for job in self.jobs.values():
             effects.extend(job.release(self.me, self.incarnation, now))
         return effects

@@ -88,9 +88,8 @@ class Repair(msgspec.Struct):
         if max(len(first), len(others)) > most:
             self.offered[peer] = self.offered.get(peer, 0) + most
         for job_id in sorted(set(theirs.open)):
-            ended = book.ended.get(job_id)
-            if ended is not None and ended.closure is not None:
-                effects.append(Send((peer,), Deliver(ended.closure)))
+            if (closure := book.closure(job_id)) is not None:
+                effects.append(Send((peer,), Deliver(closure)))
         return effects
 
     def answer_follow(
@@ -142,9 +141,8 @@ class Repair(msgspec.Struct):
             most = DELIVERY_FRAMES_MAX if delivery else REPLY_FRAMES_MAX
             only, without = None if theirs.whole else job.shards.me, frozenset(theirs.direct)
             return [*effects, *job.logs[shard].missing(peer, theirs.positions, only, without, most)]
-        ended = book.ended.get(job_id)
-        if ended is not None and ended.closure is not None:
-            return [Send((peer,), Deliver(ended.closure))]
+        if (closure := book.closure(job_id)) is not None:
+            return [Send((peer,), Deliver(closure))]
         if book.knows(job_id):
             return []
         # Telling the peer what we know makes it send the manifest that we lack.

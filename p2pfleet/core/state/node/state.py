@@ -310,7 +310,12 @@ class NodeState(msgspec.Struct):
         return not job.reason
 
     def admits(self, publisher: PeerId) -> bool:
-        """Return whether to keep and forward a publisher's jobs. In a project, only some are."""
+        """Return whether to keep and forward a publisher's jobs. In a project, only some are.
+
+        A node that was removed from a closed network keeps only its own.
+        """
+        if self.me in self.roster.entries and not self.roster.member(self.me):
+            return publisher == self.me
         return (
             self.consent.lists(publisher) or self.consent.names(publisher) or publisher == self.me
         )

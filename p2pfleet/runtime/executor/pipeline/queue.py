@@ -239,8 +239,10 @@ class UnitQueue:
     def _drop(self, units: Iterable[int], event: Callable[..., Event], *why: str) -> list[Event]:
         # Forget the units first: the core may request them again as soon as it is told.
         lost = list(units)
+        # A fault's reason follows its kind. It can quote the input, and a log outlasts the job.
+        logged = why if self._job.context.own or log.isEnabledFor(logging.DEBUG) else why[:1]
         for unit in lost:
-            log.info("unit %d of job %s: %s", unit, self._job.id.hex()[:8], ": ".join(why))
+            log.info("unit %d of job %s: %s", unit, self._job.id.hex()[:8], ": ".join(logged))
             self._forget(unit)
         return [event(self._job.id, unit, *why) for unit in lost]
 

@@ -453,7 +453,7 @@ class TabRunner:
             await run_group(job, queue, step, child, 0, trio.Lock(), control)
         except ExecutionFault as fault:
             if fault.kind != "killed":
-                log.info("the GPU gives back units of job %s: %s", job.id.hex()[:8], fault.reason)
+                log.info("the GPU gives back units of job %s: %s", job.id.hex()[:8], fault.kind)
                 use.prompts, use.since_fault = max(1, use.prompts // SHRINK), 0
             raise
         finally:

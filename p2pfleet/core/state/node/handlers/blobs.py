@@ -13,7 +13,7 @@ from p2pfleet.core.state.job.aggregator import FED_SHARDS_MAX
 from p2pfleet.core.state.job.private import Private
 from p2pfleet.core.state.node.handlers import abandoned, models, shards
 from p2pfleet.core.state.node.handlers.advance import advance, open_next
-from p2pfleet.core.state.node.handlers.jobs import end
+from p2pfleet.core.state.node.handlers.jobs import end, must_keep
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.volunteer.volunteer import LISTEN_MS
 from p2pfleet.core.wire.messages import Leaving
@@ -68,7 +68,8 @@ def on_unavailable(node: NodeState, event: ev.JobUnavailable, now: Millis) -> li
     if job is None or job.volunteer is None:
         return []
     job.reason = event.reason
-    if event.final and not node.book.rejudged.pop(job.id, False):
+    has_results = not job.hosting and must_keep(node, job)  # a refusal would delete them
+    if event.final and not node.book.rejudged.pop(job.id, False) and not has_results:
         node.book.refused[job.id] = True
         return end(node, job, "refused", None, now) + open_next(node, now)
     if job.volunteer.open:

@@ -21,8 +21,8 @@ def look_again(node: NodeState, now: Millis) -> list[Effect]:
     effects: list[Effect] = []
     if node.restored and node.consent.description is not None:
         effects.extend(node.broadcast(node.repair.known_jobs(node.book)))
-        if not all(node.admits(job.manifest.publisher) for job in node.jobs.values()):
-            node.jobs_summary_at = now
+    if node.restored and not all(node.admits(job.manifest.publisher) for job in node.jobs.values()):
+        node.jobs_summary_at = now
     for job in node.jobs.values():
         if node.consents(job):
             effects.extend(advance(node, job, now))

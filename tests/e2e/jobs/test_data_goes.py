@@ -1,0 +1,93 @@
+"""After a job, no file of a volunteer or host has a row of it."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+
+import numpy as np
+import onnx
+import pytest
+from onnx import TensorProto, helper, numpy_helper
+
+from tests.e2e.hosted_locally import LocalProject, blobs_of, executed
+from tests.e2e.local import p2pfleet, wait_until
+
+pytestmark = pytest.mark.e2e
+
+UNITS = 12
+QUOTED = 9_182_736_455
+"""An input value that ONNX Runtime's error message quotes."""
+INPUT, OUTPUT = rb"interview \d{4}", rb"joufswjfx!.{4}"
+
+
+def found(pattern, *nodes):
+    """Search every file of the nodes, and their logs; return the matches by file."""
+    contents = {f"log of {node.data_dir.name}": node.log().encode() for node in nodes}
+    for node in nodes:
+        for file in node.data_dir.rglob("*"):
+            with suppress(OSError):
+                contents[str(file)] = file.read_bytes()
+    return {name: set(hit) for name, data in contents.items() if (hit := re.findall(pattern, data))}
+
+
+def count(pattern, node):
+    return len(set().union(*found(pattern, node).values()))
+
+
+def job_files(folder, width):
+    """A model that adds 1 to each byte, and inputs of which the last makes it fail."""
+    x, y = (helper.make_tensor_value_info(name, TensorProto.UINT8, [width]) for name in "xy")
+    at = helper.make_tensor_value_info("at", TensorProto.INT64, [1])
+    steps = [helper.make_node("Gather", ["t", "at"], ["d"]), helper.make_node("Add", "xd", "y")]
+    table = numpy_helper.from_array(np.ones(2, np.uint8), "t")
+    graph = helper.make_graph(steps, "next", [x, at], [y], [table])
+    model = helper.make_model(graph, opset_imports=[helper.make_opsetid("", 17)], ir_version=8)
+    onnx.save(model, folder / "m.onnx")
+    files = [folder / f"{number:02}.npz" for number in range(UNITS + 1)]
+    for number, file in enumerate(files):
+        row = np.frombuffer(f"interview {number:04}".ljust(width).encode(), np.uint8)
+        np.savez(file, x=row, at=np.array([QUOTED * (number == UNITS)]))
+    return folder / "m.onnx", files
+
+
+@pytest.mark.parametrize(
+    ("end", "width"),
+    [
+        ("results", 200_000),
+        pytest.param("results", 64, marks=pytest.mark.long),  # then packs are fetched whole
+        pytest.param("cancel", 1_200_000, marks=pytest.mark.long),
+    ],
+)
+def test_rows_stay_until_the_job_ends_and_then_go_also_where_a_node_was_off(tmp_path, end, width):
+    model, files = job_files(tmp_path, width)
+    anything = b"%s|%s|%d" % (INPUT, OUTPUT, QUOTED)
+    with LocalProject(tmp_path) as project:
+        (host,) = project.hosts
+        job = project.owner("submit", model, *files, "--batch", "1", "--detach")["job"]["id"]
+        nodes = [host, on := project.volunteer("on"), off := project.volunteer("off")]
+        for node in nodes:
+            wait_until("it has the outputs", lambda node=node: count(OUTPUT, node) == UNITS)
+            wait_until("it has the failure", lambda node=node: count(b"%d" % QUOTED, node))
+        wait_until(
+            "all is certified", lambda: host.client.call("job", job=job)["certified"] == UNITS
+        )
+        assert min(executed(on), executed(off)) >= UNITS
+        off.kill()
+        host.stop()
+        host.start()
+        assert (count(INPUT, host), count(OUTPUT, host)) == (UNITS + 1, UNITS)
+
+        saving = ("--output", tmp_path / "out") if end == "results" else ()
+        done = p2pfleet("job", end, job, *saving, "--data-dir", project.laptop)
+        if saving:
+            rows = [np.load(one)["y"].tobytes() for one in (tmp_path / "out").rglob("*.npz")]
+            assert len(set(re.findall(OUTPUT, b"".join(rows)))) == UNITS, done.stderr
+        wait_until("running nodes have deleted it", lambda: not found(anything, host, on))
+        assert count(OUTPUT, off) == UNITS
+        off.start()  # while the publisher is off
+        wait_until("the other has deleted it", lambda: not found(anything, off))
+        for node in nodes:
+            node.stop()
+            assert [blob.read_bytes() for blob in blobs_of(node)] == [model.read_bytes()]
+        assert found(anything, *nodes) == {}
