@@ -31,6 +31,7 @@ VERSIONS = ("3.13", "3.14", "3.12", "3.11")
 # libp2p needs these two, which are published as sources only. Both are pure Python.
 ONLY_WHEELS = ("--only-binary", ":all:", "--no-binary", "varint", "--no-binary", "python-baseconv")
 HASHED = ("--no-deps", "--require-hashes")
+GLIBC_MINOR = 28
 LINK_TARGET = "../lib/p2pfleet/bin/p2pfleet"
 BATCH_FILE = b'@"%~dp0..\\lib\\p2pfleet\\Scripts\\python.exe" -P -m p2pfleet %*\r\n'
 REGISTRY = "the Path of your account"
@@ -57,9 +58,11 @@ class Python(NamedTuple):
     standard: bool = True
     store: bool = False
     venv: bool = True
+    glibc: str = ""
 
     @classmethod
     def this(cls) -> Python:
+        library, version = platform.libc_ver() if sys.platform == "linux" else ("", "")
         return cls(
             version=".".join(map(str, sys.version_info[:2])),
             system=sys.platform,
@@ -71,6 +74,7 @@ class Python(NamedTuple):
             and not sysconfig.get_config_var("Py_GIL_DISABLED"),
             store="WindowsApps" in Path(sys.base_prefix).parts,
             venv=importlib.util.find_spec("ensurepip") is not None,
+            glibc=version if library == "glibc" else "",
         )
 
     def problem(self) -> str:
@@ -92,6 +96,11 @@ class Python(NamedTuple):
         # A program built with an old SDK sees every later macOS as 10.16.
         if self.macos not in ("", "10.16") and int(self.macos.split(".")[0]) < 14:
             return f"This is macOS {self.macos}; the wheels need macOS 14 or later. Update macOS."
+        if self.glibc and int(self.glibc.split(".")[1]) < GLIBC_MINOR:
+            return (
+                f"This system has glibc {self.glibc}; the wheels need 2.{GLIBC_MINOR} or later, as "
+                "in RHEL 8, Debian 10 and Ubuntu 20.04. Use a newer system."
+            )
         if self.system == "win32" and self.machine != "win-amd64":
             return (
                 "This Python is for Windows on ARM, for which some dependencies have no wheels. "
@@ -128,11 +137,12 @@ class Installation:
         # Proves that the folder is ours, and lists where PATH was changed. 0.2.0 used this name.
         self.marker = self.environment / ".installed-by-make"
 
-    def install(self, change_path: bool, origin: str) -> None:
+    def install(self, change_path: bool, origin: str, source: tuple[str, ...] = ()) -> None:
+        """Install it. ``source`` has the options of pip and uv that replace the index."""
         self._claim()
         print(f"Installing p2pfleet into {self.environment}", flush=True)
         with tempfile.TemporaryDirectory(prefix="p2pfleet-install-") as scratch:
-            self._fill_environment(Path(scratch))
+            self._fill_environment(Path(scratch), source)
         record = self.environment / "origin.txt"  # a project's page names it as the source
         record.unlink(missing_ok=True)
         if origin:
@@ -210,9 +220,9 @@ class Installation:
         for folder in kept_folders():
             print(f"{folder} has results of --local, with their inputs. You may delete it.")
 
-    def _fill_environment(self, scratch: Path) -> None:
+    def _fill_environment(self, scratch: Path, source: tuple[str, ...]) -> None:
         tools, python = _program(scratch, "python"), self.python
-        _download_tools(scratch)
+        _download_tools(scratch, source=source)
         build = ("-m", "hatchling", "build", "--target", "wheel", "--directory", scratch)
         _run("Building p2pfleet", tools, *build)
         # A working environment is upgraded in place, so a failed download leaves it working.
@@ -230,7 +240,8 @@ class Installation:
             "-r",
             "requirements/release.txt",
         )
-        _run("Downloading the dependencies", *uv, *HASHED, *ONLY_WHEELS, *release)
+        step = f"{'Unpacking' if source else 'Downloading'} the dependencies"
+        _run(step, *uv, *source, *HASHED, *ONLY_WHEELS, *release)
         _run("Installing p2pfleet", *uv, "--no-deps", "--reinstall", *scratch.glob("*.whl"))
         # Sandboxes write no bytecode, and a service may run as a user who cannot. On Windows the
         # owner runs the node, and writing thousands of files ahead of time is slow.
@@ -475,14 +486,49 @@ def _program(environment: Path, name: str) -> Path:
     return environment / "Scripts" / f"{name}.exe" if WINDOWS else environment / "bin" / name
 
 
-def _download_tools(scratch: Path, only: str = "") -> None:
+def _download_tools(scratch: Path, only: str = "", source: tuple[str, ...] = ()) -> None:
     """Make an environment in ``scratch`` with the build tools, or with ``only`` one of them."""
     _run("Creating a temporary environment", sys.executable, "-m", "venv", scratch)
     pins = re.split(r"(?m)^(?=\w)", (CLONE / "requirements" / "build.txt").read_text("utf-8"))
     wanted = scratch / "tools.txt"
     wanted.write_text("".join(pin for pin in pins if pin.startswith(only and f"{only}==")), "utf-8")
     pip = (_program(scratch, "python"), "-m", "pip", "install", "--only-binary", ":all:")
-    _run(f"Downloading {only or 'the build tools'}", *pip, *HASHED, "-r", wanted)
+    step = f"{'Unpacking' if source else 'Downloading'} {only or 'the build tools'}"
+    _run(step, *pip, *source, *HASHED, "-r", wanted)
+
+
+def _packages_in(folder: str) -> Path:
+    python = Python.this()
+    name = f"python{python.version}-{python.system}-{python.machine}"
+    return Path(os.path.abspath(os.path.expanduser(folder)), name)
+
+
+def download(folder: str) -> None:
+    """Save every pinned package, for machines of this kind that have no internet."""
+    python, packages = Python.this(), _packages_in(folder)
+    # Left to itself, pip takes wheels that may need this machine's newer glibc.
+    tags = [*(f"_2_{minor}" for minor in range(GLIBC_MINOR, 4, -1)), "2014"] if python.glibc else []
+    platforms = [f"--platform=manylinux{tag}_{python.machine}" for tag in tags]
+    with tempfile.TemporaryDirectory(prefix="p2pfleet-install-") as scratch:
+        _download_tools(Path(scratch), only="setuptools")  # which reads the two source packages
+        pip = (_program(Path(scratch), "python"), "-m", "pip", "download", "--no-build-isolation")
+        for name, what in (("build", "the build tools"), ("release", "the dependencies")):
+            pins = ("-r", f"requirements/{name}.txt", "--dest", packages)
+            _run(f"Downloading {what}", *pip, *HASHED, *ONLY_WHEELS, *platforms, *pins)
+    print(f"Saved the packages in {packages}")
+    print(f"Copy {folder} and this clone. With Python {python.version}: install.py --offline DIR")
+
+
+def _offline_source(folder: str) -> tuple[str, ...]:
+    packages = _packages_in(folder)
+    if not packages.is_dir():
+        others = ", ".join(sorted(one.name for one in packages.parent.glob("python3.*-*")))
+        raise Failure(
+            f"{packages.parent} has no packages for {packages.name}"
+            f"{', only for ' + others if others else ''}. "
+            "Run 'install.py --download DIR' with such a Python on a machine with internet."
+        )
+    return ("--no-index", "--find-links", packages.as_uri())
 
 
 def _run(step: str, *command: str | Path, folder: Path | None = None) -> str:
@@ -522,14 +568,14 @@ def _hand_over(*command: str | Path) -> int:
     return code if code >= 0 else 128 - code
 
 
-def _other_python(installation: Installation, problem: str) -> list[str]:
+def _other_python(installation: Installation, problem: str, fetch: bool = True) -> list[str]:
     """Return the command of a Python that fits: an installed one, or else one that is fetched."""
     named = (["py", f"-{one}"] if WINDOWS else [f"python{one}"] for one in VERSIONS)
     for command in filter(None, (installation.fetched_python(), *named)):
         if _succeeds(*command, CLONE / "install.py", "--check"):
             return command
     # The Pythons that uv fetches are unsigned.
-    if not Python.this().can_fetch_another() or smart_app_control():
+    if not (fetch and Python.this().can_fetch_another()) or smart_app_control():
         raise Failure(problem)
     try:
         with redirect_stdout(sys.stderr):
@@ -539,8 +585,9 @@ def _other_python(installation: Installation, problem: str) -> list[str]:
 
 
 def _install_and_join(installation: Installation, options: argparse.Namespace) -> int:
+    source = () if options.offline is None else _offline_source(options.offline)
     try:
-        installation.install(not options.keep_path, origin_of_copy(options.origin))
+        installation.install(not options.keep_path, origin_of_copy(options.origin), source)
     except Running:
         if options.join is None:
             raise
@@ -560,6 +607,9 @@ def main() -> int:
     parser.add_argument("--prefix", default=str(default_prefix()), help="default: %(default)s")
     parser.add_argument("--keep-path", action="store_true", help="do not change PATH")
     parser.add_argument("--join", metavar="LINK", help="then join this project")
+    packages = parser.add_mutually_exclusive_group()
+    packages.add_argument("--download", metavar="DIR", help="only save the packages for --offline")
+    packages.add_argument("--offline", metavar="DIR", help="install the packages saved there")
     parser.add_argument(
         "--origin", metavar="URL", default="", help="where this copy came from; default: git's"
     )
@@ -579,10 +629,12 @@ def main() -> int:
         elif problem := Python.this().problem():
             if options.check:
                 raise Failure(problem)
-            other = _other_python(installation, problem)
+            other = _other_python(installation, problem, fetch=options.offline is None)
             return _hand_over(*other, "-I", CLONE / "install.py", *sys.argv[1:])
         elif options.print_python:
             print(sys.executable)
+        elif options.download is not None:
+            download(options.download)
         elif not options.check:
             return _install_and_join(installation, options)
     except (Failure, OSError) as error:

@@ -27,7 +27,8 @@ def installer(*arguments: object) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize(
-    "python", [MAC, MAC._replace(macos="26.1"), PC, Python("3.14", "linux", "aarch64")]
+    "python",
+    [MAC, MAC._replace(macos="26.1"), PC, Python("3.14", "linux", "aarch64", glibc="2.28")],
 )
 def test_supported_systems_are_accepted(python: Python) -> None:
     assert python.problem() == ""
@@ -47,6 +48,7 @@ def test_supported_systems_are_accepted(python: Python) -> None:
         (PC._replace(standard=False), "free-threaded"),
         (Python("3.11", "linux", "aarch64", bits=32), "32-bit"),
         (Python("3.11", "linux", "x86_64", venv=False), "python3-venv"),
+        (Python("3.11", "linux", "x86_64", glibc="2.17"), "need 2.28"),
     ],
 )
 def test_other_systems_are_told_why_not(python: Python, named: str) -> None:
@@ -221,3 +223,13 @@ def test_a_clone_on_windows_has_the_same_files(tmp_path: Path) -> None:
         git = ["git", "-c", "core.autocrlf=true", *command.split()]
         subprocess.run(git, cwd=tmp_path, check=True, capture_output=True)
     assert (tmp_path / "clone" / "table.csv").read_bytes() == b"a\nb\n"
+
+
+def test_packages_for_another_python_are_refused_before_any_change(tmp_path: Path) -> None:
+    (tmp_path / "python3.9-linux-x86_64").mkdir()
+
+    done = installer("--offline", tmp_path, "--prefix", tmp_path / "prefix")
+
+    assert (done.returncode, (tmp_path / "prefix").exists()) == (1, False)
+    assert "only for python3.9-linux-x86_64" in done.stderr
+    assert "--download" in done.stderr
