@@ -13,10 +13,11 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import psutil
 
-from p2pfleet.system import OTHER_NODES
+from p2pfleet.system import OTHER_NODES, PROC
 from p2pfleet.system.clocks import awake_s
 
 _PROCESSES_MAX = 512
@@ -29,6 +30,34 @@ def own_cpu_s() -> float:
     else:
         family_s = _TRACKED.total_s()
     return family_s + DELEGATED.total_s()
+
+
+class CoreTimes(NamedTuple):
+    """The seconds of some cores since boot, summed. Empty ``cores`` means the whole machine."""
+
+    cores: frozenset[str]
+    total_s: float
+    busy_s: float
+
+
+def usable_core_times() -> CoreTimes:
+    """Return the times of the cores that this process may run on; outside Linux, of all."""
+    if sys.platform == "linux":
+        # Not from psutil, whose list has no numbers and skips cores that are offline. A container
+        # may show renumbered cores; its totals then cover only its own.
+        with suppress(OSError, KeyError, ValueError):
+            lines = map(str.split, (PROC / "stat").read_text().splitlines())
+            rows = {row[0]: row[1:9] for row in lines if row}
+            cores = frozenset(f"cpu{number}" for number in os.sched_getaffinity(0))
+            columns = zip(*(rows[core] for core in cores), strict=True)
+            parts = [sum(map(int, one)) / os.sysconf("SC_CLK_TCK") for one in columns]
+            user, nice, system, _idle, _iowait, irq, softirq, _steal = parts
+            return CoreTimes(cores, sum(parts), user + nice + system + irq + softirq)
+    times = psutil.cpu_times()
+    # Guests are part of user and nice already.
+    busy_s = sum(getattr(times, one, 0.0) for one in ("user", "nice", "system", "irq", "softirq"))
+    rest_s = sum(getattr(times, one, 0.0) for one in ("idle", "iowait", "steal"))
+    return CoreTimes(frozenset(), busy_s + rest_s, busy_s)
 
 
 class DelegatedTime:

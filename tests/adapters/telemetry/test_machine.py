@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import time
 from pathlib import Path
 
@@ -11,11 +12,12 @@ import trio
 
 from p2pfleet.adapters.telemetry import power_supplies
 from p2pfleet.adapters.telemetry.machine import MachineSource, MachineTelemetry, SystemPaths
-from p2pfleet.adapters.telemetry.sensors import load, network
+from p2pfleet.adapters.telemetry.sensors import network
 from p2pfleet.adapters.telemetry.sensors.heat import cpu_heat
 from p2pfleet.adapters.telemetry.sensors.idle import IdleTime
 from p2pfleet.adapters.telemetry.sensors.load import OthersLoad
 from p2pfleet.core.model.energy import KINDS
+from p2pfleet.system import cpu_time
 from p2pfleet.system.cpu_time import own_cpu_s
 from tests.adapters.sandbox.guarded import guarded
 
@@ -106,10 +108,25 @@ def test_others_are_all_that_is_not_this_node(monkeypatch: pytest.MonkeyPatch) -
         [Times(10, 100), Times(16, 104), Times(16, 104), Times(16, 114, 10), Times(36, 114)]
     )
     own = iter([1.0, 3.0, 3.0, 3.0, 99.0])
-    monkeypatch.setattr(load.psutil, "cpu_times", lambda: next(told))
+    monkeypatch.setattr(cpu_time, "PROC", Path("missing"))
+    monkeypatch.setattr(cpu_time.psutil, "cpu_times", lambda: next(told))
     others = OthersLoad(lambda: next(own))
 
     assert [others.look_pct() for _ in range(5)] == [None, 40.0, None, 0.0, 0.0]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
+def test_only_usable_cores_count(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(cpu_time, "PROC", tmp_path)
+    others, busy = OthersLoad(lambda: 0.0), {0: 100, 2: 0, 3: 50, 4: 100}  # core 1 is offline
+
+    def look(second: int, cores: set[int]) -> float | None:
+        rows = (f"cpu{n} {b * second} 0 0 {(100 - b) * second} 0 0 0 0" for n, b in busy.items())
+        (tmp_path / "stat").write_text("\n".join(rows))
+        monkeypatch.setattr("os.sched_getaffinity", lambda _: cores)
+        return others.look_pct()
+
+    assert [look(1, {2}), look(2, {2}), look(3, {2, 3}), look(4, {2, 3})] == [None, 0, None, 25]
 
 
 Chips = dict[str, list[tuple[str, int, int | None]]]

@@ -4,26 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-import psutil
+from p2pfleet.system.cpu_time import CoreTimes, usable_core_times
 
 
 class OthersLoad:
-    """The share of the whole processor that others took since the last look."""
+    """The share of this node's usable cores that others took since the last look."""
 
     def __init__(self, own: Callable[[], float]) -> None:
         self._own = own
-        self._last: tuple[float, float, float] | None = None
+        self._last: CoreTimes | None = None
+        self._own_s = 0.0
 
     def look_pct(self) -> float | None:
-        """Percent of all cores; ``None`` the first time, or if no time has passed."""
-        times = psutil.cpu_times()
-        resting = times.idle + getattr(times, "iowait", 0.0)
-        # Guests are part of user and nice already.
-        parts = ("user", "nice", "system", "irq", "softirq", "steal")
-        total = resting + sum(getattr(times, part, 0.0) for part in parts)
-        now = (total, total - resting - getattr(times, "steal", 0.0), self._own())
-        last, self._last = self._last, now
-        if last is None or now[0] <= last[0]:
+        """Percent of those cores; ``None`` at the first look at them, or if no time has passed."""
+        now, last, own_before_s = usable_core_times(), self._last, self._own_s
+        self._last, self._own_s = now, self._own()
+        if last is None or now.cores != last.cores or now.total_s <= last.total_s:
             return None
-        others = (now[1] - last[1]) - max(0.0, now[2] - last[2])
-        return float(min(100.0, max(0.0, 100 * others / (now[0] - last[0]))))
+        others_s = now.busy_s - last.busy_s - max(0.0, self._own_s - own_before_s)
+        return min(100.0, max(0.0, 100 * others_s / (now.total_s - last.total_s)))
