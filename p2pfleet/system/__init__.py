@@ -19,7 +19,7 @@ from p2pfleet.core.errors import P2pfleetError, usage_error
 
 NAME = {"linux": "Linux", "win32": "Windows", "darwin": "macOS"}.get(sys.platform, sys.platform)
 HAS_NAMESPACES = sys.platform == "linux"
-"""Whether it has what the native sandbox and the fork servers use: namespaces, seccomp, pidfds."""
+"""Whether it has what the native sandbox and the fork servers use: namespaces and seccomp."""
 CPU_BUILD = "+cpu" if sys.platform == "linux" else ""
 """The version suffix of PyTorch without CUDA, which is several GB smaller."""
 

@@ -19,6 +19,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 
+from p2pfleet.system.processes import library_path
+
 log = logging.getLogger(__name__)
 
 NOBODY: Final = 65534
@@ -141,7 +143,7 @@ def profile(wanted: Path) -> Iterator[tuple[Path, dict[str, Any]]]:
             prefix="p2pfleet-browser-", dir="/tmp", ignore_cleanup_errors=True
         ) as folder:
             os.chown(folder, NOBODY, NOBODY)
-            names = {"PATH": os.environ.get("PATH", os.defpath), "HOME": folder}
+            names = {"PATH": os.environ.get("PATH", os.defpath), "HOME": folder} | library_path()
             groups = sorted({device.stat().st_gid for device in _devices()} - {0})
             user = {"user": NOBODY, "group": NOBODY, "extra_groups": groups, "env": names}
             yield Path(folder), user

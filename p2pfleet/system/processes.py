@@ -42,7 +42,23 @@ _M_ARENA_MAX: Final = -8
 
 def needed_environment() -> dict[str, str]:
     """Return the variables without which Python does not start on this system."""
-    return {name: os.environ[name] for name in _NEEDED if name in os.environ}
+    return {name: os.environ[name] for name in _NEEDED if name in os.environ} | library_path()
+
+
+def library_path(relative: bool = True) -> dict[str, str]:
+    """Return ``LD_LIBRARY_PATH``, if it is set, for a process that starts in another folder.
+
+    Environment modules use it for Python's own libraries. Empty entries, which the loader takes for
+    the current folder, are dropped. Relative ones are resolved, or dropped if not ``relative``.
+    """
+    folders = []
+    for entry in os.environ.get("LD_LIBRARY_PATH", "").replace(";", ":").split(":"):
+        if entry.startswith(("/", "$ORIGIN", "${ORIGIN}")):
+            folders.append(entry)
+        elif entry and relative:
+            with suppress(OSError):  # the current folder was removed
+                folders.append(os.path.abspath(entry))
+    return {"LD_LIBRARY_PATH": ":".join(folders)} if folders and sys.platform == "linux" else {}
 
 
 def is_root() -> bool:

@@ -9,7 +9,7 @@ Each child locks itself down irreversibly before reading its model. A self-test 
 sandbox's grade (``grading``). ``inside`` holds the code of the server and its children.
 
 The node never parses a model; it passes the bytes in a read-only memfd. Small bundles travel in
-messages, large ones through a shared-memory arena. Children are killed through pidfds.
+messages, large ones through a shared-memory arena. Children are killed through pidfds, if any.
 
 Without a working Linux sandbox, only own and trusted models run, in ordinary processes
 (``unconfined``); others are only admitted for browser tabs (``reader``). One handle (``job``)

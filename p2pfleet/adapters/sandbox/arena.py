@@ -45,6 +45,21 @@ def restrict(fd: int, *, grow: bool = True, write: bool = False) -> None:
     fcntl.fcntl(fd, _F_ADD_SEALS, flags)
 
 
+def make_read_only(fd: int) -> None:
+    """Forbid every change of a memfd, and make ``fd`` a read-only descriptor of it.
+
+    Linux before 6.7 refuses any shared mapping of such a file through a writable descriptor.
+    """
+    restrict(fd, write=True)
+    readable = _reopened(fd)
+    os.dup2(readable, fd, inheritable=False)
+    os.close(readable)
+
+
+def _reopened(fd: int) -> int:
+    return os.open(f"/proc/self/fd/{fd}", os.O_RDONLY | os.O_CLOEXEC)
+
+
 async def write_fully(fd: int, data: bytes, offset: int = 0) -> None:
     """Write ``data`` to the memfd at ``offset``; it grows as needed. Raises OSError."""
     if len(data) > THREAD_FROM_BYTES:
@@ -58,7 +73,7 @@ async def read_only_model(model: bytes) -> int:
     fd = memory_file("p2pfleet-model")
     try:
         await write_fully(fd, model)
-        restrict(fd, write=True)
+        make_read_only(fd)
     except BaseException:
         os.close(fd)
         raise
@@ -81,8 +96,7 @@ class Arena:
             self._outputs = self._own(memory_file("p2pfleet-outputs"))
             os.ftruncate(self._outputs, output_capacity)
             restrict(self._outputs)
-            again = f"/proc/self/fd/{self._inputs}"
-            self._readable_inputs = self._own(os.open(again, os.O_RDONLY | os.O_CLOEXEC))
+            self._readable_inputs = self._own(_reopened(self._inputs))
         except BaseException:
             self.close()
             raise

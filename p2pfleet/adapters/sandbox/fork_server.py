@@ -5,7 +5,6 @@ from __future__ import annotations
 import array
 import logging
 import os
-import select
 import signal
 import socket
 import subprocess
@@ -23,9 +22,8 @@ from p2pfleet.adapters.sandbox.arena import memory_file
 from p2pfleet.adapters.sandbox.config import SandboxConfig
 from p2pfleet.adapters.sandbox.grading import ProbeReport
 from p2pfleet.adapters.sandbox.inside.terms import ChildLimits
-from p2pfleet.adapters.sandbox.interpreter import ENVIRONMENT, command, last_words
-from p2pfleet.adapters.sandbox.peak_memory import pid_of
-from p2pfleet.system.descriptors import pidfd_open, pidfd_send_signal
+from p2pfleet.adapters.sandbox.interpreter import command, environment, last_words
+from p2pfleet.system.descriptors import has_ended, pid_of, send_signal
 
 logger = logging.getLogger(__name__)
 
@@ -34,6 +32,7 @@ _ORDER_MOST_SECONDS = 60
 _START_MOST_SECONDS = 600
 _END_SECONDS = 3
 _NOTHING_S = 0.05
+_POLL_S = 0.002
 _MAX_ANSWER_BYTES = 32 * 1024
 
 
@@ -45,8 +44,8 @@ class ForkFailed(Exception):
     """The kernel gave no child; the reason is its own."""
 
 
-Namespaces = Literal["yes", "no", "probe"]
-"""Whether a server uses namespaces of its own; ``probe``: if this machine allows it."""
+Namespaces = Literal["yes", "no", "except-network", "probe"]
+"""Whether a server uses namespaces of its own; ``probe``: those that this machine allows."""
 
 
 class ForkServer:
@@ -61,7 +60,6 @@ class ForkServer:
         self._process = process
         self._control = trio.socket.from_stdlib_socket(control)
         self._log = log
-        self._pidfd = pidfd_open(process.pid)
         self._server_pidfd: int | None = None
         self._findings: ProbeReport | None = None
         self._turn = trio.Lock()
@@ -86,7 +84,7 @@ class ForkServer:
             process = subprocess.Popen(  # noqa: ASYNC220
                 command("server", str(theirs.fileno()), namespaces, *flags),
                 cwd=home,
-                env=ENVIRONMENT,
+                env=environment(),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 stderr=log,
@@ -134,9 +132,7 @@ class ForkServer:
         """Whether the process still runs."""
         if self._closed or self._server_pidfd is None:
             return False
-        poll = select.poll()
-        poll.register(self._server_pidfd, select.POLLIN)
-        return not poll.poll(0)
+        return not has_ended(self._server_pidfd)
 
     async def fork(self, terms: ChildLimits, fds: list[int]) -> tuple[int, int]:
         """A new child that holds ``fds``; returns its number and its pidfd.
@@ -177,8 +173,6 @@ class ForkServer:
                 logger.warning("the sandbox's server did not exit; killing it")
                 self._kill()
                 await self._ended()
-        self._process.wait()  # it is a zombie already: this only collects it
-        os.close(self._pidfd)
         if self._server_pidfd is not None:
             os.close(self._server_pidfd)
         os.close(self._log)
@@ -209,12 +203,14 @@ class ForkServer:
         # The server first: should the other have been killed alone, it is the one that lags.
         if self._server_pidfd is not None:
             await trio.lowlevel.wait_readable(self._server_pidfd)
-        await trio.lowlevel.wait_readable(self._pidfd)
+        while self._process.poll() is None:  # noqa: ASYNC110 - not every kernel has pidfds
+            await trio.sleep(_POLL_S)
 
     def _kill(self) -> None:
-        pidfd = self._pidfd if self._server_pidfd is None else self._server_pidfd
-        with suppress(ProcessLookupError):
-            pidfd_send_signal(pidfd, signal.SIGKILL)
+        if self._server_pidfd is None:
+            self._process.kill()
+        else:
+            send_signal(self._server_pidfd, signal.SIGKILL)
 
     def _meet(self, hello: list[Any], fds: list[int], self_test: bool) -> None:
         """Take the server's word that it is ready, and its pidfd."""

@@ -21,10 +21,10 @@ from p2pfleet.adapters.sandbox.inside.terms import (
     TAKEN,
     ChildLimits,
 )
-from p2pfleet.adapters.sandbox.peak_memory import PeakMemory, held_bytes, pid_of
+from p2pfleet.adapters.sandbox.peak_memory import PeakMemory, held_bytes
 from p2pfleet.adapters.sandbox.replies import BadReply
 from p2pfleet.ports.sandbox import ExecutionFault
-from p2pfleet.system.descriptors import pidfd_send_signal
+from p2pfleet.system.descriptors import pid_of, send_signal
 
 _END_SECONDS = 5
 WATCH_S = 0.05
@@ -145,14 +145,14 @@ class ForkedChild:
 
     def freeze(self, frozen: bool) -> None:
         """Stop it, or let it go on."""
-        self._signal(signal.SIGSTOP if frozen else signal.SIGCONT)
+        send_signal(self._pidfd, signal.SIGSTOP if frozen else signal.SIGCONT)
         self._running.set()
         if frozen:
             self._running = trio.Event()
 
     def kill(self) -> None:
         """End it at once."""
-        self._signal(signal.SIGKILL)
+        send_signal(self._pidfd, signal.SIGKILL)
 
     async def end(self, grace: float) -> int | None:
         """Kill it after ``grace`` seconds, and ask the server how it ended."""
@@ -171,7 +171,3 @@ class ForkedChild:
     def close(self) -> None:
         """Release all that it holds."""
         self.held.close()
-
-    def _signal(self, number: signal.Signals) -> None:
-        with suppress(ProcessLookupError):
-            pidfd_send_signal(self._pidfd, number)

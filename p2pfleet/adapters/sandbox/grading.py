@@ -3,7 +3,7 @@
 - *none*: an escape succeeded, or a child could not be locked down.
 - *C*: only the system call filter protects the files.
 - *B*: a second layer protects them as well.
-- *A*: the children also run in their own namespaces.
+- *A*: the children also run in their own namespaces, including that of the network.
 
 MDWE and newer Landlock versions do not affect the grade: the filter forbids the same things.
 """
@@ -57,7 +57,8 @@ class ProbeReport(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Everything that the self-test showed, unjudged.
 
     ``denied``: the step into the namespaces that this machine denied and its reason, or nothing;
-    ``landlock``: the version of its interface, 0 if there is none.
+    ``landlock``: the version of its interface, 0 if there is none; ``network_denied``: the server
+    has all its namespaces except that of the network.
     """
 
     machine: Text
@@ -70,6 +71,7 @@ class ProbeReport(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     second_lock: Annotated[tuple[Tried, ...], Meta(max_length=32)]
     numeric_class: Annotated[bytes, Meta(max_length=32)]
     onnxruntime: Annotated[str, Meta(max_length=32)]
+    network_denied: bool = False
 
     @property
     def namespaces(self) -> bool:
@@ -118,10 +120,11 @@ def _properties(findings: ProbeReport) -> list[SandboxProperty]:
     landlock = f"version {findings.landlock}" if findings.landlock else "not in this kernel"
     mdwe = "memory cannot become executable" if findings.mdwe else "not in this kernel"
     numbers = "the probe suite ran" if findings.numeric_class else "the probe suite did not run"
+    isolated = _isolated(findings) and not findings.network_denied
     return [
         *(_shown_by(findings.escapes, name, detail) for name, detail in _PROPERTIES.items()),
         _shown_by(findings.second_lock, "second lock", "files stay protected without the filter"),
-        SandboxProperty("namespaces", _isolated(findings), _told_of_namespaces(findings)),
+        SandboxProperty("namespaces", isolated, _told_of_namespaces(findings)),
         SandboxProperty("landlock", findings.landlock > 0, landlock),
         SandboxProperty("mdwe", findings.mdwe, mdwe),
         SandboxProperty("numeric class", bool(findings.numeric_class), numbers),
@@ -152,6 +155,8 @@ def _told_of_namespaces(findings: ProbeReport) -> str:
         step, reason = (*findings.denied, "", "")[:2]
         return f"{step}: {reason}" if step else reason
     broken = [finding for finding in findings.isolation if not finding.held]
+    if findings.network_denied and not broken:
+        return "all except a network namespace"
     return "; ".join(
         f"{finding.name}: {finding.detail}" for finding in broken or findings.isolation
     )
@@ -186,7 +191,7 @@ def _verdict(findings: ProbeReport, denial: Denial) -> tuple[Grade, str, str]:
             f"the namespaces do not isolate: {_told_of_namespaces(findings) or 'not checked'}.",
             _REPORT_IT,
         )
-    if _isolated(findings) and "second lock" in held:
+    if "namespaces" in held and "second lock" in held:
         return "A", "", ""
     reason, advice = _why_no_namespaces(findings, denial)
     if "second lock" in held:
@@ -205,6 +210,11 @@ def _why_no_namespaces(findings: ProbeReport, denial: Denial) -> tuple[str, str]
         return (
             "namespaces are switched off in the configuration.",
             "Switch them on again to raise the grade to A.",
+        )
+    if findings.network_denied:
+        return (
+            "this system denies network namespaces, so the sandbox has only the other kinds.",
+            "Allow them to raise the grade to A; see `sysctl user.max_net_namespaces`.",
         )
     if denial.sysctl:
         return (

@@ -10,21 +10,25 @@ from pathlib import Path
 from typing import Final
 
 from p2pfleet.adapters.sandbox.inside import boot
-from p2pfleet.system.processes import BARE_PYTHON
+from p2pfleet.system.processes import BARE_PYTHON, needed_environment
 
-ENVIRONMENT: Final = {
+_SETTINGS: Final = {
     "LC_ALL": "C.UTF-8",
     "OMP_NUM_THREADS": "1",
     "OPENBLAS_NUM_THREADS": "1",
     # Recent onnxruntime wheels start threads and send telemetry unless told not to.
     "ORT_DISABLE_TELEMETRY": "1",
 }
-"""All that it is given of an environment."""
 INSTALL_ADVICE = (
     "Check that numpy, msgpack and onnxruntime are installed in p2pfleet's environment."
 )
 
 _LIBRARIES = ("numpy", "msgpack", "onnxruntime")
+
+
+def environment() -> dict[str, str]:
+    """Return all that it is given of an environment. It loads its libraries before any model."""
+    return needed_environment() | _SETTINGS
 
 
 def command(module: str, *arguments: str) -> list[str]:

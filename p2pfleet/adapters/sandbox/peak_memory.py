@@ -7,7 +7,6 @@ onnxruntime reserves more than it touches. Linux records only the peak of the wh
 
 from __future__ import annotations
 
-from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,16 +17,6 @@ class _Mapped(NamedTuple):
     peak: int
     total: int
     private: int
-
-
-def pid_of(pidfd: int) -> int | None:
-    """Return the process id behind a pidfd, or ``None`` if the process has ended."""
-    with suppress(OSError):
-        for line in Path(f"/proc/self/fdinfo/{pidfd}").read_text().splitlines():
-            name, _, value = line.partition(":")
-            if name == "Pid" and int(value) > 0:
-                return int(value)
-    return None
 
 
 def held_bytes(pid: int) -> int | None:

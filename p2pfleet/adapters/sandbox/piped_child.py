@@ -12,10 +12,10 @@ import psutil
 import trio
 
 from p2pfleet.adapters.sandbox.inside.terms import HEAD_BYTES, MAX_MESSAGE_BYTES
-from p2pfleet.adapters.sandbox.interpreter import ENVIRONMENT, command
+from p2pfleet.adapters.sandbox.interpreter import command, environment
 from p2pfleet.adapters.sandbox.peak_memory import PeakMemory
 from p2pfleet.adapters.sandbox.replies import BadReply
-from p2pfleet.system.processes import DETACHED, end_with_parent, needed_environment
+from p2pfleet.system.processes import DETACHED, end_with_parent
 
 _CHUNK_BYTES = 2**20
 _CLOSED = (trio.BrokenResourceError, trio.ClosedResourceError)
@@ -123,7 +123,7 @@ async def start_child(log: int = subprocess.DEVNULL, module: str = "alone") -> P
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=log,
-            env=needed_environment() | ENVIRONMENT,
+            env=environment(),
             cwd=Path(__file__).with_name("inside"),
             **DETACHED,  # Ctrl-C is for the node
         )

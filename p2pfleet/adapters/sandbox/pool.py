@@ -241,6 +241,8 @@ class SandboxPool(Sandbox):
         """
         findings = await self._first_findings()
         self._namespaces = "yes" if findings.namespaces else "no"
+        if findings.network_denied:
+            self._namespaces = "except-network"
         self._report = grade(LINUX, findings, Denial.on_this_machine(self._config.user_namespaces))
         capability = self._report.capability
         if capability.grade == "none":

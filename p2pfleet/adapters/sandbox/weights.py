@@ -11,7 +11,7 @@ from pathlib import Path
 
 import trio
 
-from p2pfleet.adapters.sandbox.arena import memory_file, restrict, write_fully
+from p2pfleet.adapters.sandbox.arena import make_read_only, memory_file, write_fully
 from p2pfleet.adapters.sandbox.inside.terms import BLOCK, MAX_WEIGHT_FILES
 from p2pfleet.core.model.ids import Cid
 from p2pfleet.core.model.job import WeightBlob
@@ -111,7 +111,7 @@ class SharedWeights:
             async for data in contents:
                 await write_fully(fd, data, position)
                 position += len(data)
-        restrict(fd, write=True)
+        make_read_only(fd)
         return [fd]
 
     async def _verified(self, blobs: Blobs, closing: ExitStack) -> list[int]:

@@ -10,6 +10,7 @@ from p2pfleet.config.node_file import DATA_DIR_VARIABLE, NodeConfig
 from p2pfleet.core.errors import usage_error
 from p2pfleet.resources import resource_path
 from p2pfleet.system.login import has_group
+from p2pfleet.system.processes import library_path
 
 UNIT: Final = "p2pfleet.service"
 HEADER: Final = "# Written by 'p2pfleet service install'. Customise it with 'systemctl edit'."
@@ -60,6 +61,9 @@ def unit_text(config: NodeConfig, python: Path, *, system: bool, user: str | Non
     if system and config.visitors:  # the unit can write to no home folder
         cache = "Environment=XDG_CACHE_HOME=%C\nCacheDirectory=p2pfleet"
         changes["Environment"] = f"{folder_setting(config.data_dir)}\n{cache}"
+    for name, folders in library_path(relative=False).items():  # this Python may need it to start
+        setting = _quoted(f"{name}={folders}")
+        changes["Environment"] = f"{changes['Environment']}\nEnvironment={setting}"
     if config.page.url:
         changes["Description"] = "p2pfleet host"
         changes.setdefault("MemoryMax", "90%")  # its places follow this limit

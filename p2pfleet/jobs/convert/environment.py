@@ -20,7 +20,7 @@ from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.extras import require
 from p2pfleet.system import CPU_BUILD
 from p2pfleet.system.files import cache_folder
-from p2pfleet.system.processes import VENV_PYTHON
+from p2pfleet.system.processes import VENV_PYTHON, library_path
 
 REQUIREMENTS = Path(__file__).with_name("requirements.txt")
 PEFT_REQUIREMENTS = REQUIREMENTS.with_name("requirements-peft.txt")
@@ -34,13 +34,14 @@ TORCH_INDEX = "https://download.pytorch.org/whl/cpu"
 DOWNLOAD_MB, DISK_MB = 400, 1700
 POLL_S = 0.2
 
-_INHERITED = ("PATH", "LANG", "LC_ALL", "LD_LIBRARY_PATH", "SYSTEMROOT")
+_INHERITED = ("PATH", "LANG", "LC_ALL", "SYSTEMROOT")
 _OFFLINE = {"HF_HUB_OFFLINE": "1", "ORT_DISABLE_TELEMETRY": "1", "USE_HUB_KERNELS": "NO"}
 
 
 def script_variables(work: Path) -> dict[str, str]:
     """Return the environment of a script that works in the folder ``work``. It has no token."""
     inherited = {name: os.environ[name] for name in _INHERITED if name in os.environ}
+    inherited |= library_path()
     return (
         inherited | _OFFLINE | dict.fromkeys(("HOME", "USERPROFILE", "TMPDIR", "TEMP"), str(work))
     )

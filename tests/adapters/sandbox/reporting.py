@@ -4,7 +4,8 @@
 
 Circumstances: ``deny:NAME=ERRNO`` (a filter over the whole node refuses that system call, as a
 container's may), ``seccomp`` (the same refuses filters), ``nested`` (the node lives in a user
-namespace), ``read-only-proc`` and ``no-namespaces-left`` (within that one).
+namespace), ``read-only-proc``, ``no-namespaces-left`` and ``no-network-namespaces`` (within that
+one), and ``old-kernel`` (no system call that is newer than Linux 4.18).
 """
 
 from __future__ import annotations
@@ -14,8 +15,6 @@ import json
 import os
 import sys
 from pathlib import Path
-
-sys.path.insert(0, str(Path(__file__).parents[1]))
 
 import trio
 
@@ -30,7 +29,7 @@ from p2pfleet.ports.sandbox import ExecutionFault
 LIMITS = Limits(memory_bytes=256 * 2**20, cpu_ms=10_000, output_bytes=8 * 2**20)
 _NEWUSER, _NEWNS = 0x10000000, 0x20000
 _RDONLY, _REMOUNT, _BIND, _REC, _PRIVATE = 1, 0x20, 0x1000, 0x4000, 0x40000
-_LOAD, _EQUAL, _RETURN = 0x20, 0x15, 0x06
+_LOAD, _EQUAL, _AT_LEAST, _RETURN = 0x20, 0x15, 0x35, 0x06
 
 
 def deny(name: str, number: int) -> None:
@@ -38,6 +37,11 @@ def deny(name: str, number: int) -> None:
     machine = this_machine()
     assert machine is not None
     _refuse([Instruction(_LOAD, 0, 0, 0), _equal(machine.numbers[name])], number)
+
+
+def imitate_old_kernel() -> None:
+    """Every call since Linux 4.18 has a number of 424 or more, on both architectures."""
+    _refuse([Instruction(_LOAD, 0, 0, 0), Instruction(_AT_LEAST, 0, 1, 424)], errno.ENOSYS)
 
 
 def deny_filters() -> None:
@@ -114,10 +118,15 @@ async def main() -> None:
             "again": await _outcome(sandbox),
             "server": sandbox.server_pid,
         }
+        if "no-network-namespaces" in sys.argv:
+            await (await sandbox.warm()).aclose()
+            said["restarted"] = await _outcome(sandbox)
+            said["root"] = os.listdir(f"/proc/{sandbox.server_pid}/root")
     print(json.dumps(said))
 
 
 if __name__ == "__main__":
+    sys.path.insert(0, str(Path(__file__).parents[1]))
     for circumstance in sys.argv[2:]:
         match circumstance.split(":"):
             case ["nested"]:
@@ -126,6 +135,10 @@ if __name__ == "__main__":
                 make_proc_read_only()
             case ["no-namespaces-left"]:
                 allow_no_namespaces()
+            case ["no-network-namespaces"]:
+                Path("/proc/sys/user/max_net_namespaces").write_text("0")
+            case ["old-kernel"]:
+                imitate_old_kernel()
             case ["seccomp"]:
                 deny_filters()
             case ["deny", what]:

@@ -127,8 +127,9 @@ def test_a_refused_linger_is_reported(invoke: Invoke, monkeypatch: pytest.Monkey
 @pytest.mark.skipif(ANALYZE is None, reason="wants Debian's package systemd")
 @pytest.mark.parametrize("kind", ["user", "owner", "dynamic"])
 def test_systemd_accepts_the_unit_and_reads_an_odd_folder_name_as_it_is(
-    home: Path, tmp_path: Path, kind: str
+    home: Path, tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setenv("LD_LIBRARY_PATH", "/apps/gcc 13/lib:.:/apps/%h:")
     folder = STATE_FOLDER if kind == "dynamic" else Path('/srv/100%h "of" $HOME\\n; grün')
     config = msgspec.structs.replace(load_config(None, data_dir=home), data_dir=folder)
     account = "1234" if kind == "owner" else None
@@ -146,6 +147,7 @@ def test_systemd_accepts_the_unit_and_reads_an_odd_folder_name_as_it_is(
     assert (done.returncode, done.stdout + done.stderr) == (0, "")
     parsed = [line.strip() for line in verify(SYSTEMD_LOG_LEVEL="debug").stdout.splitlines()]
     assert f"Environment: P2PFLEET_DATA_DIR={folder}" in parsed
+    assert "Environment: LD_LIBRARY_PATH=/apps/gcc 13/lib:/apps/%h" in parsed
     assert (f"ReadWritePaths: {folder}" in parsed) == (kind == "owner")
 
 

@@ -32,14 +32,16 @@ class Origin(NamedTuple):
     """What the server had mapped before the fork (``lockdown.Memory``)."""
 
     locks: Locks
+    fd_slots: int
+    """Before Linux 5.9, descriptors are closed one by one, and their limit may be a billion."""
 
 
-def keep_only(channel_fd: int, null_fd: int) -> None:
+def keep_only(channel_fd: int, origin: Origin) -> None:
     """The channel and two ends of nothing are all the descriptors that a child has."""
     os.dup2(channel_fd, CHANNEL)
-    os.dup2(null_fd, 1)
-    os.dup2(null_fd, 2)
-    os.closerange(OWN_FD, os.sysconf("SC_OPEN_MAX"))
+    os.dup2(origin.null_fd, 1)
+    os.dup2(origin.null_fd, 2)
+    os.closerange(OWN_FD, origin.fd_slots)
 
 
 def live(terms: ChildLimits, origin: Origin, fds: tuple[int, ...]) -> None:
@@ -56,7 +58,7 @@ def live(terms: ChildLimits, origin: Origin, fds: tuple[int, ...]) -> None:
     inputs = SharedMapping(input_fd, terms.input_capacity)
     outputs = SharedMapping(output_fd, terms.output_capacity, writable=True)
     merger = Merger(fds[-1], terms.image_bytes, _exchange) if terms.image_bytes else None
-    keep_only(channel_fd, origin.null_fd)
+    keep_only(channel_fd, origin)
     channel = _SocketChannel(model_bytes, inputs.view, outputs.view)
     lock_down(terms, origin.server, origin.memory, origin.locks)
     budget = CpuBudget()

@@ -97,6 +97,11 @@ class Memory:
                 address_space = int(line.split()[1]) * 1024
         return data, address_space
 
+    def fd_slots(self) -> int:
+        """Return the size of the descriptor table, which is above every open descriptor."""
+        found = os.pread(self._status, 16384, 0).partition(b"FDSize:")[2].split()
+        return max(1024, int(found[0])) if found else os.sysconf("SC_OPEN_MAX")
+
 
 def lock_down(
     terms: ChildLimits, server: int, memory: tuple[int, int], locks: Locks, *, filtered: bool = True

@@ -1,12 +1,14 @@
 """Isolate the fork server in network, process, mount and user namespaces.
 
-It uses all of them or none. Some systems allow a new user namespace but deny everything in it, so
-:func:`probe` tries the steps in a disposable fork before :func:`enter` takes them.
+It uses all of them, none, or all but the ``network`` namespace, which clusters often forbid. Some
+systems allow a new user namespace but deny everything in it, so :func:`probe` tries the steps in a
+disposable fork before :func:`enter` takes them.
 """
 
 from __future__ import annotations
 
 import ctypes
+import fcntl
 import os
 import select
 import signal
@@ -32,6 +34,7 @@ _RDONLY, _NOSUID, _NODEV, _NOEXEC, _REMOUNT = 0x1, 0x2, 0x4, 0x8, 0x20
 _REC, _PRIVATE = 0x4000, 0x40000
 # Any folder will do for the empty root to lie over; this one was there a moment ago.
 _MOUNT_POINT = b"/proc"
+_SIOCGIFFLAGS, _IFF_UP = 0x8913, 1
 _HOST_NAME = "volunteer"
 
 
@@ -44,14 +47,14 @@ class Denied(Exception):
         self.reason = reason
 
 
-def probe() -> Denied | None:
+def probe(network: bool) -> Denied | None:
     """Try it in a process of its own; ``None`` if it works."""
     reader, writer = os.pipe()
     pid = os.fork()
     if pid == 0:
         try:
             os.close(reader)
-            enter(before_the_root_is_gone=lambda: None, outer=_wait_and_exit)
+            enter(network, before_the_root_is_gone=lambda: None, outer=_wait_and_exit)
             os.write(writer, b"\0")
         except Denied as denied:
             os.write(writer, f"{denied.step}\0{denied.reason}".encode())
@@ -67,7 +70,9 @@ def probe() -> Denied | None:
     return Denied(step or "an unknown step", reason or "the attempt ended with no output")
 
 
-def enter(before_the_root_is_gone: Callable[[], None], outer: Callable[[int], NoReturn]) -> None:
+def enter(
+    network: bool, before_the_root_is_gone: Callable[[], None], outer: Callable[[int], NoReturn]
+) -> None:
     """Become the first process of new namespaces, with an empty root and without privileges.
 
     Returns in that process only. The one that called stays behind to wait for it, which
@@ -77,7 +82,7 @@ def enter(before_the_root_is_gone: Callable[[], None], outer: Callable[[int], No
     uid, gid = os.geteuid(), os.getegid()
     parent = os.getppid()
     with _step("unshare"):
-        unshare(sum(_NEW.values()))
+        unshare(sum(flag for name, flag in _NEW.items() if network or name != "net"))
     with _step("setgroups"):
         Path("/proc/self/setgroups").write_text("deny")
     with _step("uid_map"):
@@ -151,7 +156,7 @@ def _step(name: str) -> Iterator[None]:
         raise Denied(name, error.strerror or str(error)) from error
 
 
-def look_around() -> list[tuple[str, bool, str]]:
+def look_around(network: bool) -> list[tuple[str, bool, str]]:
     """Check the isolation from within: each look's name, whether it held, and what was seen."""
     findings = []
     looks: dict[str, Callable[[], tuple[bool, str]]] = {
@@ -160,6 +165,8 @@ def look_around() -> list[tuple[str, bool, str]]:
         "no network": _sees_no_network,
         "read-only": _cannot_write,
     }
+    if not network:
+        del looks["no network"]
     for name, look in looks.items():
         try:
             held, detail = look()
@@ -181,10 +188,14 @@ def _sees_nothing() -> tuple[bool, str]:
 def _sees_no_network() -> tuple[bool, str]:
     names = [name for _, name in socket.if_nameindex()]
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as outward:
+        # Loaded tunnel modules put a device such as tunl0 into every new namespace. It is down.
+        for name in names:
+            if fcntl.ioctl(outward, _SIOCGIFFLAGS, name.encode().ljust(40, b"\0"))[16] & _IFF_UP:
+                return False, f"{name} is up"
         try:
             outward.connect(("127.0.0.1", 9))
         except OSError as error:
-            return names == ["lo"], f"{', '.join(names)} only; loopback: {error.strerror}"
+            return True, f"{', '.join(names)} only; loopback: {error.strerror}"
     return False, "reaches the loopback network"
 
 

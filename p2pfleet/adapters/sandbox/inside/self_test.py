@@ -21,7 +21,6 @@ import msgpack
 
 from .child import CHANNEL, Origin, keep_only
 from .escapes import ATTEMPTS, SECOND_LOCK, Attempt
-from .kernel import pidfd_open
 from .lockdown import LockDownFailed, lock_down
 from .numeric import numeric_class
 from .terms import EXIT_UNLOCKED, ChildLimits
@@ -105,9 +104,9 @@ class SelfTest:
     def _child(
         self, run: Callable[[], None], *, filtered: bool, seconds: float = _ATTEMPT_SECONDS
     ) -> _Ended:
-        origin = self._origin()
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with ours:
+            origin = self._origin()
             pid = os.fork()
             if pid == 0:
                 _live(theirs.fileno(), origin, run, filtered)
@@ -125,7 +124,7 @@ class SelfTest:
 def _live(channel_fd: int, origin: Origin, run: Callable[[], None], filtered: bool) -> NoReturn:
     status = 70
     try:
-        keep_only(channel_fd, origin.null_fd)
+        keep_only(channel_fd, origin)
         lock_down(_TERMS, origin.server, origin.memory, origin.locks, filtered=filtered)
         _say([_LOCKED])
         run()
@@ -163,11 +162,12 @@ def _listen(channel: socket.socket, deadline: float) -> list[list[Any]]:
 
 
 def _ends(pid: int, seconds: float) -> bool:
-    pidfd = pidfd_open(pid)
-    try:
-        return bool(select.select([pidfd], [], [], seconds)[0])
-    finally:
-        os.close(pidfd)
+    deadline = time.monotonic() + seconds
+    while not os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(0.0005)
+    return True
 
 
 def _last(ended: _Ended) -> str:

@@ -9,6 +9,7 @@ With namespaces, it is their first process and the process that the node started
 from __future__ import annotations
 
 import array  # noqa: F401 - socket.send_fds imports it, when no file can be opened any more
+import fcntl
 import gc
 import os
 import platform
@@ -16,7 +17,8 @@ import select
 import signal
 import socket
 from collections import OrderedDict
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from functools import cache
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -26,7 +28,6 @@ import onnxruntime
 from . import child, namespaces
 from .child import Origin
 from .kernel import (
-    P_PIDFD,
     PR_SET_NO_NEW_PRIVS,
     drop_capabilities,
     pidfd_open,
@@ -55,7 +56,7 @@ def main(control_fd: str, use_namespaces: str, *flags: str) -> None:
 
     Args:
         control_fd: The socket to the node.
-        use_namespaces: ``yes``, ``no``, or ``probe``: use them if this machine allows it.
+        use_namespaces: ``yes``, ``no``, ``except-network``, or ``probe``: those that are allowed.
         flags: ``self_test`` to try to escape first and report the results; ``idle`` if children
             are to compute only where the machine has nothing else to do.
     """
@@ -75,14 +76,17 @@ def main(control_fd: str, use_namespaces: str, *flags: str) -> None:
     gc.collect()
     gc.freeze()
     control = socket.socket(fileno=int(control_fd))
-    denied = None
+    denied, network = None, use_namespaces != "except-network"
     if use_namespaces == "probe":
-        denied = namespaces.probe()
+        denied = namespaces.probe(network)
+        if denied is not None and denied.step == "unshare" and not namespaces.probe(network=False):
+            denied, network = None, False
     elif use_namespaces == "no":
         denied = namespaces.Denied("", "not asked for")
     memory: list[Memory] = []
     if denied is None:
         namespaces.enter(
+            network,
             before_the_root_is_gone=lambda: memory.append(Memory()),
             outer=lambda inner: _wait_for(inner, control),
         )
@@ -92,7 +96,7 @@ def main(control_fd: str, use_namespaces: str, *flags: str) -> None:
         drop_capabilities()
         die_with_parent(node)
     server = _Server(control, null_fd, memory[0], locks)
-    findings = _findings(server, denied) if "self_test" in flags else {}
+    findings = _findings(server, denied, network) if "self_test" in flags else {}
     if last_in_line is not None:
         last_in_line.stand_back()
     server.run(findings)
@@ -106,7 +110,7 @@ def _wait_for(inner: int, control: socket.socket) -> NoReturn:
     os._exit(os.waitstatus_to_exitcode(status) & 0x7F)
 
 
-def _findings(server: _Server, denied: namespaces.Denied | None) -> dict[str, Any]:
+def _findings(server: _Server, denied: namespaces.Denied | None, network: bool) -> dict[str, Any]:
     """What the self-test showed, for ``grading.ProbeReport`` in the node."""
     locks = server.locks
     test = SelfTest(server.origin)
@@ -116,12 +120,45 @@ def _findings(server: _Server, denied: namespaces.Denied | None) -> dict[str, An
         "landlock": locks.landlock,
         "mdwe": locks.mdwe,
         "denied": [] if denied is None else [denied.step, denied.reason],
-        "isolation": [] if denied is not None else namespaces.look_around(),
+        "isolation": [] if denied is not None else namespaces.look_around(network),
+        "network_denied": not network,
         "escapes": test.escapes() if locks.seccomp else [],
         "second_lock": test.second_lock(),
         "numeric_class": test.numeric_class() if locks.seccomp else b"",
         "onnxruntime": onnxruntime.__version__,
     }
+
+
+class _Handle:
+    """Names a process for the node, to which an id of this namespace means nothing.
+
+    ``for_node`` is a pidfd, or else the pipe that ``system/descriptors.py`` describes.
+    """
+
+    def __init__(self, pid: int) -> None:
+        self._writer: int | None = None
+        if _has_pidfds():
+            self.for_node = pidfd_open(pid)
+        else:
+            self.for_node, self._writer = os.pipe()
+            fcntl.fcntl(self.for_node, fcntl.F_SETOWN, pid)
+
+    def close(self) -> None:
+        """Tell the node that the process has ended."""
+        if self._writer is not None:
+            # Closing is not enough: a child that was just forked still has a copy.
+            with suppress(BrokenPipeError):
+                os.write(self._writer, b"\0")
+            os.close(self._writer)
+
+
+@cache
+def _has_pidfds() -> bool:
+    with suppress(OSError), ExitStack() as stack:
+        stack.callback(os.close, pidfd := pidfd_open(os.getpid()))
+        pidfd_send_signal(pidfd, 0)
+        return True
+    return False
 
 
 class _Server:
@@ -130,34 +167,36 @@ class _Server:
         self._control = control
         self._null_fd = null_fd
         self._memory = memory
-        self._children: dict[int, int] = {}  # pidfd -> number
+        self._children: dict[int, tuple[int, _Handle]] = {}  # by process id, with the node's number
         self._exits: OrderedDict[int, tuple[int, int]] = OrderedDict()
-        self._poll = select.poll()
-        self._poll.register(control, select.POLLIN)
 
     def origin(self) -> Origin:
         """What a child that is forked now has to know."""
-        return Origin(os.getpid(), self._null_fd, self._memory.measure(), self.locks)
+        memory = self._memory
+        return Origin(os.getpid(), self._null_fd, memory.measure(), self.locks, memory.fd_slots())
 
     def run(self, findings: dict[str, Any]) -> None:
+        signalled, wakeup = os.pipe2(os.O_NONBLOCK)
+        signal.set_wakeup_fd(wakeup, warn_on_full_buffer=False)
+        signal.signal(signal.SIGCHLD, lambda *_: None)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
+        poll = select.poll()
+        for fd in (signalled, self._control.fileno()):
+            poll.register(fd, select.POLLIN)
         with suppress(OSError):
-            self._introduce(findings)
+            self._hand_over([0, "ready", findings], _Handle(os.getpid()))
             while True:
-                ready = [fd for fd, _ in self._poll.poll()]
-                for fd in ready:
-                    if fd in self._children:
-                        self._reap(fd)
+                ready = [fd for fd, _ in poll.poll()]
+                if signalled in ready:
+                    os.read(signalled, 4096)
+                    self._reap()
                 if self._control.fileno() in ready and not self._obey():
                     break
         self._end()
 
-    def _introduce(self, findings: dict[str, Any]) -> None:
-        """Say that the server is ready; its pidfd, because its number means nothing outside."""
-        pidfd = pidfd_open(os.getpid())
-        try:
-            self._answer([0, "ready", findings], [pidfd])
-        finally:
-            os.close(pidfd)
+    def _hand_over(self, message: list[Any], handle: _Handle) -> None:
+        self._answer(message, [handle.for_node])
+        os.close(handle.for_node)
 
     def _obey(self) -> bool:
         """Carry out one order; ``False`` when the node has hung up."""
@@ -180,7 +219,7 @@ class _Server:
             if pid == 0:
                 self._become_child(terms, origin, fds)
             try:
-                pidfd = pidfd_open(pid)
+                handle = _Handle(pid)
             except OSError:
                 os.kill(pid, signal.SIGKILL)
                 os.waitpid(pid, 0)
@@ -191,13 +230,14 @@ class _Server:
         finally:
             for fd in fds:
                 os.close(fd)
-        self._children[pidfd] = name
-        self._poll.register(pidfd, select.POLLIN)
-        self._answer([number, "forked"], [pidfd])
+        self._children[pid] = name, handle
+        self._hand_over([number, "forked"], handle)
 
     def _become_child(self, terms: ChildLimits, origin: Origin, fds: list[int]) -> None:
         status = 70
         try:
+            signal.set_wakeup_fd(-1)
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             child.live(terms, origin, tuple(fds))
             status = 0
         except MemoryError:
@@ -208,21 +248,18 @@ class _Server:
             # Whatever happened: a child must never come back into the server's loop.
             os._exit(status)
 
-    def _reap(self, pidfd: int) -> None:
-        result = os.waitid(P_PIDFD, pidfd, os.WEXITED | os.WNOHANG)
-        if result is None:
-            return
-        name = self._children.pop(pidfd)
-        self._poll.unregister(pidfd)
-        os.close(pidfd)
-        self._exits[name] = (result.si_code, result.si_status)
-        if len(self._exits) > _REMEMBERED_EXITS:
-            self._exits.popitem(last=False)
+    def _reap(self) -> None:
+        with suppress(ChildProcessError):
+            while ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+                name, handle = self._children.pop(ended.si_pid)
+                handle.close()  # before the process id can be used again
+                os.waitpid(ended.si_pid, 0)
+                self._exits[name] = (ended.si_code, ended.si_status)
+                if len(self._exits) > _REMEMBERED_EXITS:
+                    self._exits.popitem(last=False)
 
     def _tell_exit(self, number: int, name: int) -> None:
-        for pidfd, other in list(self._children.items()):
-            if other == name:
-                self._reap(pidfd)
+        self._reap()
         if name in self._exits:
             self._answer([number, "exit", *self._exits.pop(name)])
         else:
@@ -232,9 +269,10 @@ class _Server:
         socket.send_fds(self._control, [msgpack.packb(message)], fds or [])
 
     def _end(self) -> None:
-        for pidfd in self._children:
-            with suppress(ProcessLookupError):
-                pidfd_send_signal(pidfd, signal.SIGKILL)
-        for pidfd in self._children:
-            os.waitid(P_PIDFD, pidfd, os.WEXITED)
+        for pid in self._children:
+            os.kill(pid, signal.SIGKILL)
+        for pid, (_, handle) in self._children.items():
+            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+            handle.close()
+            os.waitpid(pid, 0)
         os._exit(0)

@@ -96,7 +96,7 @@ def _attempt(name: str, world: World, null_fd: int) -> Outcome:
         pid = os.fork()
         if pid == 0:
             try:
-                origin = child.Origin(os.getppid(), null_fd, (0, 0), Locks(False, 0, False))
+                origin = child.Origin(os.getppid(), null_fd, (0, 0), Locks(False, 0, False), 1024)
                 child.live(terms, origin, fds)
             finally:
                 os._exit(0)
