@@ -196,14 +196,14 @@ async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> Non
         await nursery.start(watch_records, config.data_dir, parts.folder.packs, quota_bytes)
     await nursery.start(parts.executor.run)
     await nursery.start(driver.run)
-    page = PageWatch(config.data_dir, keeper, driver, machine.traffic, config.page)
+    places = PlacesWatch(driver, network, config.network.parameters.name)
+    page = PageWatch(
+        config.data_dir, keeper, driver, machine.traffic, config.page, places.is_refused
+    )
     reason = services.node.idle_reason
-    places = PlacesWatch(driver, network)
 
     def notices() -> list[ProjectNotice]:
-        refused = places.notices()  # then the project is not lost
-        others = [one for one in page.notices() if not (refused and one["kind"] == "lost")]
-        return [*refused, *others, *services.figures.holders.notices()]
+        return [*places.notices(), *page.notices(), *services.figures.holders.notices()]
 
     await machine.attach(
         ProjectNode(config, driver, parts.executor, network, parts.work_filter, reason, notices)

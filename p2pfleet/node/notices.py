@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -29,7 +30,17 @@ COPIED = (
     "copied; only one of them can take part"
 )
 REFUSALS = 3
-"""A member that is starting or full also hangs up, so fewer refusals are not reported."""
+"""A member that is starting also hangs up without a reason, so fewer refusals are not reported."""
+UNREACHED = "this node has an invitation, but no member has admitted it yet"
+_FINAL = {
+    "withdrawn": "the network's owner withdrew this node's invitation",
+    "spent": "other machines have used up this node's invitation",
+    "expired": "this node's invitation has expired by a member's clock",
+}
+_LIST_FULL = (
+    "the network has reached its limit of 4,096 invited machines. Ask the network's owner to add "
+    "this node's peer id with 'p2pfleet network members add'"
+)
 _LOOK_S = 2.0
 
 
@@ -56,31 +67,27 @@ def join_remedy(folder: Path) -> str:
 
 
 def invitation_problem(
-    roster: Roster, me: PeerId, invitation: Invitation | None, wall_ms: int, refusals: int = 0
+    roster: Roster,
+    me: PeerId,
+    invitation: Invitation | None,
+    wall_ms: int,
+    causes: Collection[str] = (),
 ) -> str:
     """Return why the invitation that ``me`` joined with does not admit it, as far as is known.
 
-    ``refusals`` counts the dials in a row that a member ended after the handshake. The result is
+    ``causes`` are those that members have given for their refusals of this node. The result is
     empty for a member, for a peer that was removed by name, and while admission is still possible.
     """
     if invitation is None or roster.member(me) or me in roster.entries:
         return ""
-    entry = roster.entries.get(invitation.key)
-    if entry is not None and not entry.admitted:
-        return "the network's owner withdrew this node's invitation"
-    if sum(one.admission.key == invitation.key for one in roster.named.values()) >= invitation.uses:
-        return "other machines have used up this node's invitation"
+    if known := _FINAL.get(roster.obstacle(me, invitation)):
+        return known
     if wall_ms > invitation.expires_ms:
         return (
             f"this node's invitation expired at {utc_text(invitation.expires_ms)}, before a "
             "member admitted it"
         )
-    if refusals >= REFUSALS:
-        return (
-            "members answer but refuse this node, so its invitation is probably used up or "
-            "withdrawn (or one of the clocks is wrong)"
-        )
-    return ""
+    return next((text for cause, text in _FINAL.items() if cause in causes), "")
 
 
 @dataclass(frozen=True)
@@ -106,26 +113,52 @@ class Notices:
 
     def outside(self) -> str:
         """Return why the node is not a member and what to do; empty for a member."""
-        problem = self._problem()
-        return f"{problem}. {join_remedy(self.folder)}" if problem else self.node.outside
+        node = self.node
+        if known := self.refused() or self._suspected():
+            return known
+        waits = node.outside and self.invitation is not None and not node.clock_fault
+        return UNREACHED if waits else node.outside
 
     def refused(self) -> str:
         """Like :meth:`outside`, but empty while waiting may still make the node a member."""
-        return self.outside() if self.node.roster.removed(self.node.me) or self._problem() else ""
+        node = self.node
+        if problem := self._problem():
+            return f"{problem}. {join_remedy(self.folder)}"
+        if node.roster.removed(node.me):
+            return node.outside
+        full = node.outside and "list-full" in self.network.refusals().values()
+        return _LIST_FULL if full else ""
+
+    def _suspected(self) -> str:
+        """Explain the refusals that may pass."""
+        if not self.node.outside or self.node.clock_fault or self.invitation is None:
+            return ""
+        if "early" in self.network.refusals().values():
+            return (
+                "by a member's clock, this node's invitation was issued in the future. Ask the "
+                "network's owner to check the clocks of the machines"
+            )
+        if self.network.turned_away < REFUSALS:
+            return ""
+        return (
+            "members refuse this node without a reason, as those of 0.5.0 or earlier do: they are "
+            "full, a clock is wrong, or its invitation is used up or withdrawn. "
+            + join_remedy(self.folder)
+        )
 
     def _problem(self) -> str:
-        node, refusals = self.node, self.network.turned_away
+        node, causes = self.node, self.network.refusals().values()
         if node.clock_fault:
             return ""
         return invitation_problem(
-            node.roster, node.me, self.invitation, self.clock.wall_ms(), refusals
+            node.roster, node.me, self.invitation, self.clock.wall_ms(), causes
         )
 
     async def run(self) -> None:
         """Log each warning when it begins, for ever."""
         said: list[str] = []
         while True:
-            outside = self.refused()
+            outside = self.refused() or self._suspected()
             warnings = [self.identity()["warning"], outside and f"not a member: {outside}"]
             for one in warnings:
                 if one and one not in said:

@@ -41,7 +41,7 @@ PROJECT_FILES: Final = (
     "node.sqlite-shm", "node.sqlite-wal", "packs", "pin.json", "project.json", "recording",
     "figures.sqlite", "figures.sqlite-shm", "figures.sqlite-wal", "name-told.json",
     "owner-bans.json", "project-bans.json", "public-jobs", "share.json", "submitted", "turns.json",
-    "work.json", "trust.json", "worker-names.json",
+    "work.json", "trust.json", "invited_pages.json", "worker-names.json",
     "identity.key", NETWORK_FILE,
 )  # fmt: skip
 """What belongs to a project and not to the machine, in the order in which it is moved."""

@@ -174,6 +174,14 @@ class MemberGate(Protocol):
         """Return the proof that this node presents when it dials; may be empty."""
         ...
 
+    def refusal(self, peer: PeerId, proof: bytes) -> tuple[str, Sequence[bytes]]:
+        """Return why ``peer`` is not admitted, as one word, and the messages that prove it."""
+        ...
+
+    def refused_by(self, peer: PeerId, evidence: Sequence[bytes]) -> None:
+        """Verify and apply the messages that came with a refusal by ``peer``."""
+        ...
+
 
 class RecordRule(Protocol):
     """Validation of DHT values. Must be quick."""

@@ -481,4 +481,18 @@ def idle_reason(node: Node) -> str:
         return "there is no job on the network"
     if any(job.volunteer.opening for job in active if job.volunteer is not None):
         return "a job's model is being fetched and loaded"
+    if absent_key_holders(node):
+        return "a private job needs a connection to its publisher, and this node has none"
     return NO_UNIT
+
+
+def absent_key_holders(node: Node) -> list[PeerId]:
+    """Return the publishers of the joined private jobs for which this node can get no keys."""
+    return [
+        job.manifest.publisher
+        for job in node.jobs.values()
+        if job.private is not None
+        and job.joined
+        and not (job.own or job.hosting)
+        and job.private.who_has_keys(job.manifest.publisher, node.membership.here) is None
+    ]

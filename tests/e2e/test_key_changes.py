@@ -67,8 +67,10 @@ class Lab:
         wait_until(f"{name} has joined", lambda: status(node)["peers"] and status(node)["project"])
         return node
 
-    def invite(self, owner: NodeProcess) -> str:
-        return str(command("network", "invite", "--data-dir", owner.data_dir)["invitation"])
+    def invite(self, owner: NodeProcess, *options: str) -> str:
+        return str(
+            command("network", "invite", *options, "--data-dir", owner.data_dir)["invitation"]
+        )
 
     def run(self, name: str) -> NodeProcess:
         folder = self.folder / name

@@ -89,7 +89,7 @@ class OpenNetwork(Network, Protocol):
 
     @property
     def turned_away(self) -> int:
-        """How many dials in a row ended right after the handshake, as those of a non-member do."""
+        """How many dials in a row ended right after the handshake, without a reason."""
         ...
 
     @property
@@ -103,10 +103,14 @@ class OpenNetwork(Network, Protocol):
         ...
 
     def refusals(self) -> Mapping[PeerId, str]:
-        """Return the hosts that lately had no place for this node, or on a host the refused peers.
+        """Return the peers that have lately refused this node.
 
-        Each has the name of the protocol that stands for the reason.
+        Each has its reason: the name of a protocol, or the word of ``MemberGate.refusal``.
         """
+        ...
+
+    def refused_peers(self) -> Mapping[PeerId, str]:
+        """Like :meth:`refusals`, for the peers that this node has refused."""
         ...
 
     def bans(self) -> tuple[Ban, ...]:

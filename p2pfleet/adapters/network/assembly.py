@@ -135,7 +135,8 @@ class Assembly:
             StreamGuard(config, swarm.common_stream_handler, self.places, self.report)
         )
         self.pages = PageDialler(config, me, traffic)
-        self.refusals = Refusals(self.libp2p, config.hosting, essential)
+        self.refusals = Refusals(self.libp2p, gate)
+        self.gater.explain = self.refusals.tell_non_member
         self.admission = Admission(
             config, swarm, me, self.bans, self.gater, self.pages, essential, self.refusals
         )
@@ -329,12 +330,12 @@ class Assembly:
         evicted = shares.gives_way(newcomer, [one.peer for one in here])
         if evicted is None and not shares.over_share(newcomer):
             evicted = self.connection_manager.makes_room(newcomer, here)
-        if evicted is None and self.config.hosting:
+        if evicted is None and not self.sessions.dialled(newcomer):
             self.tasks.start_soon(self._tell_full, newcomer)
         return evicted
 
     async def _tell_full(self, peer: PeerId) -> None:
-        self.refusals.note(peer, FULL_PROTOCOL)
+        self.refusals.given.note(peer, FULL_PROTOCOL)
         with suppress(StreamFailed):
             async with one_exchange(self.libp2p, library_id(peer), FULL_PROTOCOL):
                 pass

@@ -34,7 +34,8 @@ class Host:
         self.ask_machine = parts.machines.ask
         self.report, self.use_pages = parts.report, parts.use_pages
         self.bans = parts.bans.running
-        self.places, self.refusals = parts.config.max_peers, parts.refusals.recent
+        self.places, self.refusals = parts.config.max_peers, parts.refusals.got.recent
+        self.refused_peers = parts.refusals.given.recent
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -62,7 +63,7 @@ class Host:
 
     @property
     def turned_away(self) -> int:
-        """How many dials in a row ended right after the handshake."""
+        """How many dials in a row ended right after the handshake, without a reason."""
         return self._parts.admission.turned_away
 
     @property

@@ -65,6 +65,8 @@ class OfflineNetwork:
     def refusals(self) -> dict[PeerId, str]:
         return {}
 
+    refused_peers = refusals
+
     def bans(self) -> tuple[Ban, ...]:
         return ()
 

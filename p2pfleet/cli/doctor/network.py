@@ -15,10 +15,11 @@ from p2pfleet.config.addresses import on_loopback
 from p2pfleet.core.errors import suggest
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.data_dir import folder_option
-from p2pfleet.node.notices import join_remedy
+from p2pfleet.node.notices import UNREACHED, join_remedy
 from p2pfleet.node.project import PROJECT_FILE
 from p2pfleet.node.projects import home_of
 from p2pfleet.ports.network import PageRoute
+from p2pfleet.system.proxy import configured_proxy
 
 MOST_DIALLED = 8
 DIAL_S, PAGE_S = 3.0, 10.0
@@ -42,6 +43,13 @@ async def entry(context: CheckContext) -> list[Finding]:
         pages = "; ".join(f"{url}: {what}" for url, what in said.items())
         seen = f"{found.seen}, and no node answers through a page ({pages[:300]})"
         found = msgspec.structs.replace(found, seen=seen)
+    elif config.network.terms.closed and config.bootstrap and configured_proxy() is not None:
+        advice = (
+            "A node uses a proxy only to reach a project's page, and this one's invitation named "
+            "none. If the network is a project, ask its owner for the page's link, and run: "
+            f"p2pfleet join LINK{folder_option(home_of(context.folder))}"
+        )
+        found = msgspec.structs.replace(found, advice=f"{found.advice} {advice}")
     targets = [
         (match[1], int(match[2])) if (match := _ADDRESS.match(one)) else (one.split("/")[2], 0)
         for one in config.bootstrap[:MOST_DIALLED]
@@ -187,13 +195,24 @@ def peers(context: CheckContext) -> Finding:
     if not context.status["peers"] and context.status["clock"]["warning"]:
         return Finding("peers", "warning", "none until the clocks agree", "See the 'clock' check.")
     outside = context.status["network"]["outside"]
+    notices = context.status.get("project_notices", [])
+    refused = any(one["kind"] == "places" for one in notices)
+    if outside == UNREACHED:
+        check = "places" if refused else "bootstrap"
+        return Finding("peers", "problem", outside, f"See the '{check}' check.")
     if outside:
-        advice = join_remedy(context.folder)
-        return Finding("peers", "problem", str(outside).partition(". Ask ")[0], advice)
+        seen, _, advice = str(outside).partition(". Ask ")
+        if not advice and "removed" in seen:  # no invitation admits a removed key
+            return Finding("peers", "problem", seen, "The owner runs: p2pfleet network members add")
+        return Finding(
+            "peers", "problem", seen, f"Ask {advice}" if advice else join_remedy(context.folder)
+        )
     count = context.status["peers"]
     if count:
         pages = "".join(f"; through the port of the page {url}" for url in _pages_in_use(context))
         return Finding("peers", "ok", f"{count} connected{pages}")
+    if refused:
+        return Finding("peers", "warning", "none connected", "See the 'places' check.")
     return Finding(
         "peers",
         "warning",
@@ -207,11 +226,11 @@ def peers(context: CheckContext) -> Finding:
 def project_notices(context: CheckContext) -> list[Finding]:
     """What the running node says about the pages and releases of all its projects."""
     notices = [] if context.status is None else context.status.get("project_notices", [])
+    names = {"release": "versions", "places": "places"}
     return [
-        Finding("versions" if one["kind"] == "release" else "page", "warning", one["text"],
-                one["remedy"])
+        Finding(names.get(one["kind"], "page"), "warning", one["text"], one["remedy"])
         for one in notices
-    ]  # fmt: skip
+    ]
 
 
 def reachability(context: CheckContext) -> Finding:

@@ -15,7 +15,7 @@ from p2pfleet.config.addresses import require_bootstrap
 from p2pfleet.config.network_file import MAX_BOOTSTRAP
 from p2pfleet.config.toml_file import MAX_FILE_BYTES
 from p2pfleet.core.errors import P2pfleetError, usage_error
-from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.durable_file import os_errors_explained, replace_file
 from p2pfleet.node.data_dir import remembered_network
@@ -75,12 +75,15 @@ def with_known(network: NetworkFile, folder: Path) -> NetworkFile:
 
 
 def store_admission(folder: Path, opened: OpenedInvitation, peer: PeerId) -> None:
-    """Write the proof with which ``peer`` asks a member to admit it."""
+    """Write the proof with which ``peer`` asks for admission, and the pages to ask at."""
     from p2pfleet.core.wire.codec import encode
+    from p2pfleet.node.web.page_routes import invited_pages
     from p2pfleet.runtime.crypto.membership import ADMISSION_FILE, use_invitation
 
     with os_errors_explained(folder / ADMISSION_FILE):
         replace_file(folder / ADMISSION_FILE, encode(use_invitation(opened, peer)))
+    if opened.web_pages:
+        invited_pages(folder).save({peer_text(one): url for one, url in opened.web_pages})
 
 
 def start_by(opened: OpenedInvitation) -> str:

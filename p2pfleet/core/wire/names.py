@@ -17,6 +17,7 @@ MACHINES_PROTOCOL = "/p2pfleet/own-machines/1.0.0"
 COPIES_PROTOCOL = "/p2pfleet/copies/1.0.0"
 FULL_PROTOCOL = "/p2pfleet/full/1.0.0"
 ADDRESS_FULL_PROTOCOL = "/p2pfleet/address-full/1.0.0"
+NOT_MEMBER_PROTOCOL = "/p2pfleet/not-member/1.0.0"
 
 MAX_FRAME_BYTES = 32 * 1024
 MAX_MESSAGE_BYTES = 68 * 1024  # a proof is two frames

@@ -24,19 +24,27 @@ _ISSUED_KEPT: Final = 2048
 
 
 def issue_invitation(
-    network: NetworkFile, folder: Path, name: str, hours: float, uses: int
+    network: NetworkFile, folder: Path, name: str, hours: float, uses: int, page: bool = True
 ) -> dict[str, Any]:
     """Sign an invitation with the key in ``folder``, record it there, and return its document.
+
+    With ``page``, it names the page of the network's project, which 0.5.0 and earlier cannot read.
 
     Raises:
         P2pfleetError: The key is not the owner's, the network is open, or the name is invalid.
     """
+    from p2pfleet.node.project import read_project
+    from p2pfleet.node.web.page_routes import page_routes
     from p2pfleet.runtime.crypto.membership import check_owner, write_invitation
 
     signer = folder_key(folder, existing=True)
     check_owner(network, signer)
     own = own_addresses(folder, network, peer_text(signer.peer))
     addresses = tuple(dict.fromkeys((*network.bootstrap, *own)))[:MAX_BOOTSTRAP]
+    project = read_project(folder) if page else None
+    routes = (
+        page_routes(folder, project, None) if project and project.network.id == network.id else ()
+    )
     body, text = write_invitation(
         msgspec.structs.replace(network, bootstrap=addresses),
         signer,
@@ -45,6 +53,7 @@ def issue_invitation(
         uses=uses,
         life_ms=round(hours * 3_600_000),
         now_ms=time.time_ns() // 10**6,
+        web_pages=tuple((one.peer, one.url) for one in routes),
     )
     record = issued_file(folder)
     issued = Issued(network.id.hex(), peer_text(body.key), name, uses, body.expires_ms)
@@ -56,6 +65,7 @@ def issue_invitation(
         "uses": uses,
         "expires_ms": body.expires_ms,
         "addresses": list(addresses),
+        "pages": [one.url for one in routes],
     }
 
 

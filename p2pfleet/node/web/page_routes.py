@@ -4,12 +4,24 @@ from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
-from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.core.model.ids import PeerId, peer_text
+from p2pfleet.core.errors import Malformed, P2pfleetError
+from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
 from p2pfleet.node.project import Project, pins, read_project
 from p2pfleet.ports.network import PageRoute
+
+if TYPE_CHECKING:
+    from p2pfleet.adapters.store import JsonFile
+
+
+def invited_pages(folder: Path) -> JsonFile[dict[str, str]]:
+    """Return the file of the pages that the invitation of ``folder`` named, by peer id."""
+    from p2pfleet.adapters.store import JsonFile
+
+    advice = "Delete it, and join again."
+    return JsonFile(folder / "invited_pages.json", {}, advice, dict[str, str])
 
 
 def page_routes(folder: Path, project: Project, me: PeerId | None) -> tuple[PageRoute, ...]:
@@ -40,8 +52,13 @@ def page_routes(folder: Path, project: Project, me: PeerId | None) -> tuple[Page
 
 
 def stored_page_routes(folder: Path, me: PeerId | None = None) -> tuple[PageRoute, ...]:
-    """Return the routes of the project in ``folder``; none without a usable one. Blocks."""
-    with suppress(P2pfleetError):  # the node reports a damaged file when it loads it
+    """Return the routes of the project in ``folder``, or until it is known the invitation's.
+
+    Blocks.
+    """
+    with suppress(P2pfleetError, Malformed):  # the node reports a damaged project when it loads it
         if (project := read_project(folder)) is not None:
             return page_routes(folder, project, me)
+        pages = invited_pages(folder).load()
+        return tuple(PageRoute(parse_peer(peer), url, True) for peer, url in pages.items())
     return ()

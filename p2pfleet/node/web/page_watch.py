@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import math
 import random
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -85,7 +86,9 @@ class PageWatch:
         driver: Driver,
         traffic: TrafficBudget,
         page: PageConfig | None = None,
+        is_refused: Callable[[], bool] = bool,
     ) -> None:
+        self._is_refused = is_refused
         self._page = page or PageConfig()
         self._certificate_trouble: tuple[str, str] | None = None
         self._folder, self._keeper, self._driver, self._traffic = folder, keeper, driver, traffic
@@ -221,7 +224,7 @@ class PageWatch:
                 "To upgrade, stop the node and install again, from where you got p2pfleet or as "
                 f"{page} describes. Your identity and settings are kept.",
             )
-        if lasts and not self._node.outside and not self._node.clock_fault:
+        if lasts and not (self._node.outside or self._node.clock_fault or self._is_refused()):
             present = self._node.membership.present()
             publisher = any(one in present for one in about.publishers)
             whom = f"its owner ({about.contact})" if about.contact else "its owner"

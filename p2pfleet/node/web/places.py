@@ -1,9 +1,10 @@
-"""Choose how many peers a node takes, and tell of the machines that get no place."""
+"""Choose how many peers a node takes, and tell of the machines that are refused."""
 
 from __future__ import annotations
 
 import logging
-import math
+from collections import Counter
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
@@ -14,11 +15,12 @@ from p2pfleet.adapters.network.config import ROOM, NetworkConfig
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.events import PlacesCounted
-from p2pfleet.core.model.ids import PeerId, peer_text
+from p2pfleet.core.model.ids import PeerId, peer_text, short_peer
 from p2pfleet.core.rules.hosts import (
     BASE_FILES,
     HOST_FILES,
     HOST_PEERS,
+    HOSTS_MAX,
     PLACE_FILES,
     Host,
     hosts_in,
@@ -30,6 +32,7 @@ from p2pfleet.core.wire.names import ADDRESS_FULL_PROTOCOL, FULL_PROTOCOL
 from p2pfleet.node.project import read_project
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.replies.node import HostPlacesView, ProjectNotice
+from p2pfleet.runtime.views import absent_key_holders
 from p2pfleet.system import allow_open_files, usable_cores, usable_memory
 
 if TYPE_CHECKING:
@@ -43,7 +46,21 @@ _MORE_PLACES: Final = (
     "Add a host with 'p2pfleet project update --server NAME' on the owner's machine, move to a "
     "larger server, or raise 'places' in the host's node.toml."
 )
-_OTHER_ADDRESS: Final = "The further machines at such an address need another internet connection."
+_OTHER_ADDRESS: Final = (
+    f"One address gets {ROOM} places, or a quarter of all if that is more. Raise 'places' in that "
+    "node's node.toml, or give the further machines another internet connection."
+)
+_INVITE: Final = "If they should join, the owner runs 'p2pfleet network invite' with enough --uses."
+_ADD: Final = "If they should take part, the owner runs 'p2pfleet network members add'."
+_NON_MEMBERS: Final = {
+    "removed": ("the owner has removed them", _ADD),
+    "withdrawn": ("their invitation was withdrawn", _INVITE),
+    "spent": ("their invitation is used up", _INVITE),
+    "expired": ("their invitation has expired", _INVITE),
+    "early": ("their invitation is dated in the future", "Check this clock and the owner's."),
+    "list-full": ("the network has its 4,096 invited machines", _ADD),
+    "unknown": ("they are not in its list of members", _ADD),
+}
 
 
 def host_places(config: NodeConfig) -> int:
@@ -93,55 +110,91 @@ class PlacesWatch:
 
     driver: Driver
     network: OpenNetwork
+    network_name: str
 
     def notices(self) -> list[ProjectNotice]:
-        """Say why this node has no host, or how many machines the hosts refuse."""
-        node, found = self.driver.node, list[tuple[str, str]]()
-        if node.consent.description is None:
-            return []
-        about = node.consent.description.description
-        for one in places_view(node):
+        """Say who refuses this node and whom this node or the hosts refuse, and why."""
+        known = self.driver.node.consent.description
+        name = self.network_name if known is None else known.description.name
+        return [
+            ProjectNotice(kind="places", project=name, text=text, remedy=remedy)
+            for text, remedy in (*self._at_hosts(), *self._given(), *self._got())
+        ]
+
+    def is_refused(self) -> bool:
+        """Whether a node that this one needs has answered with a refusal."""
+        return any(self._got())
+
+    def _at_hosts(self) -> Iterator[tuple[str, str]]:
+        for one in places_view(self.driver.node):
             host = f"The host at {one['page']}"
             if count := one["waiting"]:
                 text = f"{host} is full, with {one['places']:,} places"
-                found.append((f"{text}; machines without a place: {count:,}.", _MORE_PLACES))
+                yield f"{text}; machines without a place: {count:,}.", _MORE_PLACES
             if count := one["waiting_at_addresses"]:
                 text = f"{host} limits the machines from one IP address"
-                found.append((f"{text}; machines beyond that: {count:,}.", _OTHER_ADDRESS))
-        refusals = {} if node.connected_hosts() else self.network.refusals()
-        for peer, page in _hosts(node):
-            if refusals.get(peer) == FULL_PROTOCOL:
-                why = "it is full"
-                remedy = f"ask {about.contact or 'the owner'} for a further host or a larger one"
-            elif peer in refusals:
+                yield f"{text}; machines beyond that: {count:,}.", _OTHER_ADDRESS
+
+    def _given(self) -> Iterator[tuple[str, str]]:
+        node, causes = self.driver.node, dict(_NON_MEMBERS)
+        # Whoever an ordinary volunteer has no place for connects to another.
+        entry = not node.consent.hosts and (not node.slots or node.me == node.consent.signer)
+        if not node.is_host and (entry or any(j.own and j.private for j in node.jobs.values())):
+            more = "Raise 'places' in its node.toml, and restart it."
+            causes[FULL_PROTOCOL] = f"all its {self.network.places:,} places are taken", more
+            causes[ADDRESS_FULL_PROTOCOL] = "too many come from one IP address", more
+        counts = Counter(self.network.refused_peers().values())
+        for cause, (why, remedy) in causes.items():
+            if count := counts[cause]:
+                yield f"This node refuses machines, because {why}; lately: {count:,}.", remedy
+
+    def _needed(self) -> dict[PeerId, str]:
+        """Name the peers whose refusal keeps this node from work."""
+        node, found = self.driver.node, dict[PeerId, str]()
+        if not node.membership.present():
+            found = {peer: f"The node {short_peer(peer)}" for peer in self.network.refusals()}
+        if not node.connected_hosts():
+            if node.consent.signer is not None and (found or not node.jobs):
+                found[node.consent.signer] = "The owner's node"
+            found |= {peer: f"The host at {page}" for peer, page in _hosts(node)}
+        return found | dict.fromkeys(absent_key_holders(node), "The publisher of a private job")
+
+    def _got(self) -> Iterator[tuple[str, str]]:
+        node, refusals = self.driver.node, self.network.refusals()
+        known, needed = node.consent.description, self._needed() if refusals else {}
+        contact = (known and known.description.contact) or "the owner"
+        for peer in [one for one in needed if one in refusals][-HOSTS_MAX:]:
+            if refusals[peer] == FULL_PROTOCOL:
+                why, remedy = "it is full", f"ask {contact} to raise 'places' there"
+                if peer in node.consent.hosts:
+                    remedy = f"ask {contact} for a further host or a larger one"
+            elif refusals[peer] == ADDRESS_FULL_PROTOCOL:
                 why = "it has too many connections from this IP address"
                 remedy = "stop another node at this address, or use another internet connection"
+            elif refusals[peer] in _NON_MEMBERS and not node.outside:  # else ``Notices`` tells
+                why, remedy = "it does not count it as a member", f"ask {contact} to add it"
             else:
                 continue
-            text = f"The host at {page} refuses this node, because {why}."
-            found.append((text, f"This node keeps trying. If it lasts, {remedy}."))
-        return [
-            ProjectNotice(kind="places", project=about.name, text=text, remedy=remedy)
-            for text, remedy in found
-        ]
+            text = f"{needed[peer]} refuses this node, because {why}."
+            yield text, f"This node keeps trying. If it lasts, {remedy}."
 
     async def run(self) -> None:
         """Run until cancelled."""
-        node, logged_at = self.driver.node, -math.inf
+        node, logged = self.driver.node, dict[str, float]()
         while True:
             if node.is_host and (counted := self._count()) != node.places.own:
                 await self.driver.carry_out(counted)
-            if trio.current_time() - logged_at >= LOG_EVERY_S:
-                for one in self.notices():
-                    logged_at = trio.current_time()
+            now = trio.current_time()
+            logged = {cause: at for cause, at in logged.items() if now - at < LOG_EVERY_S}
+            for one in self.notices():
+                if (cause := one["text"].partition(";")[0]) not in logged:  # without its count
+                    logged[cause] = now
                     log.warning("%s %s", one["text"], one["remedy"])
             await trio.sleep(LOOK_S)
-            if not node.consent.hosts:
-                await self.driver.next_batch().wait()
 
     def _count(self) -> PlacesCounted:
         """Count the refused machines that no other host has taken."""
-        placed, refusals = places.placed(self.driver.node), self.network.refusals()
+        placed, refusals = places.placed(self.driver.node), self.network.refused_peers()
         why = [reason for peer, reason in refusals.items() if places.mark(peer) not in placed]
         counts = why.count(FULL_PROTOCOL), why.count(ADDRESS_FULL_PROTOCOL)
         return PlacesCounted(self.network.places, *counts)

@@ -22,11 +22,14 @@ from p2pfleet.core.model.network import (
 )
 from p2pfleet.core.model.swarm_key import SWARM_KEY_BYTES
 from p2pfleet.core.rules.closed import INVITATION_LIFE_MS, invitation_fault, page_of
+from p2pfleet.core.rules.hosts import HOSTS_MAX
 from p2pfleet.core.state.peers.succession import supersedes
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.messages import (
     INVITATION_USES_MAX,
     KEY_CHANGES_MAX,
+    PAGE,
+    PAGE_MAX,
     Admission,
     Invitation,
     MemberEntry,
@@ -42,7 +45,13 @@ from p2pfleet.runtime.crypto.succession import checked_changes, opened_changes
 MAX_MEMBERS = 4096
 ADMISSION_FILE = "admission"
 MAX_INVITATION_CHARACTERS = 2**20
-_PREFIX, _SUCCESSORS_PREFIX = "p2pfleet-invitation-1:", "p2pfleet-invitation-2:"
+_PREFIX = "p2pfleet-invitation-"
+
+WebPages = Annotated[
+    tuple[tuple[PeerIdField, Annotated[str, Meta(max_length=PAGE_MAX, pattern=PAGE)]], ...],
+    Meta(max_length=HOSTS_MAX + 1),
+]
+"""The URLs of a project's page, each with the node that its port leads to."""
 
 
 # ---- the list of members ---------------------------------------------------------------------
@@ -200,6 +209,21 @@ class _SuccessorsText(_InvitationText, frozen=True):
     changes: Annotated[tuple[bytes, ...], Meta(min_length=1, max_length=KEY_CHANGES_MAX)]
 
 
+class _ProjectText(_InvitationText, frozen=True):
+    """Format 3: an invitation that a machine behind a proxy can use."""
+
+    successor: PeerIdField | None
+    changes: Annotated[tuple[bytes, ...], Meta(max_length=KEY_CHANGES_MAX)]
+    web_pages: WebPages
+
+
+_FORMATS: dict[str, type[_InvitationText]] = {
+    "1": _InvitationText,
+    "2": _SuccessorsText,
+    "3": _ProjectText,
+}
+
+
 class OpenedInvitation(msgspec.Struct, frozen=True):
     """A verified invitation, with its network and the seed of its secret key."""
 
@@ -207,6 +231,7 @@ class OpenedInvitation(msgspec.Struct, frozen=True):
     invitation: Invitation
     sealed: Sealed
     seed: bytes
+    web_pages: WebPages = ()
 
 
 def write_invitation(
@@ -218,6 +243,7 @@ def write_invitation(
     uses: int,
     life_ms: int,
     now_ms: int,
+    web_pages: WebPages = (),
 ) -> tuple[Invitation, str]:
     """Create an invitation and its text from ``seed``, which is 32 random bytes.
 
@@ -246,11 +272,13 @@ def write_invitation(
         signer.seal(body),
         seed,
     )
-    prefix = _PREFIX
-    if network.successor is not None:
-        keys = {"successor": network.successor, "changes": network.changes}
-        prefix, text = _SUCCESSORS_PREFIX, _SuccessorsText(**msgspec.structs.asdict(text) | keys)
-    return body, prefix + base64.urlsafe_b64encode(encode(text)).decode().rstrip("=")
+    # The lowest format that suffices, which the most releases read.
+    number, keys = 1, {"successor": network.successor, "changes": network.changes}
+    if web_pages:
+        number, text = 3, _ProjectText(**msgspec.structs.asdict(text) | keys, web_pages=web_pages)
+    elif network.successor is not None:
+        number, text = 2, _SuccessorsText(**msgspec.structs.asdict(text) | keys)
+    return body, f"{_PREFIX}{number}:{base64.urlsafe_b64encode(encode(text)).decode().rstrip('=')}"
 
 
 def read_invitation(text: str) -> OpenedInvitation:
@@ -265,16 +293,15 @@ def read_invitation(text: str) -> OpenedInvitation:
 
 
 def _opened_invitation(text: str) -> OpenedInvitation:
-    if len(text) > MAX_INVITATION_CHARACTERS or not text.startswith((_PREFIX, _SUCCESSORS_PREFIX)):
-        raise Malformed(f"it does not begin with {_PREFIX} or {_SUCCESSORS_PREFIX}")
-    kind, body = (
-        _InvitationText if text.startswith(_PREFIX) else _SuccessorsText,
-        text[len(_PREFIX) :],
-    )
+    if len(text) > MAX_INVITATION_CHARACTERS or not text.startswith(_PREFIX):
+        raise Malformed(f"it does not begin with {_PREFIX}")
+    number, _, body = text.removeprefix(_PREFIX).partition(":")
+    if (kind := _FORMATS.get(number)) is None:
+        raise Malformed(f"its format, {number[:8]!r}, is damaged or needs a newer p2pfleet")
     data = base64.b64decode(body + "=" * (-len(body) % 4), altchars=b"-_", validate=True)
     found: _InvitationText = decode(data, kind, MAX_INVITATION_CHARACTERS)
     network = NetworkFile(found.parameters, found.bootstrap, swarm_key=found.swarm_key)
-    if isinstance(found, _SuccessorsText):
+    if isinstance(found, _SuccessorsText | _ProjectText):
         network = msgspec.structs.replace(network, successor=found.successor, changes=found.changes)
         checked_changes(network)
     network = msgspec.structs.replace(network, pages=_pages(found, network.owner))
@@ -286,7 +313,8 @@ def _opened_invitation(text: str) -> OpenedInvitation:
         raise Malformed(fault)
     if bytes(SigningKey(found.seed).verify_key) != verified.invitation.key:
         raise Malformed("its secret is not the one that the owner signed")
-    return OpenedInvitation(network, verified.invitation, found.invitation, found.seed)
+    web_pages = found.web_pages if isinstance(found, _ProjectText) else ()
+    return OpenedInvitation(network, verified.invitation, found.invitation, found.seed, web_pages)
 
 
 def _pages(found: _InvitationText, owner: PeerId | None) -> tuple[SignedPage, ...]:

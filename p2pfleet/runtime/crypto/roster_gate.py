@@ -4,25 +4,34 @@ from __future__ import annotations
 
 import logging
 from collections import OrderedDict
+from collections.abc import Sequence
+from contextlib import suppress
 
 import trio
 
-from p2pfleet.core.errors import Accept, Malformed
-from p2pfleet.core.events import AcceptanceReceived, AdmissionShown
+from p2pfleet.core.errors import Accept, Ignore, Malformed
+from p2pfleet.core.events import (
+    AcceptanceReceived,
+    AdmissionShown,
+    DescriptionReceived,
+    MembersReceived,
+)
 from p2pfleet.core.model.ids import PeerId, short_peer
+from p2pfleet.core.rules.closed import invitation_fault, judge_admission
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.codec import decode, encode
-from p2pfleet.core.wire.messages import Sealed
-from p2pfleet.core.wire.names import MAX_FRAME_BYTES
+from p2pfleet.core.wire.messages import Deliver, Sealed, Succession
 from p2pfleet.core.wire.verified import VerifiedAcceptance, VerifiedAdmission
 from p2pfleet.ports.clock import Clock
+from p2pfleet.ports.network import Received
 from p2pfleet.runtime.crypto.signing import open_sealed
+from p2pfleet.runtime.inbound import interpret
 
 log = logging.getLogger(__name__)
 
 # A proof is at most an acceptance, which holds an admission, which holds an invitation.
 MAX_PROOF_BYTES = 4096
-Shown = AdmissionShown | AcceptanceReceived
+Shown = AdmissionShown | AcceptanceReceived | DescriptionReceived | MembersReceived
 _WAITING_MAX = 64
 _PROVISIONAL_MS = 30_000
 
@@ -54,13 +63,9 @@ class RosterGate:
     def proves(self, peer: PeerId, proof: bytes) -> bool:
         """Check the proof in a handshake, and admit ``peer`` if it is valid. Never raises."""
         node = self.node
-        if node is None or not 0 < len(proof) <= MAX_PROOF_BYTES:
+        if node is None:
             return False
-        try:
-            shown = open_sealed(decode(proof, Sealed, MAX_FRAME_BYTES))
-        except Malformed as error:
-            log.debug("%s shows no invitation: %s", short_peer(peer), error)
-            return False
+        shown = _opened(proof)
         roster, wall_ms = node.roster, self._clock.wall_ms()
         event: Shown
         match shown:
@@ -74,6 +79,36 @@ class RosterGate:
             case _:
                 return False
         return good and self._let_in(peer, event)
+
+    def refusal(self, peer: PeerId, proof: bytes) -> tuple[str, Sequence[bytes]]:
+        """Return the cause (``protocol/closed-networks.md``), and for a removal its evidence."""
+        node, shown, wall_ms = self.node, _opened(proof), self._clock.wall_ms()
+        if node is None:
+            return "busy", ()
+        roster = node.roster
+        if roster.removed(peer):
+            return "removed" if peer in roster.entries else "withdrawn", _evidence(node, peer)
+        if shown is None or shown.admission.peer != peer:
+            return "unknown", ()
+        if invitation_fault(shown.invitation, roster.terms):
+            return "withdrawn" if shown.invitation.owner in roster.retired else "unknown", ()
+        if cause := roster.obstacle(peer, shown.invitation):
+            return cause, ()
+        if isinstance(shown, VerifiedAcceptance):
+            return "busy" if roster.would_admit(shown, wall_ms) else "unknown", ()
+        if isinstance(judge_admission(shown, roster.terms, wall_ms), Ignore):
+            return "expired" if wall_ms > shown.invitation.expires_ms else "early", ()
+        return "busy", ()
+
+    def refused_by(self, peer: PeerId, evidence: Sequence[bytes]) -> None:
+        """Queue a refusal's evidence for the core, which accepts only what the owner has signed."""
+        if self.node is None:
+            return
+        for data in evidence:
+            event = interpret(Received(peer, data), self.node.network)
+            if isinstance(event, DescriptionReceived | MembersReceived):
+                with suppress(trio.WouldBlock, trio.BrokenResourceError):  # it comes again
+                    self._send.send_nowait(event)
 
     def _let_in(self, peer: PeerId, event: Shown) -> bool:
         try:
@@ -100,6 +135,27 @@ class RosterGate:
         if self._admission is None or self.node.roster.member(self.node.me):
             return b""
         return encode(self._admission.sealed)
+
+
+def _opened(proof: bytes) -> VerifiedAdmission | VerifiedAcceptance | None:
+    try:
+        shown = open_sealed(decode(proof, Sealed, MAX_PROOF_BYTES))
+    except Malformed:
+        return None
+    return shown if isinstance(shown, VerifiedAdmission | VerifiedAcceptance) else None
+
+
+def _evidence(node: Node, peer: PeerId) -> list[bytes]:
+    """Return the page that removes ``peer``, after the key changes that lead to its signer."""
+    page, known = node.roster.removal(peer), node.consent.description
+    if page is None:
+        return []
+    found = [encode(Deliver(page.sealed))]
+    if known is not None and node.consent.retired:
+        changes = tuple(one.sealed for one in known.changes)
+        parting = None if known.parting is None else known.parting.sealed
+        found.insert(0, encode(Succession(changes, known.sealed, parting)))
+    return found
 
 
 def shown_by(event: Shown) -> PeerId:

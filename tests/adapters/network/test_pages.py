@@ -395,14 +395,14 @@ async def test_a_sender_is_held_back_while_the_node_does_not_read(tmp_path, plac
 @trio_test(60)
 async def test_one_address_has_one_limit_on_connections(tmp_path, place):
     async with (
-        host_in(tmp_path, replace(CONFIG, hosting=True, max_peers_per_address=1)) as host,
+        host_in(tmp_path, replace(CONFIG, max_peers_per_address=1)) as host,
         Proxy(place).running() as proxy,
         member(1, proxy.url) as first,
     ):
         await meet(host, first)
         proxy.client = f"11.9.9.9, {CLIENT}"  # the client has forged the first
         async with member(2, proxy.url) as second:
-            await until(lambda: second.peer in host.refusals())
+            await until(lambda: second.peer in host.refused_peers())
             proxy.client = "11.9.9.9"
             await meet(host, second)
 

@@ -22,7 +22,7 @@ from p2pfleet.core.effects import SaveAcceptance
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.core.wire.messages import Acceptance
 from p2pfleet.node.data_dir import DEFAULT_NETWORK, set_up
-from p2pfleet.node.notices import REFUSALS, invitation_problem, utc_text
+from p2pfleet.node.notices import invitation_problem, utc_text
 from p2pfleet.node.owner.entry_points import published_endpoints
 from p2pfleet.node.owner.records import folder_key
 from p2pfleet.node.projects import make_place
@@ -154,10 +154,10 @@ def test_a_used_up_or_withdrawn_invitation_is_named_as_far_as_it_is_known(
         done("join", made["invitation"], "--data-dir", folder)
     own, roster = admission("second"), restored_roster(load_config(None).network, (), 0)
     said = [
-        invitation_problem(roster, own.admission.peer, own.invitation, made["expires_ms"], count)
-        for count in (REFUSALS - 1, REFUSALS)
+        invitation_problem(roster, own.admission.peer, own.invitation, made["expires_ms"], [cause])
+        for cause in ("busy", "spent")
     ]
-    assert (said[0], "probably used up or withdrawn" in said[1]) == ("", True)
+    assert (said[0], "have used up" in said[1]) == ("", True)
     accept(home, "first", "second")
     assert "used up" in checked("second").seen
     accept(home, "first", "first")

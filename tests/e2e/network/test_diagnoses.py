@@ -74,7 +74,8 @@ def test_a_copy_and_a_latecomer_are_told_and_each_recovers_with_one_command(mach
     for node in nodes[::2]:
         wait_until("it logs the cause", lambda: "same identity" in node._log.read_text())  # noqa: B023
     assert "p2pfleet identity renew INVITATION" in copy.enter("status")
-    wait_until("it logs the cause", lambda: "used up or withdrawn" in nodes[1]._log.read_text())
+    wait_until("it logs the cause", lambda: "have used up" in nodes[1]._log.read_text())
+    wait_until("so does the owner", lambda: "invitation is used up" in first._log.read_text())
     assert "network join INVITATION" in status(nodes[1])["network"]["outside"]
 
     again = owner.type("network", "invite", "--uses", "2")["invitation"]

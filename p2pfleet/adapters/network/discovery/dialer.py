@@ -314,7 +314,7 @@ class Dialler:
         idle = [
             known
             for known in self._known.values()
-            if (missing > 0 or known.peer in self._sought or (cut_off and known.bootstrap))
+            if (missing > 0 or known.peer in self._sought or (cut_off and self._is_way_out(known)))
             and known.peer not in self._dialling
             and self._idle(known.peer)
         ]
@@ -330,6 +330,9 @@ class Dialler:
             and not (one.peer in self._known and self._known[one.peer].bootstrap)
             for one in peers
         )
+
+    def _is_way_out(self, known: _Known) -> bool:
+        return known.bootstrap and not self._admission.had_no_place(known.peer)
 
     def _has_page(self, known: _Known) -> bool:
         return known.bootstrap and self._pages.is_due(library_id(known.peer))

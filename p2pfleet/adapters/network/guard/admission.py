@@ -111,7 +111,7 @@ class Admission:
         self.came_back = 0
         """The number of handshakes by banned peers."""
         self.turned_away = 0
-        """How many dials in a row ended between the handshake and the choice of a muxer."""
+        """How many dials in a row ended right after the handshake, without a reason."""
         self._adding: Counter[PeerId] = Counter()
         self._dials: dict[Any, trio.Event] = {}
         self._dialling = trio.CapacityLimiter(config.max_dials)
@@ -226,7 +226,11 @@ class Admission:
         try:
             muxed = await self._upgrade(secured, identity)
         except Exception as error:
-            self.turned_away += secured.is_initiator and not isinstance(error.__cause__, NoPlace)
+            if secured.is_initiator and isinstance(error.__cause__, NoPlace):
+                await self._refusals.hear(secured, identity, error.__cause__)
+                self.turned_away = 0
+            elif secured.is_initiator:
+                self.turned_away += 1
             raise
         self.turned_away = 0
         return muxed
@@ -264,6 +268,11 @@ class Admission:
             banned = peer is not None and self._bans.left_ms(peer) > 0
             raise _NotAdmitted(reason, banned)
 
+    def had_no_place(self, peer: PeerId) -> bool:
+        """Whether a peer has refused this node for lack of a place in the last half hour."""
+        reason = self._refusals.got.recent(_ASK_FULL_HOST_S).get(peer)
+        return reason in (FULL_PROTOCOL, ADDRESS_FULL_PROTOCOL)
+
     def ban(self, identity: Any) -> str | None:
         """Why a peer is banned now; ``None`` if it is not."""
         peer = peer_of(identity)
@@ -284,7 +293,7 @@ class Admission:
         if not self._gater.admits(identity):
             return "it does not belong to this closed network"
         if peer in self._avoided or (
-            self.hosts and peer in self._refusals.recent(_ASK_FULL_HOST_S)
+            self.hosts and self.essential(peer) and self.had_no_place(peer)
         ):
             return "this node uses another host"
         if identity not in self._swarm.connections and peer not in self._adding:

@@ -2,12 +2,13 @@
 
 A peer with the swarm key reaches the Noise handshake. The dialler continues only with a member, and
 checks before revealing its own identity. The listener aborts once it reads an identity that is not
-a member and has no proof of invitation. No muxer is negotiated and no stream is opened.
+a member and has no proof of invitation. It says why, but opens no muxer and no stream.
 """
 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from libp2p.io.trio import TrioTCPStream
@@ -52,6 +53,8 @@ class ConnectionGater:
         self._gate = gate
         self._key = swarm_key
         self.refused: Counter[str] = Counter()
+        self.explain: Callable[[Any, Any, bytes], Awaitable[None]] | None = None
+        """Tells a refused caller why, given its connection, its identity and its proof."""
 
     def protected(self, raw: Any) -> Any:
         """Meter a raw connection, and put it under the swarm key if there is one."""
@@ -150,9 +153,7 @@ class _MemberPattern(PatternXX):  # type: ignore[misc]
         identity = ID.from_pubkey(payload.id_pubkey)
         extensions = payload.extensions
         proof = b"" if extensions is None else extensions.early_data or b""
-        if not self._gater.lets_in(identity, proof):
-            raise NotAMember("the peer does not belong to this closed network")
-        return SecureSession(
+        secured = SecureSession(
             local_peer=self.local_peer,
             local_private_key=self.libp2p_privkey,
             remote_peer=identity,
@@ -160,3 +161,8 @@ class _MemberPattern(PatternXX):  # type: ignore[misc]
             is_initiator=False,
             conn=NoiseTransportReadWriter(conn, state),
         )
+        if self._gater.lets_in(identity, proof):
+            return secured
+        if self._gater.explain is not None:
+            await self._gater.explain(secured, identity, proof)
+        raise NotAMember("the peer does not belong to this closed network")

@@ -21,6 +21,7 @@ from p2pfleet.core.rules.closed import (
 )
 from p2pfleet.core.wire.messages import (
     Acceptance,
+    Invitation,
     MemberEntry,
     RosterSummary,
     Sealed,
@@ -75,6 +76,8 @@ class Roster(msgspec.Struct):
             return ""
         if peer in self.entries:
             return "the network's owner removed this node: ask the owner to add it again"
+        if peer in self.named:
+            return "the network's owner withdrew this node's invitation: ask for a new one"
         return (
             "no member has admitted this node yet: ask the network's owner to add its peer "
             "id, or for an invitation ('p2pfleet network join')"
@@ -158,13 +161,27 @@ class Roster(msgspec.Struct):
             return verdict
         if not self.member(me):
             return Ignore("this node is no member itself and lets nobody in")
-        key, peer = shown.admission.key, shown.admission.peer
-        if any(one in self.entries and not self.entries[one].admitted for one in (key, peer)):
-            return Ignore("the owner withdrew the invitation, or removed the peer")
-        used = sum(one.admission.key == key for one in self.named.values())
-        if peer not in self.named and used >= shown.invitation.uses:
-            return Ignore("the invitation is used up")
-        return ACCEPT
+        cause = self.obstacle(shown.admission.peer, shown.invitation)
+        return Ignore(f"the invitation does not admit the peer: {cause}") if cause else ACCEPT
+
+    def obstacle(self, peer: PeerId, invitation: Invitation) -> str:
+        """Return the cause for which the roster keeps a valid invitation's user out, if any."""
+        for key, cause in ((peer, "removed"), (invitation.key, "withdrawn")):
+            if key in self.entries and not self.entries[key].admitted:
+                return cause
+        if peer in self.named:
+            return ""
+        used = sum(one.admission.key == invitation.key for one in self.named.values())
+        if used >= invitation.uses:
+            return "spent"
+        return "list-full" if len(self.acceptances) >= ACCEPTANCES_MAX else ""
+
+    def removal(self, peer: PeerId) -> VerifiedMembers | None:
+        """Return the page that proves that ``peer`` was :meth:`removed`."""
+        if not self.removed(peer):
+            return None
+        key = peer if peer in self.entries else self.named[peer].admission.key
+        return self.pages.get(page_of(key))
 
     def would_admit(self, heard: VerifiedAcceptance, wall_ms: int) -> bool:
         """Whether this acceptance would make its peer a member."""

@@ -66,6 +66,12 @@ class Gate:
     def proof(self) -> bytes:
         return self.shows
 
+    def refusal(self, peer: PeerId, proof: bytes) -> tuple[str, list[bytes]]:
+        return "unknown", []
+
+    def refused_by(self, peer: PeerId, evidence: Any) -> None:
+        assert not evidence
+
 
 # ---- the cipher ------------------------------------------------------------------------------
 

@@ -30,7 +30,10 @@ async def test_a_refused_peer_learns_why_and_the_owner_gets_in(limits, reason):
         await meet(host, member)
         async with node(3, host.addresses, config=LONELY, essential=IS_HOST) as late:
             await until(late.refusals)
-            assert (late.refusals(), host.refusals()) == ({host.peer: reason}, {late.peer: reason})
+            assert (late.refusals(), host.refused_peers()) == (
+                {host.peer: reason},
+                {late.peer: reason},
+            )
             assert not parts(host).sessions.has(late.peer)
             assert not late.turned_away
         async with node(4, host.addresses, config=LONELY) as owner:
