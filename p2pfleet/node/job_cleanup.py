@@ -10,7 +10,7 @@ import logging
 import math
 import sys
 import time
-from collections.abc import Container, Sequence
+from collections.abc import Container, Mapping, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
@@ -191,21 +191,28 @@ class ForeignData:
                 self._packs.release(owner)
 
 
-def delete_foreign_data(folder: Path) -> None:
-    """Delete all jobs of other publishers from a folder in which no node runs. Receipts stay.
+def delete_foreign_data(folder: Path, ended: Mapping[JobId, StoredJob] | None = None) -> None:
+    """Delete jobs of other publishers from a locked folder in which no node runs. Receipts stay.
+
+    Args:
+        ended: The jobs to delete, as another node has ended them. By default all go, with models.
 
     Raises:
         P2pfleetError: A database cannot be used.
     """
     with closing(SqliteStore.open(folder / "node.sqlite")) as store:
-        for one in store.jobs():
-            if not one.own and not _is_over(one):
-                store.apply([CloseJob(one.job, "refused", None), ForgetJob(one.job)])
-        if (folder / "packs").exists():
-            with closing(open_packs(folder, sys.maxsize, store)) as packs:
-                data = ForeignData(store, packs)
-                data.load()
-                data.sweep(retained_s=-math.inf)
+        for job in (one.job for one in store.jobs() if not one.own and not _is_over(one)):
+            if ended is None:
+                store.apply([CloseJob(job, "refused", None), ForgetJob(job)])
+            elif job in ended:
+                store.apply([CloseJob(job, ended[job].state, ended[job].closure), ForgetJob(job)])
+        if not (folder / "packs").exists():
+            store.erase_deleted()
+            return
+        with closing(open_packs(folder, sys.maxsize, store)) as packs:
+            data = ForeignData(store, packs)
+            data.load()
+            data.sweep(-math.inf if ended is None else RETAINED_S)
 
 
 def _is_over(stored: StoredJob) -> bool:

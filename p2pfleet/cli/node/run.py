@@ -36,7 +36,6 @@ from p2pfleet.node.logs import log_to_stderr
 from p2pfleet.node.projects import finish_leaving, project_folders
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.node.workers.lifetime import Lifetime
-from p2pfleet.node.workers.pool import take_folder
 from p2pfleet.system.console import wait_for_end_of_input
 
 if TYPE_CHECKING:
@@ -101,7 +100,9 @@ def run(
     if profile == WORKER or (not (profile or place.network) and selected_pools(place.folder)):
         hold = click.get_current_context().with_resource
         hold(Interruptions().raised())
-        taken = hold(take_folder(only_pool(place.folder), output.note, grow=False))
+        from p2pfleet.node.workers.cleanup import worker_folder
+
+        taken = hold(worker_folder(only_pool(place.folder), output.note, grow=False))
         output.place = place = DataDir(taken, None)
         profile = None
     file, home = profile_file(profile) if profile else None, place.folder

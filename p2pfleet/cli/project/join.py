@@ -87,7 +87,7 @@ from p2pfleet.node.project.source import is_public_name
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.node.trust import give_trust, publishers_of, trust_obstacle, trusted_in
 from p2pfleet.node.workers.lifetime import Lifetime
-from p2pfleet.node.workers.pool import pool_for, take_folder
+from p2pfleet.node.workers.pool import pool_for
 from p2pfleet.runtime.replies.node import AbilitiesView
 
 if TYPE_CHECKING:
@@ -210,7 +210,9 @@ def join(
         if not agree:
             _show_workers_terms(output, offer, pool, details)
         context.with_resource(Interruptions().raised())
-        home = context.with_resource(take_folder(pool, output.note))
+        from p2pfleet.node.workers.cleanup import worker_folder
+
+        home = context.with_resource(worker_folder(pool, output.note))
         output.place = DataDir(home, None)
         projects.finish_leaving(home)
     offer = _checked(output, home, offer)

@@ -314,7 +314,7 @@ class NodeState(msgspec.Struct):
 
         A node that was removed from a closed network keeps only its own.
         """
-        if self.me in self.roster.entries and not self.roster.member(self.me):
+        if self.roster.removed(self.me):
             return publisher == self.me
         return (
             self.consent.lists(publisher) or self.consent.names(publisher) or publisher == self.me
