@@ -100,7 +100,7 @@ def remedy_for(error: OSError, path: Path, choice: str = "folder") -> str:
         return f"Free some space there, or {another}."
     if error.errno == errno.EROFS:
         return f"Mount it for writing (in a container: a volume without ':ro'), or {another}."
-    if error.errno == errno.ENOLCK:
+    if error.errno in (errno.ENOLCK, errno.ENOSYS):
         return NO_LOCKS
     if error.errno not in _REFUSED:
         return ""

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.system.files import locked, make_private_folder
 
 
@@ -21,7 +22,7 @@ def scratch_folder(data_dir: Path) -> Iterator[Path]:
     home = data_dir / "client"
     make_private_folder(home)
     with ExitStack() as stack:
-        with locked(home):
+        with os_errors_explained(home), locked(home):
             for left in home.iterdir():
                 with suppress(OSError), locked(left, wait=False):
                     shutil.rmtree(left, ignore_errors=True)

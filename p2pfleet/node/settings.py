@@ -24,6 +24,7 @@ from p2pfleet.node.telemetry_setup import (
     reportable,
     unheard,
 )
+from p2pfleet.node.workers.pool import pool_of
 from p2pfleet.resources import resource_path
 from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.replies.node import SettingsView
@@ -114,6 +115,8 @@ class Settings:
                 )
         view = self.view(changes.keys())
         view["warnings"] += gpu_warnings(changes.get("gpu") is True)
+        if pool := machine.config.worker and pool_of(machine.config.data_dir):
+            view["warnings"].append(f"This ends with the run. To keep it, edit {pool / NODE_FILE}.")
         return view
 
     def _save(self, changes: Mapping[str, Any]) -> NodeConfig:

@@ -85,6 +85,7 @@ def watch_leases(
     ``note`` shows why this takes long.
     """
     tokens = {one: lease.token_of(one) for one in folders}
+    yield from ((one, "") for one, token in tokens.items() if token == lease.FREE)
     silent = {
         one: token
         for one, token in tokens.items()

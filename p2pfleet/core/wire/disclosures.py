@@ -655,10 +655,10 @@ DISCLOSURES: tuple[Disclosure, ...] = (
 
 NEVER = (
     "battery charge, range, temperatures and all other telemetry",
-    "the location, VIN or name of your car or machine",
+    "the location of your car or machine, and your car's VIN or name",
     "why and until when your node pauses, your schedule and your tariffs",
     "your energy use, except for the rough figure per job",
-    "your host name, user name, paths and file names",
+    "your user name, paths and file names, and without the worker profile your host name",
     "private network addresses (except to your LAN) and hardware addresses",
     "passwords and tokens",
 )

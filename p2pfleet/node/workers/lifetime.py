@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest
-from p2pfleet.core.model.ids import JobId, Millis
+from p2pfleet.core.model.ids import JobId
 from p2pfleet.system.clocks import elapsed_ns
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ CONNECT_S: Final = 300.0
 NEWS_S: Final = 12.0
 """After its first peer, a node stays for one exchange of job summaries."""
 COLLECT_S: Final = 30.0
-"""A publisher that is online and has fetched nothing for this long has the results it wants."""
+"""A publisher that is connected and has fetched nothing for this long has the results it wants."""
 TRANSFER_BYTES_S: Final = 16_384
 """More traffic than this is taken for a transfer."""
 WIND_DOWN_S: Final = 120.0
@@ -35,7 +35,7 @@ class OpenJob(NamedTuple):
 
     Attributes:
         results: The node's results that no host has declared to keep.
-        attended: Whether the publisher is online.
+        attended: Whether the publisher is connected.
     """
 
     results: int
@@ -125,13 +125,14 @@ class Lifetime:
             ends = left_s <= 0 or (idle and not timer.awaited)
             if machine.config.worker:
                 late = ends or trio.current_time() - started_s >= CONNECT_S
-                if error := _failure(notices, late, alone=ends and not timer.connected_s):
+                error = _failure(notices, late, alone=ends and not timer.connected_s)
+                if error := error or (_too_small(machine) if ends else None):
                     return error
             stranded = [key.hex()[:8] for key in timer.awaited if not now.jobs[key].attended]
             if stranded and (ends or (idle and not said)):
                 then = "the next start offers them again" if ends else "the node waits for it"
                 log.warning(
-                    "the publisher of job %s is offline and may lack this node's results; %s",
+                    "the publisher of job %s is not connected, and may lack results from here; %s",
                     stranded[0], then,
                 )  # fmt: skip
             said = idle and bool(stranded)
@@ -149,7 +150,7 @@ def _failure(notices: Notices, late: bool, alone: bool) -> P2pfleetError | None:
     if alone or (late and not node.roster.member(node.me)):
         what = "was not admitted" if notices.outside() else "computed nothing"
         return P2pfleetError(
-            f"this worker {what}: {node.clock_fault or 'no node of the project took its calls'}.",
+            f"this worker {what}: {node.clock_fault or 'it reached no node of the project'}.",
             suggest("Check that the owner's node or a host runs, and see '{}'.", "doctor"),
             ExitCode.NO_PEERS,
         )
@@ -157,6 +158,17 @@ def _failure(notices: Notices, late: bool, alone: bool) -> P2pfleetError | None:
     if (cause := consent.strangers()) and not (consent.trusted or consent.native):
         return P2pfleetError(f"this worker can compute nothing: {cause}.")
     return None
+
+
+def _too_small(machine: Machine) -> P2pfleetError | None:
+    if machine.executed or machine.state()["setting"] != "memory_mb":
+        return None
+    return P2pfleetError(
+        "this worker computed nothing: the project's job needs more than the "
+        f"{machine.config.memory_mb:,} MiB that it has for a unit.",
+        "A worker uses three quarters of its memory at most. Give its job or container more, and "
+        "check the limits in the workers' node.toml.",
+    )
 
 
 def _sample(machine: Machine) -> Sample:
@@ -168,10 +180,7 @@ def _sample(machine: Machine) -> Sample:
         for job in node.jobs.values():
             busy |= job.own or bool(job.volunteer and job.volunteer.opening)
             if (results := _results(job)) or job.joined:
-                there = job.publisher_is_there(
-                    node.membership.here, Millis(machine.clock.monotonic_ms())
-                )
-                jobs[job.id] = OpenJob(results, there)
+                jobs[job.id] = OpenJob(results, node.membership.here(job.manifest.publisher))
     return Sample(connected, busy, machine.executed, machine.traffic.total_bytes, jobs)
 
 

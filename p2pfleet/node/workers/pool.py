@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import os
+import secrets
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -22,7 +23,7 @@ from p2pfleet.config.toml_file import read_toml, write_file
 from p2pfleet.core.errors import P2pfleetError, suggest
 from p2pfleet.core.model.energy import Order
 from p2pfleet.core.model.network import NetworkFile, plain_name
-from p2pfleet.durable_file import os_errors_explained, replacing
+from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.node.data_dir import WORKER, make_folder, profile_text
 from p2pfleet.system.shared_folders import machine_name
 
@@ -125,8 +126,7 @@ def take_folder(pool: Path, note: Callable[[str], None], grow: bool = True) -> I
 
     make_folder(pool)
     if not (pool / NODE_FILE).exists():
-        with os_errors_explained(pool), replacing(pool / NODE_FILE) as part:
-            part.write_text(profile_text(pool, WORKER), encoding="utf-8")
+        _create_settings(pool)
     with ExitStack() as stack:
         for folder, expired in _candidates(pool, note, grow):
             with suppress(FolderInUse):
@@ -139,6 +139,17 @@ def take_folder(pool: Path, note: Callable[[str], None], grow: bool = True) -> I
             )
         write_file(folder / NODE_FILE, read_toml(pool / NODE_FILE)[0])
         yield folder
+
+
+def _create_settings(pool: Path) -> None:
+    fresh = pool / f".{secrets.token_hex(8)}.part"
+    write_file(fresh, profile_text(pool, WORKER))
+    try:
+        # On NFS, a rename onto the file would make another machine's read of it fail.
+        with os_errors_explained(pool), suppress(FileExistsError):
+            (pool / NODE_FILE).hardlink_to(fresh)
+    finally:
+        fresh.unlink()
 
 
 def _candidates(pool: Path, note: Callable[[str], None], grow: bool) -> Iterator[tuple[Path, str]]:

@@ -74,7 +74,11 @@ JOIN = "p2pfleet join $LINK --profile publisher"
         ("read-only", JOIN, "without ':ro'"),
         ("size=4k", JOIN, "Free some space"),
         ("no-links", JOIN, "without hard links"),
-        ("no-locks", f"{JOIN}; p2pfleet leave", "local disk or volume"),
+        (
+            "no-locks",
+            f"{JOIN}; cd $P2PFLEET_DATA_DIR; echo a >a.txt; p2pfleet embed m a.txt --output o.npy",
+            "local disk or volume",
+        ),
         ("read-only-root", JOIN, "--tmpfs /tmp"),
         ("read-only-root,tmpfs", f"P2PFLEET_DATA_DIR= {JOIN}", "another --data-dir"),
         ("", f"chmod 0 $P2PFLEET_DATA_DIR; {JOIN}", "belongs to you"),

@@ -21,7 +21,9 @@ import onnxruntime
 import pytest
 
 from p2pfleet.adapters.control.client import ControlClient
-from p2pfleet.node.workers.pool import Report, report_of
+from p2pfleet.config.network_file import load_network
+from p2pfleet.node.data_dir import profile_file
+from p2pfleet.node.workers.pool import Report, pool_for, report_of
 from p2pfleet.testnet.netns import Host, Internet
 from tests.e2e.hosts import wants_hosts
 from tests.e2e.local import COMMAND, affine_model, wait_until
@@ -34,6 +36,7 @@ pytestmark = [
 ]
 
 USER, WIDTH, ROWS_A_WORKER = 65534, 768, 40
+DATA = ".local/share/p2pfleet"
 MACHINE = 'hostname "$1" && bindfs "$2" "$3" && shift 3 && "$@"'
 
 
@@ -50,7 +53,7 @@ class Room:
         return [
             "setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups", "env", "-i",
             f"HOME={self.folder / home}", f"PYTHONPATH={os.environ['PYTHONPATH']}",
-            "ORT_DISABLE_TELEMETRY=1", *COMMAND, *line.split(),
+            "ORT_DISABLE_TELEMETRY=1", "SLURM_CPUS_PER_TASK=1", *COMMAND, *line.split(),
         ]  # fmt: skip
 
     def owner(self, line: str) -> Any:
@@ -63,7 +66,8 @@ class Room:
         command = self._as_user("owner", line)
         if host is not self.server:
             apart = ["unshare", "-umpf", "--mount-proc", "--kill-child", "sh", "-c", MACHINE, "-"]
-            command = [*apart, name, "export", "home", *self._as_user("home", line)]
+            # Otherwise the owner and the emulated switch get only a worker's share of the CPU.
+            command = ["nice", *apart, name, "export", "home", *self._as_user("home", line)]
         with (self.folder / f"{name}.log").open("wb") as log:
             process = subprocess.Popen(
                 host.command(command), cwd=self.folder, stdin=subprocess.DEVNULL, stdout=log,
@@ -73,8 +77,19 @@ class Room:
         self._stack.callback(process.kill)
         return process
 
+    def allow_for_shared_cores(self) -> None:
+        """Lengthen the timeouts, as the manual advises for many nodes on one machine."""
+        owner = self.folder / "owner" / DATA
+        pool = pool_for(self.folder / "export" / DATA, load_network(owner / "network.toml"))
+        pool.mkdir(parents=True)
+        shutil.copy(profile_file("worker"), pool)
+        for file in (owner / "node.toml", pool / "node.toml"):
+            file.write_text(f"timeout_multiplier = 5\n{file.read_text()}")
+        for path in (self.folder / "export").rglob("*"):
+            os.chown(path, USER, USER)
+
     def folders(self) -> list[Path]:
-        return sorted(self.folder.glob("export/.local/share/p2pfleet/workers/*/[0-9]*"))
+        return sorted(self.folder.glob(f"export/{DATA}/workers/*/[0-9]*"))
 
     def reports(self) -> list[Report]:
         return list(map(report_of, self.folders()))
@@ -93,7 +108,7 @@ class Room:
         )
         names = [f"night{number}-pc{n}" for n in range(count)]
         workers = [self.start(*one, line) for one in zip(self.machines, names, strict=True)]
-        client = ControlClient(self.folder / "owner/.local/share/p2pfleet", 60)
+        client = ControlClient(self.folder / "owner" / DATA, 60)
 
         def connected() -> bool:
             assert [one.poll() for one in workers] == [None] * count
@@ -133,11 +148,13 @@ def test_all_workers_compute_and_the_second_night_costs_no_invitation_and_no_dow
 ) -> None:
     count = len(room.machines)
     (room.folder / "about.md").write_text("Coding of interviews.\n")
-    affine_model(room.folder / "model.onnx", layers=300, width=WIDTH)
+    affine_model(room.folder / "model.onnx", layers=100, width=WIDTH)
     room.owner(
         "project new Lab --closed --no-upnp --about about.md --contact lab@example.org "
         f"--host {room.server.ip}"
     )
+    if count > 3:
+        room.allow_for_shared_cores()
     room.start(room.server, "owner", "run")
     wait_until("the owner runs", lambda: "listening" in (room.folder / "owner.log").read_text())
     room.owner(f"network invite --uses {count} --output invitation")

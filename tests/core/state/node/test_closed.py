@@ -317,3 +317,23 @@ def test_a_member_whose_clock_is_behind_its_own_admission_is_still_a_member() ->
     assert not node.roster.member(DAVE)  # from a peer, it lies in the future
     node.handle(ev.AcceptanceReceived(DAVE, acceptance(OWNER, DAVE, 5)), NOW)  # from the store
     assert node.outside == ""
+
+
+@pytest.mark.parametrize("fleets", [True, False])
+def test_a_workers_host_name_goes_only_to_an_owner_that_reads_it(fleets: bool) -> None:
+    node, sent = closed_node(BOB), []
+    node.machine_name = "pc7"
+    for one in (BOB, OWNER):
+        node.handle(ev.PeerConnected(one), NOW)
+        sent += node.handle(ev.HelloReceived(one, record(one, network=NETWORK), fleets=fleets), NOW)
+    named = [e.peers for e in sent if getattr(e, "message", None) == ms.MachineNamed("pc7")]
+    assert named == [(OWNER,)] * fleets
+
+
+@pytest.mark.parametrize(
+    ("me", "sender", "kept"), [(OWNER, BOB, True), (OWNER, MALLORY, False), (ALICE, BOB, False)]
+)
+def test_only_the_owner_keeps_a_members_host_name(me: PeerId, sender: PeerId, kept: bool) -> None:
+    named = ms.MachineNamed("pc7")
+    effects = closed_node(BOB, me=me).handle(ev.FiguresReceived(sender, named), NOW)
+    assert (ef.KeepFigures(sender, named) in effects) == kept

@@ -1,0 +1,151 @@
+"""Workers of a closed network on loopback: admission, control through files, and their end."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+
+from p2pfleet.cli.main import cli
+from p2pfleet.config.network_file import load_network, save_network
+from p2pfleet.node.workers.pool import pool_for, report_of, take_folder
+from p2pfleet.system.shared_folders import machine_name
+from tests.e2e.local import (
+    NodeProcess,
+    affine_model,
+    document,
+    finished,
+    inputs,
+    p2pfleet,
+    publisher,
+    wait_until,
+)
+
+pytestmark = pytest.mark.e2e
+
+
+class Lab:
+    """An owner's node, and an invitation for one worker."""
+
+    def __init__(self, folder: Path, stack: ExitStack) -> None:
+        self.folder, self._stack, file = folder, stack, folder / "network.toml"
+        self.as_owner, self.at_home = (("--data-dir", folder / one) for one in ("owner", "home"))
+        document(
+            "network", "create", file, "--name", "lab", "--testnet", "--closed", *self.as_owner
+        )
+        self.owner = stack.enter_context(publisher(folder / "owner", file))
+        address = self.owner.client.call("status")["addresses"][0]
+        self.owner._arguments[-1] = address.partition("/p2p/")[0]  # the same port after a restart
+        save_network(file, msgspec.structs.replace(load_network(file), bootstrap=(address,)))
+        document("network", "invite", file, "--output", folder / "invitation", *self.as_owner)
+        self.pool = pool_for(folder / "home", load_network(file))
+        self.pool.mkdir(parents=True)
+        self.line = ("join", folder / "invitation", "--agree", "--profile", "worker", *self.at_home)
+
+    def worker(self, *options: str) -> NodeProcess:
+        found = NodeProcess(self.pool / "1", *self.line, "--start", *options)
+        self._stack.callback(found.stop)
+        found.start()
+        wait_until("it has a peer", lambda: found.client.call("status")["peers"])
+        return found
+
+    def submit(self, units: int, **terms: Any) -> str:
+        model = affine_model(self.folder / "m.onnx", layers=200, width=256)
+        files = inputs(self.folder / "inputs", units, rows=256, width=256)
+        request = {"model": str(model), "inputs": list(map(str, files)), "own_cores": 0}
+        return self.owner.client.call("submit", name="job", **request, **terms)["job"]
+
+
+@pytest.fixture
+def lab(tmp_path: Path) -> Iterator[Lab]:
+    with ExitStack() as stack:
+        yield Lab(tmp_path, stack)
+
+
+def test_a_member_outlives_its_invitation_and_a_further_worker_is_refused(lab, monkeypatch) -> None:
+    worker = lab.worker()
+    listed = ("network", "members", "list", *lab.as_owner)
+    wait_until("it is named", lambda: f"on {machine_name()}" in p2pfleet(*listed).stdout)
+    assert lab.owner.client.call("names") == {}
+
+    second = p2pfleet(*lab.line, "--start")
+    assert second.returncode == 1
+    assert "used up" in second.stderr.partition("error: this worker is not admitted")[2]
+
+    worker.kill()
+    again = p2pfleet(*lab.line, "--for", "1s", "--start", "--json")
+    assert str(lab.pool / "1") in again.stdout
+    assert "Waiting" not in again.stderr
+
+    later_ns, line = time.time_ns() + 40 * 86_400 * 10**9, list(map(str, lab.line))
+    monkeypatch.setattr(time, "time_ns", lambda: later_ns)
+    assert CliRunner().invoke(cli, line).exit_code == 0
+    with take_folder(lab.pool, print):
+        assert "has expired" in CliRunner().invoke(cli, line).stderr
+
+
+@pytest.mark.long
+def test_workers_are_paused_and_ended_without_their_sockets(lab) -> None:
+    def state() -> str:
+        return document("status", *lab.at_home)["workers"][0]["state"]
+
+    document(*lab.line)
+    document("pause", *lab.at_home)
+    worker = lab.worker()
+    assert worker.client.call("status")["paused"]
+    (lab.pool / "1/control.sock").unlink()
+    wait_until("it reports the pause", lambda: "paused" in state())
+    document("resume", *lab.at_home)
+    assert finished(lab.owner.client, lab.submit(3, quorum=1))["settled"] == 3
+    assert document("leave", *lab.at_home)["left"] == "lab"
+    assert worker.process.wait(90) == 0
+    assert report_of(lab.pool / "1").executed == 3
+    assert not list(lab.pool.rglob("blobs/*/*/*"))
+
+
+@pytest.mark.long
+def test_an_idle_worker_waits_for_the_publisher_that_lacks_its_results(lab) -> None:
+    job = lab.submit(40, quorum=1)
+    worker = lab.worker("--exit-when-idle", "2s")
+    wait_until("it computes", lambda: worker.client.call("status")["executed"])
+    lab.owner.kill()
+    wait_until("it waits", lambda: "the node waits" in worker.log(), 600)
+    lab.owner.start()
+    assert finished(lab.owner.client, job, 600)["settled"] == 40
+    assert worker.process.wait(90) == 0
+    assert report_of(lab.pool / "1").jobs == 0
+
+
+@pytest.mark.long
+def test_the_publisher_has_all_that_a_worker_computed_before_its_time_was_over(lab) -> None:
+    job = lab.submit(3000, quorum=1)
+    assert lab.worker("--for", "100s").process.wait(200) == 0
+    executed = report_of(lab.pool / "1").executed
+    assert 0 < executed < 3000
+    wait_until(
+        "all are settled", lambda: lab.owner.client.call("job", job=job)["settled"] >= executed
+    )
+
+
+@pytest.mark.long
+def test_a_worker_that_is_of_no_use_says_why(lab, monkeypatch) -> None:
+    lab.owner.stop()
+    alone = p2pfleet(*lab.line, "--start", "--for", "5s")
+    assert (alone.returncode, "was not admitted" in alone.stderr) == (5, True)
+
+    lab.owner.start()
+    lab.submit(3, quorum=1, memory_mb=2048)
+    monkeypatch.setenv("SLURM_MEM_PER_NODE", "1024")
+    small = p2pfleet(*lab.line, "--start", "--exit-when-idle", "15s")
+    assert (small.returncode, "three quarters" in small.stderr) == (1, True)
+
+    document("network", "members", "remove", report_of(lab.pool / "1").peer, *lab.as_owner)
+    removed = p2pfleet(*lab.line, "--start")
+    assert removed.returncode == 1
+    assert "removed" in removed.stderr.partition("error:")[2]

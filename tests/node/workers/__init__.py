@@ -1,0 +1,1 @@
+"""The folders, size and end of workers."""
