@@ -67,7 +67,7 @@ class IdleTimer:
         """Account for the ``seconds`` since the last sample."""
         before, self._last = self._last, now
         self._age_s += seconds
-        self.connected_s += seconds * now.connected
+        self.connected_s += seconds if now.connected or self.connected_s else 0
         if now.executed != before.executed or now.jobs.keys() - before.jobs.keys():
             self._idle_s = 0.0
         elif not now.busy:
@@ -125,7 +125,7 @@ class Lifetime:
             ends = left_s <= 0 or (idle and not timer.awaited)
             if machine.config.worker:
                 late = ends or trio.current_time() - started_s >= CONNECT_S
-                error = _failure(notices, late, alone=ends and not timer.connected_s)
+                error = _failure(machine, notices, late, alone=ends and not timer.connected_s)
                 if error := error or (_too_small(machine) if ends else None):
                     return error
             stranded = [key.hex()[:8] for key in timer.awaited if not now.jobs[key].attended]
@@ -142,13 +142,17 @@ class Lifetime:
                 return f"no work for the time of --exit-when-idle ({machine.state()['sentence']})"
 
 
-def _failure(notices: Notices, late: bool, alone: bool) -> P2pfleetError | None:
+def _failure(machine: Machine, notices: Notices, late: bool, alone: bool) -> P2pfleetError | None:
     """Return why a worker is of no use. ``late`` says that it has waited long enough."""
     node = notices.node
     if cause := notices.refused():
         return P2pfleetError(f"this worker is not admitted: {cause}")
     if alone or (late and not node.roster.member(node.me)):
         what = "was not admitted" if notices.outside() else "computed nothing"
+        for one in machine.nodes[0].notices():
+            if one["kind"] == "places":
+                text = f"this worker {what}. {one['text']}"
+                return P2pfleetError(text, one["remedy"], ExitCode.NO_PEERS)
         return P2pfleetError(
             f"this worker {what}: {node.clock_fault or 'it reached no node of the project'}.",
             suggest("Check that the owner's node or a host runs, and see '{}'.", "doctor"),

@@ -130,6 +130,15 @@ def test_neither_the_node_nor_a_reader_maps_shared_memory(shared) -> None:
     assert texts(shared / "a b.sqlite") == ["one"]
 
 
+def test_deleted_rows_leave_no_trace(shared) -> None:
+    with closing(Database.open(shared / "a", KIND)) as notes:
+        add(notes, "confidential" * 2000)
+        with notes.transaction() as connection:
+            connection.execute("DELETE FROM notes")
+        assert notes.erase_deleted()
+        assert not any(b"confidential" in file.read_bytes() for file in shared.iterdir())
+
+
 def test_a_reader_copies_again_if_the_log_restarts_meanwhile(shared, monkeypatch) -> None:
     notes, copy = Database.open(shared / "a", KIND), shutil.copyfile
     add(notes, "one")

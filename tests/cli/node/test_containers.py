@@ -76,7 +76,7 @@ JOIN = "p2pfleet join $LINK --profile publisher"
         ("no-links", JOIN, "without hard links"),
         (
             "no-locks",
-            f"{JOIN}; cd $P2PFLEET_DATA_DIR; echo a >a.txt; p2pfleet embed m a.txt --output o.npy",
+            f"{JOIN}; cd $P2PFLEET_DATA_DIR; echo a >a.txt; p2pfleet embed m a.txt --output o.npz",
             "local disk or volume",
         ),
         ("read-only-root", JOIN, "--tmpfs /tmp"),

@@ -82,7 +82,7 @@ def test_a_worker_links_the_model_that_another_downloads_unless_that_stalls(
     tmp_path, monkeypatch, arrives
 ) -> None:
     data = bytes(models.WORTH_WAITING_BYTES)
-    ref = BlobRef(cid_of(data), sha256(data), len(data))
+    ref = BlobRef(cid_of(data), 0, len(data), sha256(data))
     with (
         closing(FilePacks(tmp_path / "1/packs", 2**30)) as first,
         closing(FilePacks(tmp_path / "2/packs", 2**30)) as second,
