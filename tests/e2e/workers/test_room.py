@@ -77,6 +77,21 @@ class Room:
         self._stack.callback(process.kill)
         return process
 
+    def open(self) -> None:
+        """Start the project, with an invitation that has one use for each machine."""
+        count = len(self.machines)
+        (self.folder / "about.md").write_text("Coding of interviews.\n")
+        affine_model(self.folder / "model.onnx", layers=100, width=WIDTH)
+        self.owner(
+            "project new Lab --closed --no-upnp --about about.md --contact lab@example.org "
+            f"--host {self.server.ip}"
+        )
+        if count > 3:
+            self.allow_for_shared_cores()
+        self.start(self.server, "owner", "run")
+        wait_until("the owner runs", lambda: "listening" in (self.folder / "owner.log").read_text())
+        self.owner(f"network invite --uses {count} --output invitation")
+
     def allow_for_shared_cores(self) -> None:
         """Lengthen the timeouts, as the manual advises for many nodes on one machine."""
         owner = self.folder / "owner" / DATA
@@ -112,13 +127,16 @@ class Room:
 
         def connected() -> bool:
             assert [one.poll() for one in workers] == [None] * count
-            return bool(client.call("status")["peers"] == count)
+            return bool(client.call("status")["peers"] == count) and {
+                one.machine for one in self.reports()
+            } == set(names)
 
         wait_until("all workers are connected", connected, 900)
         rows = np.random.default_rng(number).random((ROWS_A_WORKER * count, WIDTH), np.float32)
         np.save(self.folder / "x.npy", rows)
         self.owner(
-            f"submit model.onnx x.npy --split 0:1 --private --own-cores 0 --output {number}.npz"
+            f"submit model.onnx x.npy --split 0:1 --private --own-cores 0 --output {number}.npz "
+            f"--quorum {min(2, count)}"
         )
         (wanted,) = onnxruntime.InferenceSession(self.folder / "model.onnx").run(None, {"x": rows})
         with np.load(self.folder / f"{number}.npz") as results:
@@ -146,20 +164,22 @@ def room(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Room]:
 def test_all_workers_compute_and_the_second_night_costs_no_invitation_and_no_download(
     room: Room,
 ) -> None:
-    count = len(room.machines)
-    (room.folder / "about.md").write_text("Coding of interviews.\n")
-    affine_model(room.folder / "model.onnx", layers=100, width=WIDTH)
-    room.owner(
-        "project new Lab --closed --no-upnp --about about.md --contact lab@example.org "
-        f"--host {room.server.ip}"
-    )
-    if count > 3:
-        room.allow_for_shared_cores()
-    room.start(room.server, "owner", "run")
-    wait_until("the owner runs", lambda: "listening" in (room.folder / "owner.log").read_text())
-    room.owner(f"network invite --uses {count} --output invitation")
-
+    room.open()
     first, models = room.night(1), room.models()
-    assert (len(models), len(set(models))) == (count, 1)
+    assert (len(models), len(set(models))) == (len(room.machines), 1)
     assert room.night(2).keys() == first.keys()
     assert room.models() == models
+
+
+@pytest.mark.parametrize("room", [1], indirect=True)
+def test_after_a_power_cut_another_machine_continues_with_the_same_identity(room: Room) -> None:
+    room.open()
+    lost = room.start(room.machines[0], "lost", "join invitation --agree --start --profile worker")
+    wait_until("it is admitted", lambda: [one.membership for one in room.reports()] == ["member"])
+    lost.kill()
+    lost.wait()
+    (before,) = room.reports()
+    (token,) = room.folders()[0].glob("lease/*")
+    token.rename(token.with_name("held_another-kernel_1"))  # namespaces share the boot id
+    assert list(room.night(1)) == [before.peer]
+    assert "Waiting up to 90 s" in (room.folder / "night1-pc0.log").read_text()
