@@ -31,6 +31,7 @@ from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.node.assembly.parts import Folder, Parts, open_parts
 from p2pfleet.node.assembly.services import Services, load_services
 from p2pfleet.node.ban_service import BanService
+from p2pfleet.node.data_dir import pool_of
 from p2pfleet.node.disk_use import open_packs, watch_records
 from p2pfleet.node.machine import Machine, ProjectNode, open_machine
 from p2pfleet.node.projects import project_configs
@@ -41,7 +42,6 @@ from p2pfleet.node.service import NodeService
 from p2pfleet.node.web.page_watch import PageWatch
 from p2pfleet.node.web.places import PlacesWatch
 from p2pfleet.node.web.project_keeper import ProjectKeeper
-from p2pfleet.node.workers.pool import pool_of
 from p2pfleet.node.workers.remote import RemoteControl
 from p2pfleet.runtime.clock import SystemClock, watch_clock
 from p2pfleet.runtime.crypto.membership import ADMISSION_FILE, check_signatures, read_admission

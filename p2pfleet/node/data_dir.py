@@ -30,6 +30,7 @@ from p2pfleet.system.files import make_private_folder
 PROFILES = ("vehicle", "volunteer", "publisher", "bootstrap")
 WORKER = "worker"
 """The profile of ``join`` and ``run`` that takes one of several data folders."""
+WORKERS = "workers"
 DEFAULT_NETWORK = NetworkFile(
     NetworkParameters("p2pfleet", puzzle_bits=DEFAULT_BITS, votes_a_subnet=DEFAULT_VOTES_A_SUBNET)
 )
@@ -64,6 +65,13 @@ class DataDir:
 def network_folder(home: Path, network: NetworkFile) -> Path:
     """Return the separate data folder that ``network`` gets below ``home``."""
     return home / "networks" / f"{network.parameters.name}-{network.id.hex()[:8]}"
+
+
+def pool_of(folder: Path) -> Path | None:
+    """Return the pool of workers that a data folder is part of, if any."""
+    return (
+        folder.parent if folder.name.isdecimal() and folder.parent.parent.name == WORKERS else None
+    )
 
 
 def folder_option(folder: Path) -> str:

@@ -17,6 +17,7 @@ from p2pfleet.core.events import Event, NameChosen
 from p2pfleet.core.model.energy import BOUNDS, DEFAULT_HEAT
 from p2pfleet.core.model.labels import SUBJECTS
 from p2pfleet.node.abilities import with_gpu
+from p2pfleet.node.data_dir import pool_of
 from p2pfleet.node.telemetry_setup import (
     OpenSources,
     heat_warning,
@@ -24,7 +25,6 @@ from p2pfleet.node.telemetry_setup import (
     reportable,
     unheard,
 )
-from p2pfleet.node.workers.pool import pool_of
 from p2pfleet.resources import resource_path
 from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.replies.node import SettingsView

@@ -25,6 +25,7 @@ from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.verified import VerifiedAdmission
+from p2pfleet.node.data_dir import pool_of
 from p2pfleet.node.job_cleanup import ForeignData
 from p2pfleet.node.machine import Machine
 from p2pfleet.node.owner.entry_points import published_endpoints
@@ -32,7 +33,6 @@ from p2pfleet.node.web.page_routes import stored_page_routes
 from p2pfleet.node.web.places import with_places
 from p2pfleet.node.work_filter import WorkFilter
 from p2pfleet.node.workers.models import SharedModels
-from p2pfleet.node.workers.pool import pool_of
 from p2pfleet.ports.network import PAGE_CHANNEL
 from p2pfleet.ports.sandbox import Backend
 from p2pfleet.ports.traffic import TrafficLimit

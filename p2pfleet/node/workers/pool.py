@@ -24,13 +24,12 @@ from p2pfleet.core.errors import P2pfleetError, suggest
 from p2pfleet.core.model.energy import Order
 from p2pfleet.core.model.network import NetworkFile, plain_name
 from p2pfleet.durable_file import os_errors_explained
-from p2pfleet.node.data_dir import WORKER, make_folder, profile_text
+from p2pfleet.node.data_dir import WORKER, WORKERS, make_folder, profile_text
 from p2pfleet.system.shared_folders import machine_name
 
 if TYPE_CHECKING:
     from p2pfleet.adapters.store import JsonFile
 
-WORKERS: Final = "workers"
 REPORT_S: Final = 60.0
 """A running worker rewrites its report at least this often."""
 
@@ -59,13 +58,6 @@ def pool_for(home: Path, network: NetworkFile) -> Path:
     if home.parts[-2:] == (WORKERS, name):
         return home
     return (home if home.name == WORKERS else home / WORKERS) / name
-
-
-def pool_of(folder: Path) -> Path | None:
-    """Return the pool that a data folder is part of, if any."""
-    return (
-        folder.parent if folder.name.isdecimal() and folder.parent.parent.name == WORKERS else None
-    )
 
 
 def pools_in(folder: Path) -> list[Path]:
