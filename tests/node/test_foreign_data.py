@@ -176,12 +176,12 @@ def test_a_reason_leaves_the_database_once_nobody_reads_it(node):
 def test_no_reason_stays_in_pages_that_were_shared_with_open_jobs(node):
     jobs = [node.work(number) for number in range(6)]
     draw = random.Random(1).randrange
-
-    def failure(number):
-        reason = b"secret of %d " % number * draw(1, 16)
-        return SaveUnits(jobs[number], (UnitRow(draw(1, 900), "failed", reason),))
-
-    node.store.apply([failure(draw(6)) for _ in range(9000)])
+    with node.store._database.transaction() as connection:
+        connection.execute("INSERT INTO peers VALUES (1, 'a volunteer')")
+        for sequence in range(3000):
+            number = draw(6)
+            frame = (number + 1, sequence, b"secret of %d " % number * draw(5, 60))
+            connection.execute("INSERT INTO frames VALUES (NULL, ?, 1, 0, 0, ?, ?)", frame)
     for number in (2, 0, 5, 3, 1, 4):
         assert node.holds(b"secret of %d" % number)
         node.end(jobs[number])

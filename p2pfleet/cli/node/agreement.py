@@ -425,7 +425,8 @@ def accept(output: Output, place: DataDir, yes: bool) -> None:
 def withdraw(output: Output, place: DataDir) -> None:
     """Withdraw the agreement; the node stops and does not volunteer until you accept again.
 
-    The node hands its units back before it exits, so it loses no reputation. No files are deleted.
+    The node hands its units back before it exits, so it loses no reputation. Models and the data of
+    open jobs stay; 'leave' deletes them.
     """
     folder = place.folder
     if folder.parent.name == PROJECTS and (folder.parent.parent / AGREEMENT_FILE).exists():
