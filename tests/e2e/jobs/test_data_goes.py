@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 from contextlib import suppress
 
 import numpy as np
@@ -11,7 +12,7 @@ import pytest
 from onnx import TensorProto, helper, numpy_helper
 
 from tests.e2e.hosted_locally import LocalProject, blobs_of, executed
-from tests.e2e.local import p2pfleet, wait_until
+from tests.e2e.local import finished, p2pfleet, wait_until
 
 pytestmark = pytest.mark.e2e
 
@@ -91,3 +92,52 @@ def test_rows_stay_until_the_job_ends_and_then_go_also_where_a_node_was_off(tmp_
             node.stop()
             assert [blob.read_bytes() for blob in blobs_of(node)] == [model.read_bytes()]
         assert found(anything, *nodes) == {}
+
+
+def pieces(blob):
+    """Cut a file into runs of 24 bytes, without those that could occur by chance."""
+    data = blob.read_bytes()
+    runs = (data[at : at + 24] for at in range(0, len(data) - 24, max(24, len(data) // 40)))
+    return {one for one in runs if len(set(one)) > 12}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("task", "rows"),
+    [
+        (("embed", "hf:Xenova/all-MiniLM-L6-v2"), 2000),
+        (("generate", "hf:HuggingFaceTB/SmolLM2-135M-Instruct", "--yes", "--max-tokens", "24"), 8),
+    ],
+    ids=["embed", "generate"],
+)
+def test_only_the_model_of_a_task_remains(tmp_path, task, rows):
+    texts = tmp_path / "texts.txt"
+    texts.write_text("".join(f"What does interview {n:04} say of wages?\n" for n in range(rows)))
+    with LocalProject(tmp_path) as project:
+        (host,) = project.hosts
+        job = project.owner(*task, texts, "--detach", timeout_s=1800)["job"]["id"]
+        nodes = [host, on := project.volunteer("on"), off := project.volunteer("off")]
+
+        def computed():
+            view = host.client.call("job", job=job)
+            return view["certified"] == view["units"]
+
+        wait_until("all is certified", computed, 1800)
+        assert min(executed(on), executed(off)) > 0
+        off.kill()
+        before = {blob: pieces(blob) for node in nodes for blob in blobs_of(node)}
+        project.owner("job", "results", job, "--output", tmp_path / "out.jsonl", timeout_s=1800)
+        assert len((tmp_path / "out.jsonl").read_text().splitlines()) == rows
+        off.start()
+        for node in nodes:
+            finished(node.client, job)
+        for node in nodes:
+            node.stop()
+        models = {blob.name for blob in blobs_of(host)}
+        assert all({blob.name for blob in blobs_of(node)} == models for node in nodes)
+        assert all(blob.stat().st_size > 2**22 for blob in blobs_of(host))
+        gone = set().union(*(runs for blob, runs in before.items() if blob.name not in models))
+        assert len(gone) >= 20
+        for node in nodes:
+            shutil.rmtree(node.data_dir / "packs" / "blobs")
+        assert found(b"|".join([INPUT, *map(re.escape, sorted(gone))]), *nodes) == {}
