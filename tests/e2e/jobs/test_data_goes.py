@@ -79,7 +79,9 @@ def test_rows_stay_until_the_job_ends_and_then_go_also_where_a_node_was_off(tmp_
         host.start()
         assert (count(INPUT, host), count(OUTPUT, host)) == (UNITS + 1, UNITS)
 
-        saving = ("--wait", "--output", tmp_path / "out") if end == "results" else ()
+        saving = ("--output", tmp_path / "out") if end == "results" else ()
+        if saving:
+            p2pfleet("job", "watch", job, "--wait-for-peers", "--data-dir", project.laptop)
         done = p2pfleet("job", end, job, *saving, "--data-dir", project.laptop)
         if saving:
             rows = [np.load(one)["y"].tobytes() for one in (tmp_path / "out").rglob("*.npz")]
@@ -126,9 +128,8 @@ def test_only_the_model_of_a_task_remains(tmp_path, task, rows):
         assert min(executed(on), executed(off)) > 0
         off.kill()
         before = {blob: pieces(blob) for node in nodes for blob in blobs_of(node)}
-        project.owner(
-            "job", "results", job, "--wait", "--output", tmp_path / "out.jsonl", timeout_s=1800
-        )
+        project.owner("job", "watch", job, "--wait-for-peers", timeout_s=1800)
+        project.owner("job", "results", job, "--output", tmp_path / "out.jsonl", timeout_s=1800)
         assert len((tmp_path / "out.jsonl").read_text().splitlines()) == rows
         off.start()
         for node in nodes:
