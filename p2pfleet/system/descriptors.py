@@ -13,6 +13,7 @@ import ctypes
 import os
 import select
 import stat
+import sys
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -40,6 +41,8 @@ def pidfd_send_signal(pidfd: int, number: int) -> None:
 
 def has_ended(pidfd: int) -> bool:
     """Whether the process of a descriptor has ended."""
+    if sys.platform == "win32":
+        raise NotImplementedError
     poll = select.poll()
     poll.register(pidfd, select.POLLIN)
     return bool(poll.poll(0))

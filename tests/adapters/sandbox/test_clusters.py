@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import onnxruntime  # noqa: F401 - it loads the C++ library
 import psutil
@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from p2pfleet.adapters.sandbox import interpreter, open_sandbox
 from p2pfleet.adapters.sandbox.arena import read_only_model
-from p2pfleet.adapters.sandbox.inside.lockdown import Memory
+from p2pfleet.adapters.sandbox.inside.lockdown import LastInLine, Memory
 from p2pfleet.adapters.sandbox.weights import SharedWeights
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.system.descriptors import pid_of, send_signal
@@ -106,17 +106,25 @@ def test_children_close_up_to_the_highest_descriptor_and_not_up_to_the_limit() -
         assert memory.fd_slots() > high
 
 
+def test_a_server_lowers_its_priority_although_another_has_just_done_so() -> None:
+    with patch("os.open", return_value=os.open(os.devnull, os.O_WRONLY)):
+        session = LastInLine()
+    with patch("os.write", side_effect=[BlockingIOError, BlockingIOError, 2]) as write:
+        session.stand_back()
+    assert write.call_count == 3
+
+
 @pytest.fixture
 def home(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """A folder that every user may read, with a secret, and the C++ library in ``lib``."""
     library = next(one.path for one in psutil.Process().memory_maps() if "/libstdc++" in one.path)
-    with tempfile.TemporaryDirectory() as name, monkeypatch.context() as patch:
+    with tempfile.TemporaryDirectory() as name, monkeypatch.context() as changed:
         (folder := Path(name)).chmod(0o755)
         (folder / "lib").mkdir()
         shutil.copy(library, folder / "lib" / "libstdc++.so.6")
         (folder / "secret").write_text("interviews")
-        patch.chdir(folder)
-        patch.setenv("LD_LIBRARY_PATH", f"{folder}:.::lib:")
+        changed.chdir(folder)
+        changed.setenv("LD_LIBRARY_PATH", f"{folder}:.::lib:")
         yield folder
 
 

@@ -33,6 +33,7 @@ NOBODY = 65534
 _ADDRESS_SPACE_SLACK = 64 * 2**20
 _STACK_BYTES = 8 * 2**20
 _MDWE_REFUSE_EXEC_GAIN = 1
+_AUTOGROUP_ATTEMPTS = 200
 _STATUS = "/proc/self/status"
 
 
@@ -218,7 +219,13 @@ class LastInLine:
         """From now on; the file was opened before, because ``/proc`` may be out of reach."""
         if self._autogroup >= 0:
             with suppress(OSError):
-                os.write(self._autogroup, b"19")
+                # The kernel allows one such change in 0.1 s on the whole machine, and workers
+                # start together.
+                for _ in range(_AUTOGROUP_ATTEMPTS):
+                    with suppress(BlockingIOError):
+                        os.write(self._autogroup, b"19")
+                        break
+                    time.sleep(0.05)
             os.close(self._autogroup)
             self._autogroup = -1
 
