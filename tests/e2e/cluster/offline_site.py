@@ -30,7 +30,7 @@ SelectType=select/cons_tres
 SelectTypeParameters=CR_CPU_Memory
 SlurmdParameters=config_overrides
 MailProg=/bin/true
-MinJobAge=0
+MinJobAge=36000
 NodeName=node1 CPUs=8 RealMemory=16384
 PartitionName=all Nodes=node1 Default=YES
 """

@@ -126,7 +126,7 @@ def test_slurm_cancels_a_worker_of_the_array_and_no_row_is_lost(site: Site) -> N
 
     job.compare_every_row()
     wait_until("the workers' exit", lambda: not site.run("cluster", "squeue -h"), 300)
-    states = site.run("cluster", "squeue -h -t all -o %T").split()
+    states = site.run("cluster", "squeue -hr -t all -o %T").split()
     assert sorted(states) == ["CANCELLED", "COMPLETED", "COMPLETED", "COMPLETED"]
     assert [one["executed"] > 0 for one in ask(site, "status")["workers"]] == [True] * 4
     assert site.run("owner", SHELL + guide("p2pfleet network members")).count("node1") >= 4
