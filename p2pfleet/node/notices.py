@@ -114,13 +114,18 @@ class Notices:
     def outside(self) -> str:
         """Return why the node is not a member and what to do; empty for a member."""
         node = self.node
-        if known := self.refused() or self._suspected():
+        if known := self._certain() or self._suspected():
             return known
         waits = node.outside and self.invitation is not None and not node.clock_fault
         return UNREACHED if waits else node.outside
 
     def refused(self) -> str:
         """Like :meth:`outside`, but empty while waiting may still make the node a member."""
+        asked = self.network.refusals() or self.network.turned_away
+        # The owner may have added a removed node again while it was off.
+        return "" if self.node.roster.removed(self.node.me) and not asked else self._certain()
+
+    def _certain(self) -> str:
         node = self.node
         if problem := self._problem():
             return f"{problem}. {join_remedy(self.folder)}"
@@ -158,7 +163,7 @@ class Notices:
         """Log each warning when it begins, for ever."""
         said: list[str] = []
         while True:
-            outside = self.refused() or self._suspected()
+            outside = self._certain() or self._suspected()
             warnings = [self.identity()["warning"], outside and f"not a member: {outside}"]
             for one in warnings:
                 if one and one not in said:

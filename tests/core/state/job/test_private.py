@@ -13,6 +13,7 @@ from p2pfleet.core.model.ids import JobId, PeerId
 from p2pfleet.core.rules.claims import rank
 from p2pfleet.core.state.job.private import PATIENCE_MS, READERS_A_REPLICA
 from p2pfleet.core.wire import messages as ms
+from p2pfleet.runtime.views import absent_key_holders, idle_reason
 from tests.core.bench import Bench, entries, executed_units, only, restarted
 from tests.core.cluster import Cluster
 from tests.core.samples import (
@@ -191,6 +192,15 @@ def test_units_are_given_back_when_the_publisher_leaves_and_taken_again_when_it_
     ], "what has its key goes on"
     assert executed_units(told) == []
     assert executed_units(bench.meet(PAULA))
+
+
+def test_a_volunteer_seeks_the_publisher_and_says_that_it_lacks_it() -> None:
+    bench, _ = volunteering()
+    assert absent_key_holders(bench.node) == []
+    bench.tell(ev.PeerDisconnected(PAULA))
+    bench.wait(5_000)
+    assert [one.whom for one in bench.node.peer_targets] == [(PAULA,)]
+    assert "needs a connection to its publisher" in idle_reason(bench.node)
 
 
 def test_a_publisher_that_never_answers_keeps_no_unit_from_others() -> None:
