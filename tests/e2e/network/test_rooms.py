@@ -3,6 +3,7 @@
 import json
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -11,10 +12,11 @@ from p2pfleet.config.editing import set_keys
 from tests.e2e.hosted import Machine, hosted_internet, stop, wants_pebble
 from tests.e2e.local import wait_until
 from tests.jobs.tasks import tiny
-from tests.reuse.commands import TEXTS, assert_right, vectors
+from tests.reuse.commands import assert_right, vectors
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, wants_pebble, pytest.mark.timeout(1800)]
 
+TEXTS = [" ".join(words) for words in product(tiny.WORDS[5:10], repeat=6)]
 FLOOD = """
 import contextlib, sys, msgspec, trio
 sys.path.insert(0, sys.argv[1])
@@ -68,13 +70,15 @@ def embed(publisher, room, *options):
     tiny.text_model(publisher.home / "model")
     (publisher.home / "in.txt").write_text("\n".join(TEXTS))
     publisher.fleet(
-        "embed", "model", "in.txt", "--output", "out.parquet", "--own-cores", 0, "--batch", 4,
+        "embed", "model", "in.txt", "--output", "out.parquet", "--own-cores", 0, "--batch", 1,
         "--wait-for-peers", *options,
     )  # fmt: skip
     assert_right(vectors(publisher.home / "out.parquet"), TEXTS)
     executed = [status(one)["executed"] for one in room]
-    print(f"batches by machine: {executed}")
-    assert sum(executed) >= len(TEXTS) // 4
+    print(f"items by machine: {executed}")
+    checked = json.loads(publisher.fleet("verify", "out.parquet", "--json", check=False).stdout)
+    assert checked["basis"]["rows"]["own"] == 0
+    assert sum(executed) >= checked["units"]
     return sum(map(bool, executed))
 
 
@@ -100,7 +104,7 @@ def test_twenty_reach_an_open_projects_host_and_a_flood_leaves_room_for_another(
         assert "refuses this node" not in elsewhere.log()
 
 
-@pytest.mark.parametrize("closed", [False, True])
+@pytest.mark.parametrize("closed", [True, False])
 def test_fifty_reach_the_owners_node_and_compute_a_private_task(tmp_path, closed):
     with hosted_internet(tmp_path, puzzle_bits=2) as net:
         owner = net.server()
