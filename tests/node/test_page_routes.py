@@ -11,7 +11,7 @@ from p2pfleet.cli.doctor.finding import CheckContext
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.rules.hosts import Host
 from p2pfleet.node.project import PROJECT_FILE, pins
-from p2pfleet.node.web.page_routes import page_routes, stored_page_routes
+from p2pfleet.node.project.page_routes import page_routes, stored_page_routes
 from p2pfleet.ports.network import PageRoute
 from tests.adapters.browser.test_project_page import page_of
 from tests.adapters.network.harness import identity

@@ -144,7 +144,7 @@ async def dial(addresses: Sequence[str], encrypted: bool) -> list[str]:
 async def dial_pages(context: CheckContext, encrypted: bool) -> dict[str, str]:
     """Why no node answers through each of the project's pages; empty if one does."""
     from p2pfleet.adapters.network.websocket import open_websocket
-    from p2pfleet.node.web.page_routes import stored_page_routes
+    from p2pfleet.node.project.page_routes import stored_page_routes
     from p2pfleet.system.tls import client_context
 
     if used := _pages_in_use(context):
@@ -203,7 +203,9 @@ def peers(context: CheckContext) -> Finding:
     if outside:
         seen, _, advice = str(outside).partition(". Ask ")
         if not advice and "removed" in seen:  # no invitation admits a removed key
-            return Finding("peers", "problem", seen, "The owner runs: p2pfleet network members add")
+            return Finding(
+                "peers", "problem", seen, suggest("The owner runs: {}", "network members add")
+            )
         return Finding(
             "peers", "problem", seen, f"Ask {advice}" if advice else join_remedy(context.folder)
         )

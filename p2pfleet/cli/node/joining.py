@@ -77,7 +77,7 @@ def with_known(network: NetworkFile, folder: Path) -> NetworkFile:
 def store_admission(folder: Path, opened: OpenedInvitation, peer: PeerId) -> None:
     """Write the proof with which ``peer`` asks for admission, and the pages to ask at."""
     from p2pfleet.core.wire.codec import encode
-    from p2pfleet.node.web.page_routes import invited_pages
+    from p2pfleet.node.project.page_routes import invited_pages
     from p2pfleet.runtime.crypto.membership import ADMISSION_FILE, use_invitation
 
     with os_errors_explained(folder / ADMISSION_FILE):

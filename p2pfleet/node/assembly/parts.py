@@ -29,7 +29,7 @@ from p2pfleet.node.data_dir import pool_of
 from p2pfleet.node.job_cleanup import ForeignData
 from p2pfleet.node.machine import Machine
 from p2pfleet.node.owner.entry_points import published_endpoints
-from p2pfleet.node.web.page_routes import stored_page_routes
+from p2pfleet.node.project.page_routes import stored_page_routes
 from p2pfleet.node.web.places import with_places
 from p2pfleet.node.work_filter import WorkFilter
 from p2pfleet.node.workers.models import SharedModels

@@ -34,7 +34,7 @@ def issue_invitation(
         P2pfleetError: The key is not the owner's, the network is open, or the name is invalid.
     """
     from p2pfleet.node.project import read_project
-    from p2pfleet.node.web.page_routes import page_routes
+    from p2pfleet.node.project.page_routes import page_routes
     from p2pfleet.runtime.crypto.membership import check_owner, write_invitation
 
     signer = folder_key(folder, existing=True)

@@ -26,8 +26,8 @@ from p2pfleet.node.owner.names import Names
 from p2pfleet.node.owner.recovery_file import left_behind
 from p2pfleet.node.project import PROJECT_FILE, Project, keep_project, read_project, sign_project
 from p2pfleet.node.project.document import key_change_text
+from p2pfleet.node.project.page_routes import page_routes
 from p2pfleet.node.project.release import with_release, without_release
-from p2pfleet.node.web.page_routes import page_routes
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.network import Network
 from p2pfleet.ports.store import Store

@@ -16,16 +16,16 @@ from p2pfleet.core.events import (
     DescriptionReceived,
     MembersReceived,
 )
+from p2pfleet.core.inbound import message_event
 from p2pfleet.core.model.ids import PeerId, short_peer
 from p2pfleet.core.rules.closed import invitation_fault, judge_admission
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.codec import decode, encode
-from p2pfleet.core.wire.messages import Deliver, Sealed, Succession
+from p2pfleet.core.wire.messages import Deliver, Message, Sealed, Succession
+from p2pfleet.core.wire.names import MAX_MESSAGE_BYTES
 from p2pfleet.core.wire.verified import VerifiedAcceptance, VerifiedAdmission
 from p2pfleet.ports.clock import Clock
-from p2pfleet.ports.network import Received
 from p2pfleet.runtime.crypto.signing import open_sealed
-from p2pfleet.runtime.inbound import interpret
 
 log = logging.getLogger(__name__)
 
@@ -102,12 +102,11 @@ class RosterGate:
 
     def refused_by(self, peer: PeerId, evidence: Sequence[bytes]) -> None:
         """Queue a refusal's evidence for the core, which accepts only what the owner has signed."""
-        if self.node is None:
-            return
         for data in evidence:
-            event = interpret(Received(peer, data), self.node.network)
-            if isinstance(event, DescriptionReceived | MembersReceived):
-                with suppress(trio.WouldBlock, trio.BrokenResourceError):  # it comes again
+            # What the queue cannot take comes again with the next refusal.
+            with suppress(Malformed, trio.WouldBlock, trio.BrokenResourceError):
+                event = message_event(peer, decode(data, Message, MAX_MESSAGE_BYTES), open_sealed)
+                if isinstance(event, DescriptionReceived | MembersReceived):
                     self._send.send_nowait(event)
 
     def _let_in(self, peer: PeerId, event: Shown) -> bool:

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, NoReturn
 
 import trio
+from libp2p.io.utils import read_exactly
 from libp2p.protocol_muxer.exceptions import MultiselectError
 from libp2p.protocol_muxer.multiselect import Multiselect
 from libp2p.protocol_muxer.multiselect_communicator import MultiselectCommunicator
@@ -20,13 +21,7 @@ from libp2p.protocol_muxer.multiselect_communicator import MultiselectCommunicat
 from p2pfleet.adapters.network.guard.fault_isolation import reset_quietly
 from p2pfleet.adapters.network.guard.rate_limits import MAX_TRACKED_PEERS, remember
 from p2pfleet.adapters.network.identity import peer_of
-from p2pfleet.adapters.network.streams import (
-    StreamFailed,
-    TooLong,
-    frame,
-    read_message,
-    write_with_timeout,
-)
+from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.wire.names import (
     ADDRESS_FULL_PROTOCOL,
@@ -39,7 +34,8 @@ from p2pfleet.ports.network import MemberGate
 RECENT_S = 120.0
 """Longer than the pause between two dials of a peer without a place."""
 TELL_S = 5
-_CAUSE_BYTES, _EVIDENCE_MAX = 32, 2
+_PART_BYTES = 32 * 1024  # fits into one Noise message
+_PREFIX_BYTES, _CAUSE_BYTES, _EVIDENCE_MAX = 4, 32, 2
 
 
 class NoPlace(MultiselectError):  # type: ignore[misc]
@@ -104,12 +100,12 @@ class Refusals:
         if reason != NOT_MEMBER_PROTOCOL or self._gate is None or peer is None:
             self.got.note(peer, reason)
             return
-        with trio.move_on_after(2 * TELL_S), suppress(StreamFailed, TooLong):
-            if head := await read_message(secured, _CAUSE_BYTES):
-                count = min(head[0], _EVIDENCE_MAX)
-                evidence = [await read_message(secured, MAX_MESSAGE_BYTES) for _ in range(count)]
-                self._gate.refused_by(peer, [one for one in evidence if one])
-                self.got.note(peer, head[1:].decode("ascii", "replace"))
+        with trio.move_on_after(2 * TELL_S), suppress(Exception):  # the library raises many kinds
+            head = await _read(secured, _CAUSE_BYTES)
+            count = min(head[0], _EVIDENCE_MAX)
+            evidence = [await _read(secured, MAX_MESSAGE_BYTES) for _ in range(count)]
+            self._gate.refused_by(peer, evidence)
+            self.got.note(peer, head[1:].decode("ascii", "replace"))
 
     async def _serve(self, stream: Any) -> None:
         self.got.note(peer_of(stream.muxed_conn.peer_id), FULL_PROTOCOL)
@@ -120,11 +116,20 @@ def _instead_of_muxer(reason: str, secured: Any, identity: Any) -> NoReturn:
     raise NoPlace(reason)
 
 
+async def _read(secured: Any, limit: int) -> bytes:
+    length = int.from_bytes(await read_exactly(secured, _PREFIX_BYTES), "big")
+    if not 0 < length <= limit:
+        raise Malformed(f"a refusal of {length} bytes")
+    return bytes(await read_exactly(secured, length))
+
+
 async def _tell(secured: Any, reason: str, messages: Sequence[bytes] = ()) -> None:
     # An older peer hangs up, which is no failed handshake.
     with trio.move_on_after(2 * TELL_S), suppress(Exception):
         offer: Any = {reason: None}
         await Multiselect(offer).negotiate(MultiselectCommunicator(secured), TELL_S)
-        if messages:
-            await write_with_timeout(secured, b"".join(map(frame, messages)), TELL_S)
+        data = b"".join(len(one).to_bytes(_PREFIX_BYTES, "big") + one for one in messages)
+        for at in range(0, len(data), _PART_BYTES):
+            await secured.write(data[at : at + _PART_BYTES])
+        if data:
             await secured.read(1)  # closing first could discard what a relay still holds

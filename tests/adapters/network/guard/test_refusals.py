@@ -5,7 +5,8 @@ from msgspec.structs import replace
 
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.core.effects import PeerTarget
-from p2pfleet.core.wire.names import ADDRESS_FULL_PROTOCOL, FULL_PROTOCOL
+from p2pfleet.core.wire.names import ADDRESS_FULL_PROTOCOL, FULL_PROTOCOL, MAX_MESSAGE_BYTES
+from tests.adapters.network.guard.test_closed import KEY, Gate
 from tests.adapters.network.harness import QUICK, identity, meet, node, parts, trio_test, until
 
 LONELY = replace(QUICK, target_peers=1, mdns=False, lookup_first_s=600)
@@ -38,6 +39,20 @@ async def test_a_refused_peer_learns_why_and_the_owner_gets_in(limits, reason):
             assert not late.turned_away
         async with node(4, host.addresses, config=LONELY) as owner:
             await meet(host, owner)
+
+
+@trio_test()
+async def test_a_non_member_gets_the_cause_and_evidence_of_the_largest_size():
+    evidence, heard = [bytes(MAX_MESSAGE_BYTES), b"a page"], []
+    inside, outside = Gate(1), Gate(1)
+    inside.refusal = lambda peer, proof: ("removed", evidence)
+    outside.refused_by = lambda peer, messages: heard.append(messages)
+    async with (
+        node(1, config=LONELY, gate=inside, swarm_key=KEY) as member,
+        node(2, member.addresses, config=LONELY, gate=outside, swarm_key=KEY) as removed,
+    ):
+        await until(removed.refusals)
+        assert (removed.refusals(), heard[0]) == ({member.peer: "removed"}, evidence)
 
 
 @trio_test()
