@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import trio
 
+from p2pfleet.adapters.network import NetworkConfig
 from p2pfleet.cli.doctor import network
 from p2pfleet.cli.doctor.finding import CheckContext
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.rules.hosts import Host
 from p2pfleet.node.project import PROJECT_FILE, pins
 from p2pfleet.node.project.page_routes import page_routes, stored_page_routes
+from p2pfleet.node.web.places import with_places
 from p2pfleet.ports.network import PageRoute
 from tests.adapters.browser.test_project_page import page_of
 from tests.adapters.network.harness import identity
@@ -31,6 +34,13 @@ def test_each_host_is_dialled_at_its_page_and_the_owner_at_any_other(tmp_path: P
     assert stored_page_routes(tmp_path) == (PageRoute(HOST, OTHER), PageRoute(OWNER.peer, PAGE))
     (tmp_path / PROJECT_FILE).write_text("damaged")
     assert stored_page_routes(tmp_path) == ()
+
+
+def test_an_open_projects_owner_takes_a_room_and_its_volunteers_do_not(tmp_path: Path) -> None:
+    network = describe(tmp_path).network
+    config = SimpleNamespace(data_dir=tmp_path, slots=1, places=None, network=network)
+    sized = [with_places(NetworkConfig(), config, me) for me in (OWNER.peer, ME)]
+    assert [(one.max_peers, one.max_peers_per_address) for one in sized] == [(128, 64), (50, 8)]
 
 
 def test_only_a_server_that_the_user_has_named_may_be_private(tmp_path: Path) -> None:

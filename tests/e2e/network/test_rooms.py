@@ -104,19 +104,17 @@ def test_twenty_reach_an_open_projects_host_and_a_flood_leaves_room_for_another(
         assert "refuses this node" not in elsewhere.log()
 
 
-@pytest.mark.parametrize("closed", [True, False])
-def test_fifty_reach_the_owners_node_and_compute_a_private_task(tmp_path, closed):
+def test_fifty_members_reach_the_owners_node_and_compute_a_private_task(tmp_path):
     with hosted_internet(tmp_path, puzzle_bits=2) as net:
         owner = net.server()
         (owner.home / "about.md").write_text("We code interviews.")
-        made = owner.fleet(
+        owner.fleet(
             "project", "new", "Lab", "--about", "about.md", "--contact", "me@example.org",
-            "--no-upnp", "--json", *["--closed"] * closed,
+            "--no-upnp", "--closed",
         )  # fmt: skip
-        link, running = json.loads(made.stdout)["link"], owner.start("run")
+        running = owner.start("run")
         wait_until("the page answers", lambda: "project page: listening" in owner.log())
-        if closed:
-            link = owner.fleet("network", "invite", "--uses", 50).stdout.strip()
+        link = owner.fleet("network", "invite", "--uses", 50).stdout.strip()
         room = boot_room(net, 50, link)
         connected(owner, room)
         # The owner cannot dial into the room, so its machines have to come back.

@@ -80,6 +80,13 @@ async def test_fifty_members_at_one_address_meet_no_limit_of_that_address(tmp_pa
             assert kademlia(host).routing_table.buckets[0].max_peers_per_subnet == 0
 
 
+@pytest.mark.long
+@trio_test(200)
+async def test_fifty_strangers_reach_an_owners_node_at_their_first_dial(tmp_path, place):
+    async with host_in(tmp_path, ONCE.for_rooms(128)), room(place, CLIENT, range(1, 51)) as nodes:
+        assert all(one.peers() for one in nodes)
+
+
 @pytest.mark.parametrize("spare", [0, 4])
 @trio_test(60)
 async def test_a_prefix_that_fills_a_host_gives_way_and_cannot_return(tmp_path, place, spare):
