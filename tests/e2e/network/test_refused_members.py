@@ -20,7 +20,7 @@ def assert_learns_of_removal(node):
     node.start()
     wait_until("it logs the cause", lambda: "owner removed this node" in node.log())
     found = network.peers(CheckContext(node.data_dir, status=status(node)))
-    assert ("removed" in found.seen, "members add" in found.advice) == (True, True)
+    assert ("removed" in found.seen, "members add" in str(found.advice)) == (True, True)
 
 
 def test_a_machine_that_reaches_only_the_page_joins_and_learns_of_its_removal(lab, monkeypatch):
