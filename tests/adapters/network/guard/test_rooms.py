@@ -39,6 +39,13 @@ ONCE = replace(
 """Such a node dials only when it is told to, so a single refusal keeps it out."""
 
 
+@pytest.fixture(autouse=True)
+def patient(monkeypatch):
+    """Stretch the timeouts that are not in the configuration, since all nodes share a process."""
+    monkeypatch.setattr("p2pfleet.ui.public.server.CONNECTION_S", 600.0)
+    monkeypatch.setattr("p2pfleet.adapters.network.guard.refusals.TELL_S", 60)
+
+
 @asynccontextmanager
 async def room(place, address, numbers, **more):
     """Yield nodes that have all dialled the host at once, and have a session or a refusal."""
