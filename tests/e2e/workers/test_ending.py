@@ -56,8 +56,8 @@ class Lab:
         return found
 
     def submit(self, units: int, **terms: Any) -> str:
-        model = affine_model(self.folder / "m.onnx", layers=200, width=256)
-        files = inputs(self.folder / "inputs", units, rows=256, width=256)
+        model = affine_model(self.folder / "m.onnx", layers=1600, width=256)
+        files = inputs(self.folder / "inputs", units, rows=32, width=256)
         request = {"model": str(model), "inputs": list(map(str, files)), "own_cores": 0}
         return self.owner.client.call("submit", name="job", **request, **terms)["job"]
 
@@ -123,11 +123,14 @@ def test_an_idle_worker_waits_for_the_publisher_that_lacks_its_results(lab) -> N
 
 
 @pytest.mark.long
-def test_the_publisher_has_all_that_a_worker_computed_before_its_time_was_over(lab) -> None:
-    job = lab.submit(3000, quorum=1)
+def test_the_publisher_has_all_that_a_worker_computed_before_its_time_was_over(
+    lab, monkeypatch
+) -> None:
+    monkeypatch.setenv("SLURM_CPUS_PER_TASK", "1")
+    job = lab.submit(1500, quorum=1, batch=1)
     assert lab.worker("--for", "100s").process.wait(200) == 0
     executed = report_of(lab.pool / "1").executed
-    assert 0 < executed < 3000
+    assert 0 < executed < 1500
     wait_until(
         "all are settled", lambda: lab.owner.client.call("job", job=job)["settled"] >= executed
     )

@@ -81,7 +81,7 @@ class Room:
         """Start the project, with an invitation that has one use for each machine."""
         count = len(self.machines)
         (self.folder / "about.md").write_text("Coding of interviews.\n")
-        affine_model(self.folder / "model.onnx", layers=100, width=WIDTH)
+        affine_model(self.folder / "model.onnx", layers=40, width=WIDTH)
         self.owner(
             "project new Lab --closed --no-upnp --about about.md --contact lab@example.org "
             f"--host {self.server.ip}"
@@ -136,7 +136,7 @@ class Room:
         np.save(self.folder / "x.npy", rows)
         self.owner(
             f"submit model.onnx x.npy --split 0:1 --private --own-cores 0 --output {number}.npz "
-            f"--quorum {min(2, count)}"
+            f"--quorum {min(2, count)} --batch 5"  # several batches for each worker
         )
         (wanted,) = onnxruntime.InferenceSession(self.folder / "model.onnx").run(None, {"x": rows})
         with np.load(self.folder / f"{number}.npz") as results:
