@@ -19,6 +19,7 @@ import numpy as np
 import onnxruntime
 import pyarrow.parquet as pq
 import pytest
+from tokenizers import Tokenizer
 
 from p2pfleet.system.processes import is_root
 from tests.e2e.cluster.offline_site import NOBODY, ROOT, Site, open_site
@@ -94,12 +95,22 @@ class Job:
         assert self.process.wait(1200) == 0, (self._site.folder / "owner.log").read_text()
         table = pq.read_table(self._site.home("owner") / "vectors.parquet").to_pydict()
         assert table["text"] == self._texts
-        session = onnxruntime.InferenceSession(minilm.hub_file(minilm.FLOAT32))
-        for first in range(0, len(self._texts), 100):
-            inputs = minilm.tokenised(self._texts[first : first + 100])
-            sums = (session.run(None, inputs)[0] * inputs["attention_mask"][..., None]).sum(1)
-            wanted = sums / np.linalg.norm(sums, axis=1, keepdims=True)
-            np.testing.assert_allclose(table["embedding"][first : first + 100], wanted, atol=1e-4)
+        np.testing.assert_allclose(table["embedding"], list(reference(self._texts)), atol=1e-4)
+
+
+def reference(texts: list[str]) -> Iterator[np.ndarray]:
+    """Embed each whole text by itself, with plain ONNX Runtime."""
+    tokenizer = Tokenizer.from_file(str(minilm.hub_file("tokenizer.json")))
+    tokenizer.no_padding()
+    tokenizer.no_truncation()
+    options = onnxruntime.SessionOptions()
+    options.intra_op_num_threads = 1
+    session = onnxruntime.InferenceSession(minilm.hub_file(minilm.FLOAT32), options)
+    for text in texts:
+        ids = np.array([tokenizer.encode(text).ids])
+        inputs = {"input_ids": ids, "attention_mask": np.ones_like(ids), "token_type_ids": 0 * ids}
+        total = session.run(None, inputs)[0][0].sum(0)
+        yield total / np.linalg.norm(total)
 
 
 def ask(site: Site, words: str) -> dict:
