@@ -44,7 +44,7 @@ def test_a_node_of_0_3_0_joins_and_computes_through_a_replacement(
         return client
 
     owner = lab.start(*["--closed"] * closed)
-    member = released("member", lab.invite(owner, "--no-page") if closed else lab.link)
+    member = released("member", lab.invite(owner) if closed else lab.link)
     command("project", "update", "--name", "Songs", "--data-dir", owner.data_dir)
     wait_until("it follows", lambda: status(member)["project"]["name"] == "Songs")
     assert f"/p2pfleet/{__version__}" in status(member)["project"]["addresses"]

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from p2pfleet.config.addresses import check_bootstrap
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.core.state.node.node import Node
@@ -93,12 +94,15 @@ def test_a_stored_removal_is_final_only_after_a_member_has_refused_the_node(tmp_
     assert "removed" in notices.refused()
 
 
-def test_only_an_invitation_with_a_page_has_format_3():
-    pages = ((OWNER.peer, "https://example.org/lab"),)
-    assert invitation().startswith("p2pfleet-invitation-1:")
-    assert invitation(web_pages=pages).startswith("p2pfleet-invitation-3:")
-    assert membership.read_invitation(invitation(web_pages=pages)).web_pages == pages
+@pytest.mark.parametrize("length", [23, 26, 52, 53, 200])
+def test_an_invitation_names_pages_in_the_first_format(length):
+    pages = (
+        (OWNER.peer, "https://example.org/Lab".ljust(length, "b")),
+        (GUEST.peer, "http://[::1]:8"),
+    )
+    assert invitation(web_pages=pages).startswith("p2pfleet-invitation-1:")
+    opened = membership.read_invitation(invitation(web_pages=pages))
+    assert (opened.web_pages, opened.network.bootstrap) == (pages, ())
+    assert not any(map(check_bootstrap, membership.as_addresses(pages)))
     with pytest.raises(membership.P2pfleetError, match="not a valid invitation"):
         membership.read_invitation(invitation(web_pages=((OWNER.peer, "file:///etc"),)))
-    with pytest.raises(membership.P2pfleetError, match="newer p2pfleet"):
-        membership.read_invitation(invitation().replace("-1:", "-4:"))

@@ -163,10 +163,6 @@ def _unfinished_network(folder: Path, name: str) -> NetworkFile | None:
 @_hours
 @_uses(1)
 @_target
-@click.option(
-    "--no-page", is_flag=True,
-    help="Leave out the project's page: for machines with 0.5.0 or earlier, and no proxy.",
-)  # fmt: skip
 @owners_folder
 def invite(
     output: Output,
@@ -176,7 +172,6 @@ def invite(
     hours: float,
     uses: int,
     target: Path | None,
-    no_page: bool,
 ) -> None:
     """Create an invitation to the closed network in FILE (default: the data folder's).
 
@@ -185,7 +180,7 @@ def invite(
     it with 'p2pfleet network join'.
     """
     network = load_network(network_file(file, folder))
-    document = _invite(output, network, folder, name, hours, uses, target, not no_page)
+    document = _invite(output, network, folder, name, hours, uses, target)
     output.note(
         "to withdraw it: p2pfleet network members remove "
         f"{'' if file is None else quote(file) + ' '}{document['key']}"
@@ -202,10 +197,9 @@ def _invite(
     hours: float,
     uses: int,
     target: Path | None,
-    page: bool = True,
 ) -> dict[str, Any]:
     """Make an invitation, describe it, and return its JSON document."""
-    document = issue_invitation(network, folder, name, hours, uses, page)
+    document = issue_invitation(network, folder, name, hours, uses)
     document["file"] = str(target.absolute()) if target else None
     if target is not None:
         write_file(target, document["invitation"] + "\n")
@@ -215,10 +209,7 @@ def _invite(
         shown = ", ".join(one.partition("/p2p/")[0] for one in addresses[:8])
         output.note(f"the invitation leads to {shown}{', ...' if len(addresses) > 8 else ''}")
     if pages := document["pages"]:
-        output.note(
-            f"behind a proxy, it leads to {pages[0]}; machines with p2pfleet 0.5.0 or earlier need "
-            "one that is made with --no-page"
-        )
+        output.note(f"behind a proxy, it leads to {pages[0]}")
     if warning := address_warning(addresses, folder):
         output.note(warning)
     often = "once" if uses == 1 else f"{uses} times"

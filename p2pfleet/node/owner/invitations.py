@@ -24,11 +24,9 @@ _ISSUED_KEPT: Final = 2048
 
 
 def issue_invitation(
-    network: NetworkFile, folder: Path, name: str, hours: float, uses: int, page: bool = True
+    network: NetworkFile, folder: Path, name: str, hours: float, uses: int
 ) -> dict[str, Any]:
     """Sign an invitation with the key in ``folder``, record it there, and return its document.
-
-    With ``page``, it names the page of the network's project, which 0.5.0 and earlier cannot read.
 
     Raises:
         P2pfleetError: The key is not the owner's, the network is open, or the name is invalid.
@@ -41,7 +39,7 @@ def issue_invitation(
     check_owner(network, signer)
     own = own_addresses(folder, network, peer_text(signer.peer))
     addresses = tuple(dict.fromkeys((*network.bootstrap, *own)))[:MAX_BOOTSTRAP]
-    project = read_project(folder) if page else None
+    project = read_project(folder)
     routes = (
         page_routes(folder, project, None) if project and project.network.id == network.id else ()
     )

@@ -22,14 +22,11 @@ from p2pfleet.core.model.network import (
 )
 from p2pfleet.core.model.swarm_key import SWARM_KEY_BYTES
 from p2pfleet.core.rules.closed import INVITATION_LIFE_MS, invitation_fault, page_of
-from p2pfleet.core.rules.hosts import HOSTS_MAX
 from p2pfleet.core.state.peers.succession import supersedes
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.messages import (
     INVITATION_USES_MAX,
     KEY_CHANGES_MAX,
-    PAGE,
-    PAGE_MAX,
     Admission,
     Invitation,
     MemberEntry,
@@ -38,20 +35,16 @@ from p2pfleet.core.wire.messages import (
 )
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.verified import VerifiedAdmission, VerifiedInvitation, VerifiedMembers
+from p2pfleet.runtime.crypto.invitation_pages import WebPages, as_addresses, split_addresses
 from p2pfleet.runtime.crypto.requirements import opened_requirement
 from p2pfleet.runtime.crypto.signing import Signer, open_sealed
 from p2pfleet.runtime.crypto.succession import checked_changes, opened_changes
 
 MAX_MEMBERS = 4096
+_ADDRESSES_MAX = 256
 ADMISSION_FILE = "admission"
 MAX_INVITATION_CHARACTERS = 2**20
-_PREFIX = "p2pfleet-invitation-"
-
-WebPages = Annotated[
-    tuple[tuple[PeerIdField, Annotated[str, Meta(max_length=PAGE_MAX, pattern=PAGE)]], ...],
-    Meta(max_length=HOSTS_MAX + 1),
-]
-"""The URLs of a project's page, each with the node that its port leads to."""
+_PREFIX, _SUCCESSORS_PREFIX = "p2pfleet-invitation-1:", "p2pfleet-invitation-2:"
 
 
 # ---- the list of members ---------------------------------------------------------------------
@@ -195,7 +188,9 @@ class _InvitationText(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
     """The content of an invitation's text: the network file, the invitation and its secret key."""
 
     parameters: NetworkParameters
-    bootstrap: Annotated[tuple[Annotated[str, Meta(max_length=200)], ...], Meta(max_length=256)]
+    bootstrap: Annotated[
+        tuple[Annotated[str, Meta(max_length=200)], ...], Meta(max_length=_ADDRESSES_MAX)
+    ]
     swarm_key: Annotated[bytes, Meta(min_length=SWARM_KEY_BYTES, max_length=SWARM_KEY_BYTES)] | None
     pages: Annotated[tuple[Sealed, ...], Meta(max_length=MEMBER_PAGES)]
     invitation: Sealed
@@ -207,21 +202,6 @@ class _SuccessorsText(_InvitationText, frozen=True):
 
     successor: PeerIdField
     changes: Annotated[tuple[bytes, ...], Meta(min_length=1, max_length=KEY_CHANGES_MAX)]
-
-
-class _ProjectText(_InvitationText, frozen=True):
-    """Format 3: an invitation that a machine behind a proxy can use."""
-
-    successor: PeerIdField | None
-    changes: Annotated[tuple[bytes, ...], Meta(max_length=KEY_CHANGES_MAX)]
-    web_pages: WebPages
-
-
-_FORMATS: dict[str, type[_InvitationText]] = {
-    "1": _InvitationText,
-    "2": _SuccessorsText,
-    "3": _ProjectText,
-}
 
 
 class OpenedInvitation(msgspec.Struct, frozen=True):
@@ -264,21 +244,20 @@ def write_invitation(
             f"{name!r:.60} is not a valid member name.",
             "Use at most 40 characters, and no line breaks.",
         ) from error
+    pages = tuple(as_addresses(web_pages))
     text = _InvitationText(
         network.parameters,
-        network.bootstrap,
+        network.bootstrap[: _ADDRESSES_MAX - len(pages)] + pages,
         network.swarm_key,
         tuple(page.sealed for page in opened_pages(network)),
         signer.seal(body),
         seed,
     )
-    # The lowest format that suffices, which the most releases read.
-    number, keys = 1, {"successor": network.successor, "changes": network.changes}
-    if web_pages:
-        number, text = 3, _ProjectText(**msgspec.structs.asdict(text) | keys, web_pages=web_pages)
-    elif network.successor is not None:
-        number, text = 2, _SuccessorsText(**msgspec.structs.asdict(text) | keys)
-    return body, f"{_PREFIX}{number}:{base64.urlsafe_b64encode(encode(text)).decode().rstrip('=')}"
+    prefix = _PREFIX
+    if network.successor is not None:
+        keys = {"successor": network.successor, "changes": network.changes}
+        prefix, text = _SUCCESSORS_PREFIX, _SuccessorsText(**msgspec.structs.asdict(text) | keys)
+    return body, prefix + base64.urlsafe_b64encode(encode(text)).decode().rstrip("=")
 
 
 def read_invitation(text: str) -> OpenedInvitation:
@@ -293,15 +272,17 @@ def read_invitation(text: str) -> OpenedInvitation:
 
 
 def _opened_invitation(text: str) -> OpenedInvitation:
-    if len(text) > MAX_INVITATION_CHARACTERS or not text.startswith(_PREFIX):
-        raise Malformed(f"it does not begin with {_PREFIX}")
-    number, _, body = text.removeprefix(_PREFIX).partition(":")
-    if (kind := _FORMATS.get(number)) is None:
-        raise Malformed(f"its format, {number[:8]!r}, is damaged or needs a newer p2pfleet")
+    if len(text) > MAX_INVITATION_CHARACTERS or not text.startswith((_PREFIX, _SUCCESSORS_PREFIX)):
+        raise Malformed(f"it does not begin with {_PREFIX} or {_SUCCESSORS_PREFIX}")
+    kind, body = (
+        _InvitationText if text.startswith(_PREFIX) else _SuccessorsText,
+        text[len(_PREFIX) :],
+    )
     data = base64.b64decode(body + "=" * (-len(body) % 4), altchars=b"-_", validate=True)
     found: _InvitationText = decode(data, kind, MAX_INVITATION_CHARACTERS)
-    network = NetworkFile(found.parameters, found.bootstrap, swarm_key=found.swarm_key)
-    if isinstance(found, _SuccessorsText | _ProjectText):
+    addresses, web_pages = split_addresses(found.bootstrap)
+    network = NetworkFile(found.parameters, addresses, swarm_key=found.swarm_key)
+    if isinstance(found, _SuccessorsText):
         network = msgspec.structs.replace(network, successor=found.successor, changes=found.changes)
         checked_changes(network)
     network = msgspec.structs.replace(network, pages=_pages(found, network.owner))
@@ -313,7 +294,6 @@ def _opened_invitation(text: str) -> OpenedInvitation:
         raise Malformed(fault)
     if bytes(SigningKey(found.seed).verify_key) != verified.invitation.key:
         raise Malformed("its secret is not the one that the owner signed")
-    web_pages = found.web_pages if isinstance(found, _ProjectText) else ()
     return OpenedInvitation(network, verified.invitation, found.invitation, found.seed, web_pages)
 
 

@@ -25,7 +25,7 @@ def assert_learns_of_removal(node):
 
 def test_a_machine_that_reaches_only_the_page_joins_and_learns_of_its_removal(lab, monkeypatch):
     owner = lab.start("--closed")
-    invitation, plain = lab.invite(owner), lab.invite(owner, "--no-page")
+    invitation, plain = lab.invite(owner), lab.invite(owner)
     owner.stop()
     set_keys(owner.data_dir, {"listen": [f"/ip4/127.0.0.1/tcp/{free_port()}"]})
     owner.start()
@@ -39,6 +39,7 @@ def test_a_machine_that_reaches_only_the_page_joins_and_learns_of_its_removal(la
     assert "the owner has removed them" in str(status(owner)["project_notices"])
 
     command("join", plain, "--agree", "--data-dir", folder := lab.prepare("plain"))
+    (folder / "invited_pages.json").unlink()  # as after an invitation by 0.5.0
     monkeypatch.setenv("https_proxy", "http://127.0.0.1:1")
     (found,) = trio.run(network.entry, CheckContext(folder, load_config(None, data_dir=folder)))
     assert "p2pfleet join LINK" in found.advice
