@@ -1,4 +1,4 @@
-"""What the commands do for the workers in a data folder, on whichever machines those run."""
+"""Apply commands to the workers in a data folder, on whichever machines those run."""
 
 from __future__ import annotations
 

@@ -12,8 +12,12 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
+from p2pfleet.adapters.store.folder_reader import FolderReader
 from p2pfleet.cli.main import cli
 from p2pfleet.config.network_file import load_network, save_network
+from p2pfleet.core.model.ids import cid_from_sha256
+from p2pfleet.core.wire.codec import decode
+from p2pfleet.core.wire.messages import Certificate
 from p2pfleet.node.workers.pool import pool_for, report_of, take_folder
 from p2pfleet.system.shared_folders import machine_name
 from tests.e2e.local import (
@@ -131,9 +135,12 @@ def test_the_publisher_has_all_that_a_worker_computed_before_its_time_was_over(
     assert lab.worker("--for", "100s").process.wait(200) == 0
     executed = report_of(lab.pool / "1").executed
     assert 0 < executed < 1500
-    wait_until(
-        "all are settled", lambda: lab.owner.client.call("job", job=job)["settled"] >= executed
-    )
+    lab.owner.stop()
+    with FolderReader(lab.folder / "owner") as owner:
+        rows = owner.store.units_among(bytes.fromhex(job), range(1500))
+        certificates = [decode(detail, Certificate, 2**20) for _, _, detail in rows if detail]
+        outputs = [owner.read(cid_from_sha256(one.digest)) for one in certificates]
+    assert len(outputs) == executed
 
 
 @pytest.mark.long

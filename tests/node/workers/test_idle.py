@@ -1,4 +1,4 @@
-"""When ``--exit-when-idle`` ends a node."""
+"""The timer of ``--exit-when-idle``."""
 
 from __future__ import annotations
 

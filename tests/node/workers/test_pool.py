@@ -1,4 +1,4 @@
-"""Which folder a worker takes, how large it is, and how it gets a model."""
+"""A worker's choice of a folder, its size, and the models that it shares."""
 
 from __future__ import annotations
 
