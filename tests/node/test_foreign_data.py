@@ -1,4 +1,4 @@
-"""What a node deletes of other publishers' jobs, and what it must keep."""
+"""A node deletes the ended jobs of other publishers, and nothing else."""
 
 from __future__ import annotations
 

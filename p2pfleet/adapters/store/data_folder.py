@@ -14,7 +14,7 @@ from pathlib import Path
 from p2pfleet.adapters.store import lease
 from p2pfleet.core.errors import ExitCode, P2pfleetError, option
 from p2pfleet.durable_file import make_folder, os_errors_explained, replace_file, replacing
-from p2pfleet.system.files import exposure, opened, restrict_command, try_lock, write_at
+from p2pfleet.system.files import exposure, opened, restrict_command, sync_file, try_lock, write_at
 from p2pfleet.system.processes import alive
 from p2pfleet.system.shared_folders import (
     NO_LOCK_SUPPORT,
@@ -137,7 +137,7 @@ def _holding(path: Path, expired: str = "", leased: bool = False) -> Iterator[No
             if not (path / _VERSION_FILE).exists():
                 replace_file(path / _VERSION_FILE, f"{_LABEL}{LAYOUT_VERSION}\n".encode("ascii"))
             if lease.token_of(path):
-                os.fsync(descriptor)  # other machines see it only then
+                sync_file(descriptor)  # other machines see it only then
         try:
             yield
         finally:

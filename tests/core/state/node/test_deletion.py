@@ -1,4 +1,4 @@
-"""When the core has a job's data deleted, and how a node that was off learns of the end."""
+"""The core's part in deleting a job's data, and in telling a returning node of the end."""
 
 from __future__ import annotations
 
