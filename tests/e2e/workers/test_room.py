@@ -146,6 +146,7 @@ class Room:
         print(f"night {number}: units by worker: {executed}")
         assert (len(executed), all(executed)) == (count, True)
         assert not any(one.jobs for one in self.reports())
+        assert [len(list(one.glob("packs/blobs/*/*/*"))) for one in self.folders()] == [1] * count
         members = self.owner("network members list")["members"]
         machines = {one["peer"]: one.get("machine") for one in members if one["how"] == "invited"}
         assert set(machines.values()) == set(names)

@@ -46,6 +46,7 @@ class Private(msgspec.Struct):
         given: By unit, the peers that received its key.
         unanswered: By peer, the units whose keys it has received without answering yet.
         answered: By peer, how many such units it has answered.
+        wanted: The units of the publisher's last Wanted.
     """
 
     chosen: dict[PeerId, bool] | None = None
@@ -56,6 +57,7 @@ class Private(msgspec.Struct):
     unanswered: dict[PeerId, dict[int, bool]] = {}
     answered: dict[PeerId, int] = {}
     delegation: Delegation = msgspec.field(default_factory=Delegation)
+    wanted: tuple[int, ...] = ()
 
     def opened(self, chosen: tuple[PeerId, ...], delegate: PeerId | None, own: bool) -> None:
         """Note what the unit table says. A volunteer that opens the job again has lost its keys."""
@@ -206,6 +208,10 @@ class Private(msgspec.Struct):
         """Whether this node counts a claim of the peer on the unit, and wants its answer."""
         if unit >= settlement.manifest.units or not counts(peer):
             return False
-        if peer not in settlement.leases.claimants(unit, now):
+        claimants = settlement.leases.claimants(unit, now)
+        if peer not in claimants:
             return False
+        readers = self.given.get(unit, {})
+        if unit in self.wanted and not any(one != peer and one in readers for one in claimants):
+            return True  # its votes may suffice, but its output is lost
         return not settlement.crowded_out(unit, peer, now, counts)

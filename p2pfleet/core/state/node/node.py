@@ -287,6 +287,8 @@ class Node(NodeState):
                 if job.publisher is not None and not job.deferred:
                     counting, cursor = counts(job, self.standing), job.frame_sync.cursor
                     wants = job.publisher.wants(job.settlement, cursor, now, counting)
+                if job.private is not None:
+                    job.private.wanted = wants
                 effects.extend(job.participants.want(job.settlement, wants, here))
                 effects.extend(job.frame_sync.periodic(job, here, now))
             if job.aggregator.calls(now) != job.aggregator.calling:

@@ -309,7 +309,10 @@ def volunteer_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
             permission = msgspec.structs.replace(permission, takes_units=False)
         keyless = job.private.keyless(volunteer.held, now)
         if keyless:
-            volunteer.rescan_at = Millis(now + PATIENCE_MS) if here else None
+            volunteer.selector.keyless.update(dict.fromkeys(keyless if here else (), True))
+            # A Wanted that crossed a vote asks for a replica that gets no key. Others are repeated.
+            outdated = not settlement.forget_wanted().isdisjoint(keyless)
+            volunteer.rescan_at = Millis(now + PATIENCE_MS) if here and not outdated else None
         given, withdrawn = volunteer.leases.give_back(settlement, keyless)
         job.write(given, now)
         effects.extend(withdrawn)

@@ -64,6 +64,7 @@ class UnitSelector(msgspec.Struct):
         refused: Units that this machine leaves to others, or has reported as failed.
         eligible_at: A cache of when the lottery admits this volunteer to each unit.
         eligible_by: The cache's key: the trust snapshot's number, and whether it is in debt.
+        keyless: Private units whose key did not come. They are tried again after all others.
     """
 
     me: PeerId
@@ -74,6 +75,7 @@ class UnitSelector(msgspec.Struct):
     refused: dict[int, bool] = {}
     eligible_at: dict[int, Millis] = {}
     eligible_by: tuple[int, bool] = (-1, False)
+    keyless: dict[int, bool] = {}
 
     def prefer(self, terms: Manifest, numbers: Iterable[int]) -> None:
         """Scan these units from now on."""
@@ -136,7 +138,8 @@ class UnitSelector(msgspec.Struct):
                 surplus = self._is_futile(settlement, number, context)
                 if surplus and context.publisher_away:  # one check will make the other votes count
                     continue
-                if surplus or (suffices and settlement.leases.claimants(number, now)):
+                overtakes = suffices and settlement.leases.claimants(number, now)
+                if surplus or overtakes or number in self.keyless:
                     futile[number] = rivals
                     continue
                 unit = settlement.units.get(number)

@@ -440,6 +440,14 @@ class Settlement(msgspec.Struct):
                     self.enter(number, "open", None, "", outcome)
         return outcome
 
+    def forget_wanted(self) -> set[int]:
+        """Undo :meth:`ask` for the units that have had no replica since, and return those."""
+        numbers = {number for number, unit in self.units.items() if unit.asked > unit.replicas}
+        for number in sorted(numbers):
+            self.units[number].asked = self.units[number].replicas
+            self.touched[number] = True
+        return numbers
+
     def look_again(self, number: int, at: Millis) -> None:
         """Schedule a new decision on the unit at ``at`` or earlier."""
         earlier = self.later.get(number)

@@ -210,6 +210,36 @@ def test_a_publisher_that_never_answers_keeps_no_unit_from_others() -> None:
     assert ms.Release(claimed) in entries(told)
 
 
+def test_a_request_that_crossed_the_last_vote_is_forgotten_when_no_key_comes() -> None:
+    bench, job = volunteering(units=4)
+    bench.wait(60)
+    bench.meet(CAROL)
+    decided = tuple(range(4))
+    bench.hear(*Poll(job).closed({who: dict.fromkeys(decided, GOOD) for who in (BOB, CAROL)}))
+    assert set(map(bench.state, decided)) == {"certified"}
+    told = bench.tell(ev.WantedReceived(PAULA, job, decided))
+    assert asked(told + bench.wait(2 * PATIENCE_MS))
+    assert asked(bench.wait(5 * PATIENCE_MS)) == []
+    assert asked(bench.tell(ev.WantedReceived(PAULA, job, (3,))) + bench.wait(5_000))
+
+
+def test_units_whose_keys_did_not_come_do_not_keep_a_volunteer_from_others() -> None:
+    bench, _ = volunteering()
+    assert set(asked(bench.wait(12 * PATIENCE_MS))) == set(range(10))
+
+
+def test_one_more_volunteer_gets_the_key_of_a_unit_whose_output_is_lost() -> None:
+    bench, job, poll = private(lease_ms=600_000)
+    told = bench.hear(*poll.closed({who: {0: GOOD} for who in (ALICE, BOB)}))
+    bench.hear(*(poll[who].says(ms.Claim((0,))) for who in (CAROL, DAVE)))
+    assert given(ask(bench, job, CAROL, 0)) == {}
+    for _ in range(12):
+        for fetch in only(ef.Fetch, told):
+            bench.tell(ev.BlobFailed(job, fetch.ref, "its voters were cancelled"))
+        told = bench.wait(1_000)
+    assert given(ask(bench, job, CAROL, 0) + ask(bench, job, DAVE, 0)) == {CAROL: (0,)}
+
+
 # ---- together --------------------------------------------------------------------------------
 
 
