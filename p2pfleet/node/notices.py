@@ -14,7 +14,7 @@ import trio
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.state.peers.roster import Roster
 from p2pfleet.core.wire.messages import Invitation
-from p2pfleet.node.data_dir import folder_option
+from p2pfleet.node.data_dir import folder_option, pool_of
 from p2pfleet.node.projects import home_of
 from p2pfleet.runtime.replies.node import IdentityView
 
@@ -60,6 +60,8 @@ def copy_remedy(folder: Path, closed: bool) -> str:
 
 def join_remedy(folder: Path) -> str:
     """Return how the node of ``folder`` uses a new invitation."""
+    if pool_of(folder):
+        return "Ask the network's owner for a new invitation, and repeat the 'join' line with it"
     return (
         "Ask the network's owner for a new invitation, then run: p2pfleet network join INVITATION"
         f"{folder_option(folder)}"

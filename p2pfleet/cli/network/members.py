@@ -73,8 +73,8 @@ def remove(output: Output, folder: Path, file: str, who: tuple[str, ...]) -> Non
 def list_(output: Output, folder: Path, file: Path | None) -> None:
     """List the members of the network in FILE (default: the data folder's).
 
-    The owner also sees the invitations that have not expired, and the machine on which each worker
-    last ran.
+    A member that has joined with an invitation is shown as 'invited'. The owner also sees the
+    machine on which each worker last ran, and the unexpired invitations, even if they are used up.
     """
     network = remembered_network(folder) if file is None else load_network(file)
     if network is None:

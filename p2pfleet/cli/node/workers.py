@@ -84,11 +84,14 @@ def show_workers(output: Output, pools: list[Path]) -> None:
         rows = []
         for folder in joined_folders(pool):
             report = report_of(folder)
-            running, ago = is_running(report), duration(max(0, time.time() - report.at_ms / 1000))
+            running = is_running(folder, report)
+            ago = duration(max(0, time.time() - report.at_ms / 1000))
             state = f"silent for {ago}" if report.state else f"stopped {ago} ago"
             state = report.state if running else state if report.at_ms else "not started yet"
             if report.at_ms and not running and report.membership != "member":
                 state += "; not admitted"
+            if report.jobs and not running:
+                state += "; may still hold a job's data"
             fields = {"folder": str(folder), "running": running, "state": state}
             document.append(msgspec.structs.asdict(report) | fields)
             rows.append((folder.name, report.machine, report.slots, report.executed, state))
@@ -131,4 +134,5 @@ def leave_pool(output: Output, pool: Path) -> int:
         finish(folder)
     for folder, expired in watch_leases(joined_folders(pool), output.note):
         finish(folder, expired)
+    order_file(pool).save(Order("auto", None))  # a pause must not hold for workers that join again
     return len(joined_folders(pool))

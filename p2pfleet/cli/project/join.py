@@ -190,7 +190,7 @@ def join(
     leave' undoes it.
 
     Other users can read a command line, so give an invitation as a file. Without LINK, the variable
-    P2PFLEET_INVITATION is used.
+    P2PFLEET_INVITATION is used. Once the node has started, Ctrl-C or SIGTERM ends it with code 0.
     """
     from p2pfleet.config.editing import set_keys
     from p2pfleet.node.abilities import with_gpu
@@ -308,7 +308,7 @@ def join(
             *([f"GPU       off; to give it too: p2pfleet work gpu on{where}"] if unasked else []),
             f"peer id   {peer}",
             f"folder    {folder}",
-            f"next      {go_on}",
+            *([] if start and not running else [f"next      {go_on}"]),
             *([f"service   p2pfleet service install{where}"] if startable else []),
         ],
     )
@@ -399,11 +399,16 @@ def _open(text: str) -> _Offer:
     if invited or text == "-" or text.lstrip().startswith(_INVITATION):
         opened = open_invitation(text, expired_too=True)
         return _Offer(opened.network, invitation=opened)
+    if is_file and not document.strip():
+        raise usage_error(f"{path[:120]} is empty.", "Copy the invitation or project.json again.")
     if path.endswith(".toml") or (not is_file and _names_a_file(path)):
         raise usage_error(
             f"{path[:120]} is no link, project.json or invitation." if is_file
             else f"there is no file {path[:120]}.",
-            suggest("Give a project's link. For a network file, run: {}", "init --network FILE"),
+            suggest(
+                "Give a project's link or an invitation's file. For a network file, run: {}",
+                "init --network FILE",
+            ),
         )  # fmt: skip
     if not is_file:
         link = parse_link(text)
@@ -434,8 +439,10 @@ def _open(text: str) -> _Offer:
 
 
 def _names_a_file(text: str) -> bool:
-    return text.startswith(("/", "./", "../", "~")) or (
-        "/" not in text and text.endswith((".json", ".txt"))
+    return (
+        text.startswith(("/", "./", "../", "~"))
+        or ("/" not in text and text.endswith((".json", ".txt")))
+        or ("://" not in text and text.rpartition(".")[2] in ("invitation", "invite", "inv"))
     )
 
 

@@ -140,6 +140,12 @@ def _removal(text: str, rows: list[Member], invitations: list[Issued]) -> Member
             f"{len(found)} members or invitations are named {text!r:.60}.",
             f"Use the id instead: {', '.join(found[:8])}",
         )
+    there = [one["peer"] for one in rows if text and one.get("machine") == text and one["admitted"]]
+    if there and not found:
+        raise usage_error(
+            f"{text!r:.60} is a machine, and workers can move between machines.",
+            f"Use the ids of those that last ran there: {' '.join(there[:8])}",
+        )
     peer = found[0] if found else text
     try:
         parse_peer(peer)

@@ -25,7 +25,8 @@ from p2pfleet.core.model.energy import Order
 from p2pfleet.core.model.network import NetworkFile, plain_name
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.node.data_dir import WORKER, WORKERS, make_folder, profile_text
-from p2pfleet.system.shared_folders import machine_name
+from p2pfleet.system.processes import alive
+from p2pfleet.system.shared_folders import holder_of, machine_name
 
 if TYPE_CHECKING:
     from p2pfleet.adapters.store import JsonFile
@@ -163,6 +164,11 @@ def _candidates(pool: Path, note: Callable[[str], None], grow: bool) -> Iterator
         yield from ((one, "") for one in fresh if one not in reports)
 
 
-def is_running(report: Report) -> bool:
-    """Whether a worker has reported lately, and not its end."""
+def is_running(folder: Path, report: Report) -> bool:
+    """Whether a worker has reported lately, and is not known to have ended."""
+    holder = holder_of(folder)
+    if holder.pid and not holder.elsewhere and not alive(holder.pid):
+        from p2pfleet.adapters.control.client import ControlClient
+
+        return ControlClient(folder).alive()  # it may be in a container with its own process ids
     return bool(report.state) and time.time() - report.at_ms / 1000 < 3 * REPORT_S

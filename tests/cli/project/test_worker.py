@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import os
+import time
 from pathlib import Path
 
 import pytest
 
 from p2pfleet.cli.node import sandbox_check
+from p2pfleet.core.model.energy import Order
+from p2pfleet.node.notices import join_remedy
+from p2pfleet.node.workers.pool import Report, order_file, report_file
 from tests.cli.conftest import document
 from tests.cli.node.test_agreement import started
 from tests.cli.node.test_machine_share import machine, used
@@ -112,3 +116,34 @@ def test_a_second_job_without_the_profile_does_not_restart_the_first(
     done = invoke("join", invitation, "--agree", "--start", "--for", "1h")
     assert done.exit_code == 1
     assert "already running" in done.stderr
+
+
+@pytest.mark.parametrize(
+    "name", ["nope.invitation", "jobs/lab.invitation", "invitation", "lab.inv"]
+)
+def test_a_missing_invitation_file_is_not_taken_for_a_website(invoke, name):
+    assert f"there is no file {name}" in invoke("join", name, "--agree").stderr
+
+
+def test_an_empty_invitation_file_is_named(invoke, tmp_path):
+    (tmp_path / "empty").write_text("\n")
+    assert "is empty" in invoke("join", tmp_path / "empty", "--agree").stderr
+
+
+def test_a_pause_ends_with_leaving(invoke, invitation, started):
+    invoke("join", invitation, "--agree", "--start", "--profile", "worker")
+    order = order_file(started[0].data_dir.parent)
+    invoke("pause")
+    assert order.load() == Order("pause", None)
+    invoke("leave")
+    assert order.load() == Order("auto", None)
+
+
+def test_status_names_a_killed_worker_that_may_hold_data(invoke, invitation, started):
+    invoke("join", invitation, "--agree", "--start", "--profile", "worker")
+    folder = started[0].data_dir
+    report_file(folder).save(Report(state="computing", jobs=1, at_ms=time.time_ns() // 10**6))
+    (folder / "lock").write_text(f"{2**22 + 1}\n")  # above every process id
+    (shown,) = document(invoke("status", "--json"))["workers"]
+    assert (shown["running"], "may still hold" in shown["state"]) == (False, True)
+    assert "repeat the 'join' line" in join_remedy(folder)

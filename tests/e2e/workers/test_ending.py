@@ -77,6 +77,8 @@ def test_a_member_outlives_its_invitation_and_a_further_worker_is_refused(lab, m
     listed = ("network", "members", "list", *lab.as_owner)
     wait_until("it is named", lambda: f"on {machine_name()}" in p2pfleet(*listed).stdout)
     assert lab.owner.client.call("names") == {}
+    by_machine = p2pfleet("network", "members", "remove", machine_name(), *lab.as_owner)
+    assert worker.client.call("status")["peer"] in by_machine.stderr.partition("is a machine")[2]
 
     second = p2pfleet(*lab.line, "--start")
     assert second.returncode == 1

@@ -240,7 +240,9 @@ class UnitQueue:
         # Forget the units first: the core may request them again as soon as it is told.
         lost = list(units)
         # A fault's reason follows its kind. It can quote the input, and a log outlasts the job.
-        logged = why if self._job.context.own or log.isEnabledFor(logging.DEBUG) else why[:1]
+        logged = why
+        if len(why) > 1 and not (self._job.context.own or log.isEnabledFor(logging.DEBUG)):
+            logged = (f"it ended with a fault of the kind '{why[0]}' (details at the level debug)",)
         for unit in lost:
             log.info("unit %d of job %s: %s", unit, self._job.id.hex()[:8], ": ".join(logged))
             self._forget(unit)
