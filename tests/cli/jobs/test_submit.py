@@ -99,6 +99,7 @@ class EmbeddedNode:
         self._app = app
         report = SimpleNamespace(backend=SimpleNamespace(in_browser=False))
         self.machine = SimpleNamespace(restarting=False, projects=list, report=report, trusted=())
+        self.machine.config, self.notices = SimpleNamespace(worker=False), None
 
     async def call(self, method: str, **params: Any) -> Any:
         await trio.lowlevel.checkpoint()
