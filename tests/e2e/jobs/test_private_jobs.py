@@ -71,7 +71,13 @@ def keys_of(data_dir: Path, manifest: Manifest) -> list[bytes]:
 
 def test_only_the_chosen_volunteers_can_read_a_private_job(net: SmallNetwork) -> None:
     *chosen, outsider = net.volunteers
+    chosen[1].client.call("pause")
     job = publish(net, quorum=2, volunteers=[one.peer for one in chosen])
+    wait_until("one has computed", lambda: chosen[0].status()["executed"])
+    # They are deleted when the job ends.
+    blobs = list(written(chosen[0].node.data_dir / "packs" / "blobs"))
+    assert len(blobs) >= 4, "model, table, inputs and an output"
+    chosen[1].client.call("resume")
     assert finished(net.owner.client, job)["state"] == "completed"
 
     folder = net.folder / "results"
@@ -108,7 +114,7 @@ def test_only_the_chosen_volunteers_can_read_a_private_job(net: SmallNetwork) ->
     for one in net.volunteers:
         recorded = b"".join(data for _, data in written(one.node.data_dir / "recording"))
         assert (b"KeysReceived" in recorded) == (one in chosen), "all that came and left is there"
-        for path, data in written(one.node.data_dir):
+        for path, data in (*blobs, *written(one.node.data_dir)):
             assert not any(secret in data for secret in hidden), f"{path} can be read"
             assert not any(key in data for key in keys), f"a key is in {path}"
     for path, data in written(net.owner.data_dir / "packs"):  # what it gives to others

@@ -251,7 +251,7 @@ def test_a_host_keeps_a_private_job_without_being_able_to_read_it(tmp_path):
         everything = b"".join(one.read_bytes() for one in host.data_dir.rglob("*") if one.is_file())
         outputs = np.load(tmp_path / "out.npz")["y"].reshape(UNITS, -1)
         for secret in (*(np.load(file)["x"] for file in files), *outputs):
-            assert secret.tobytes()[:64] not in everything
+            assert secret.tobytes()[:64] not in stored + everything
 
 
 @pytest.mark.long

@@ -240,8 +240,8 @@ class UnitQueue:
         # Forget the units first: the core may request them again as soon as it is told.
         lost = list(units)
         # A fault's reason follows its kind. It can quote the input, and a log outlasts the job.
-        logged = why
-        if len(why) > 1 and not (self._job.context.own or log.isEnabledFor(logging.DEBUG)):
+        logged, may_quote = why, len(why) > 1 and why[0] != "wall"
+        if may_quote and not (self._job.context.own or log.isEnabledFor(logging.DEBUG)):
             logged = (f"it ended with a fault of the kind '{why[0]}' (details at the level debug)",)
         for unit in lost:
             log.info("unit %d of job %s: %s", unit, self._job.id.hex()[:8], ": ".join(logged))
