@@ -19,7 +19,7 @@ pytestmark = [
 
 
 def run_released(project, old, folder):
-    for file in folder.glob("node.sqlite*"):  # it has a newer format
+    for file in [*folder.glob("node.sqlite*"), *folder.glob("packs/packs.sqlite*")]:  # too new
         file.unlink()
     main = "from p2pfleet.cli.main import main; main()"
     node = subprocess.Popen(

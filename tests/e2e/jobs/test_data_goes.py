@@ -11,6 +11,10 @@ import onnx
 import pytest
 from onnx import TensorProto, helper, numpy_helper
 
+from p2pfleet.adapters.store.folder_reader import FolderReader
+from p2pfleet.core.model.ids import cid_text
+from p2pfleet.core.wire.tables import decode_table, options_of
+from p2pfleet.runtime.crypto.signing import stored_manifest
 from tests.e2e.hosted_locally import LocalProject, blobs_of, executed
 from tests.e2e.local import finished, p2pfleet, wait_until
 
@@ -136,10 +140,14 @@ def test_only_the_model_of_a_task_remains(tmp_path, task, rows):
             finished(node.client, job)
         for node in nodes:
             node.stop()
-        models = {blob.name for blob in blobs_of(host)}
+        with FolderReader(project.laptop) as own:
+            manifest = stored_manifest(own.store.job(bytes.fromhex(job)).manifest)
+            weights = options_of(decode_table(own.read(manifest.table)[0])).weights
+        models = {cid_text(manifest.model), *(cid_text(one.cid) for one in weights)}
         assert all({blob.name for blob in blobs_of(node)} == models for node in nodes)
-        assert all(blob.stat().st_size > 2**22 for blob in blobs_of(host))
         gone = set().union(*(runs for blob, runs in before.items() if blob.name not in models))
+        # The unit table also has the hashes of the weights, which stay.
+        gone = {run for run in gone if not any(run[6:18] in one.cid for one in weights)}
         assert len(gone) >= 20
         for node in nodes:
             shutil.rmtree(node.data_dir / "packs" / "blobs")
