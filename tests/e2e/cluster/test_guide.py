@@ -140,6 +140,8 @@ def test_slurm_cancels_a_worker_of_the_array_and_no_row_is_lost(site: Site) -> N
     states = site.run("cluster", "squeue -hr -t all -o %T").split()
     assert sorted(states) == ["CANCELLED", "COMPLETED", "COMPLETED", "COMPLETED"]
     assert [one["executed"] > 0 for one in ask(site, "status")["workers"]] == [True] * 4
+    kept = site.run("cluster", f"find {folder}/packs/blobs -type f").split()
+    assert len(kept) == 1, "the cancelled worker has only the model"
     assert site.run("owner", SHELL + guide("p2pfleet network members")).count("node1") >= 4
 
 
