@@ -85,7 +85,7 @@ _MIGRATIONS = (
             members BLOB NOT NULL
         )"""
     ),
-    # Version 4. Models and orphans. What earlier versions left unpinned becomes overdue orphans.
+    # Version 4. Models and orphans. Each unpinned blob starts as an orphan whose time is over.
     statements(
         """CREATE TABLE retained (
             cid BLOB PRIMARY KEY NOT NULL,
