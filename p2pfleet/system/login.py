@@ -1,6 +1,6 @@
-"""Start a program when the user logs in: a scheduled task on Windows, a launchd agent on macOS.
+"""Start a program when the user logs in: a scheduled task, a launchd agent, or an autostart entry.
 
-Neither needs an administrator. The tools' messages are localised, so only exit codes are used.
+None needs an administrator. The tools' messages are localised, so only exit codes are used.
 """
 
 from __future__ import annotations
@@ -12,16 +12,20 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import threading
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, Protocol
-from xml.sax.saxutils import escape
+from xml.sax.saxutils import escape, unescape
+
+import platformdirs
 
 from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
+from p2pfleet.system.desktop.entry import entry_program, entry_text
 from p2pfleet.system.files import user_id
 from p2pfleet.system.local_network import responsible_apps
-from p2pfleet.system.processes import DETACHED
+from p2pfleet.system.processes import DETACHED, lower_priority
 
 NO_WINDOW: Final[dict[str, Any]] = DETACHED if sys.platform == "win32" else {}
 """Arguments of ``Popen`` for a login item's child. On macOS it stays in the item's process group,
@@ -90,6 +94,9 @@ class LoginItem(Protocol):
     def registered(self) -> bool:
         """Return whether the system has it."""
 
+    def python(self) -> Path | None:
+        """Return the interpreter of a registered item; ``None`` if its file names none."""
+
     def start(self) -> str:
         """Start it now. Return why that failed; empty on success."""
 
@@ -114,7 +121,7 @@ class ScheduledTask:
             )
         variables = {name.upper() for name in os.environ}
         for text in (program, *arguments):
-            _check_printable(text)
+            check_printable(text)
             expanded = variables.intersection(text.upper().split("%")[1:-1])
             if expanded or re.search(r"\$\(Arg\d+\)", text):
                 raise usage_error(
@@ -130,6 +137,10 @@ class ScheduledTask:
 
     def registered(self) -> bool:
         return self.file.exists() and not run_tool(self._schtasks, "/Query", "/TN", self.name)
+
+    def python(self) -> Path | None:
+        found = re.search('<Command>"(.+)"<', self.file.read_bytes().decode("utf-16", "replace"))
+        return Path(unescape(found[1])).with_name("python.exe") if found else None
 
     def start(self) -> str:
         return run_tool(self._schtasks, "/Run", "/TN", self.name)
@@ -166,14 +177,15 @@ class LaunchAgent:
     def definition(self, python: Path, arguments: Sequence[str]) -> str:
         command = [str(python), *arguments]
         for text in command:
-            _check_printable(text)
-        # No ProcessType: "Background" would confine the node to the efficiency cores.
+            check_printable(text)
         agent = {
             "Label": self.name,
             "ProgramArguments": command,
             "RunAtLoad": True,
             "KeepAlive": {"SuccessfulExit": False},
             "ExitTimeOut": 40,
+            # launchd throttles the CPU and I/O of every other type, and of an agent without one.
+            "ProcessType": "Interactive",
             "Nice": 10,
             "Umask": 0o077,
             "SoftResourceLimits": {"NumberOfFiles": 4096},
@@ -181,7 +193,7 @@ class LaunchAgent:
         if apps := responsible_apps():  # whose Local Network permission the agent uses
             agent["AssociatedBundleIdentifiers"] = apps
         if named := os.environ.get("CHROMIUM"):  # an agent does not get the shell's environment
-            _check_printable(browser := str(Path(shutil.which(named) or named).absolute()))
+            check_printable(browser := str(Path(shutil.which(named) or named).absolute()))
             agent["EnvironmentVariables"] = {"CHROMIUM": browser}
         return plistlib.dumps(agent).decode()
 
@@ -194,13 +206,73 @@ class LaunchAgent:
     def registered(self) -> bool:
         return self.file.exists()
 
+    def python(self) -> Path | None:
+        text = self.file.read_text("utf-8", "replace")
+        found = re.search(r"ProgramArguments</key>\s*<array>\s*<string>([^<]+)", text)
+        return Path(unescape(found[1])) if found else None
+
     def start(self) -> str:
-        run_tool(self._launchctl, "enable", f"{self._domain}/{self.name}")
-        return run_tool(self._launchctl, "bootstrap", self._domain, str(self.file))
+        target = f"{self._domain}/{self.name}"
+        run_tool(self._launchctl, "enable", target)
+        problem = run_tool(self._launchctl, "bootstrap", self._domain, str(self.file))
+        # An agent that has ended is still loaded, and cannot be loaded again.
+        return problem if problem and run_tool(self._launchctl, "kickstart", target) else ""
 
     def remove(self) -> None:
         run_tool(self._launchctl, "bootout", f"{self._domain}/{self.name}")  # fails if not loaded
         self.file.unlink(missing_ok=True)
+
+
+class AutostartEntry:
+    """A :class:`LoginItem` of a Linux desktop, for a user who has no systemd manager.
+
+    No manager can be asked to start it, so :meth:`start` runs its Python with ``arguments``.
+    """
+
+    name = "p2pfleet-node.desktop"
+
+    def __init__(self, arguments: Sequence[str]) -> None:
+        self.file = platformdirs.user_config_path("autostart") / self.name
+        self._arguments = arguments
+
+    def definition(self, python: Path, arguments: Sequence[str]) -> str:
+        command = [str(python), *arguments]
+        for text in command:
+            check_printable(text)
+        return entry_text(command, Name="p2pfleet node")
+
+    def register(self, definition: str) -> None:
+        self.file.parent.mkdir(parents=True, exist_ok=True)
+        self.file.write_text(definition, encoding="utf-8")
+
+    def registered(self) -> bool:
+        return os.path.exists(self.file)
+
+    def python(self) -> Path | None:
+        program = entry_program(self.file.read_text("utf-8", "replace"))
+        return Path(program) if program else None
+
+    def start(self) -> str:
+        if (python := self.python()) is None:
+            return f"{self.file} names no program"
+        try:
+            lower_priority(start_detached([str(python), *self._arguments]).pid, 10)
+        except OSError as error:
+            return str(error)
+        return ""
+
+    def remove(self) -> None:
+        self.file.unlink(missing_ok=True)
+
+
+def start_detached(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
+    """Start a program that outlives this process and its terminal. Raises :class:`OSError`."""
+    streams = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
+    child = subprocess.Popen(
+        command, cwd=Path(sys.executable).anchor, **(streams | options), **DETACHED
+    )
+    threading.Thread(target=child.wait, daemon=True).start()  # or it would remain as a zombie
+    return child
 
 
 def login_item(folder: Path) -> LoginItem | None:
@@ -231,10 +303,11 @@ def has_group(name: str) -> bool:
     return False
 
 
-def _check_printable(text: str) -> None:
+def check_printable(text: str) -> None:
+    """Raise :class:`P2pfleetError` if ``text`` could break the file that it is written into."""
     if re.search(r"[\x00-\x1f\ud800-\udfff\ufffe\uffff]", text):
         raise usage_error(
-            f"{text!r} cannot be written into a service: it contains a control character.",
+            f"{text!r} cannot be written into a service or launcher: it has a control character.",
             "Rename the folder.",
         )
 

@@ -1,11 +1,13 @@
-"""The ``service`` commands on Windows and macOS, where a login item starts the supervisor."""
+"""The service without systemd, as on Windows and macOS: a login item starts the supervisor."""
 
 from __future__ import annotations
 
 import os
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import platformdirs
 
@@ -17,8 +19,8 @@ from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.durable_file import os_errors_explained, replace_file
 from p2pfleet.node.data_dir import folder_option, make_folder
-from p2pfleet.system import local_network
-from p2pfleet.system.login import LoginItem, login_item
+from p2pfleet.system import files, local_network
+from p2pfleet.system.login import AutostartEntry, LoginItem, login_item
 
 START_S = 10.0
 
@@ -28,16 +30,18 @@ class LoginService:
 
     def __init__(self, item: LoginItem, home: Path) -> None:
         self._item, self._home, self._log = item, home, home / supervisor.LOG
+        self.name = f"the service {item.name}"
         self._about = {"file": str(item.file), "system": False}
 
-    def install(self, output: Output, config: NodeConfig, only_print: bool, agree: bool) -> None:
-        """Register the service for the node of ``config``, and start or restart it."""
+    def install(
+        self, output: Output, config: NodeConfig, only_print: bool, agree: bool
+    ) -> tuple[dict[str, Any], list[str]]:
+        """Register and start the service, and return the result for ``--json`` and a terminal."""
         item, home, folder = self._item, self._home, config.data_dir.absolute()
-        text = item.definition(Path(sys.executable), ["-P", "-m", supervisor.__name__, str(home)])
+        text = item.definition(Path(sys.executable), _arguments(home))
         document = {**self._about, "data_dir": str(folder), "unit": text}
         if only_print:
-            output.result({**document, "installed": False}, text.splitlines())
-            return
+            return {**document, "installed": False}, text.splitlines()
         if (other := supervisor.target(home)) not in (None, folder):
             raise usage_error(
                 f"The service runs the node of another data folder, {other}.",
@@ -51,13 +55,10 @@ class LoginService:
         settle_agreement(output, config, agree)
         make_folder(home)
         with os_errors_explained(home):
-            self._stop()
+            self.stop()
             item.register(text)
             replace_file(home / supervisor.TARGET, os.fsencode(folder))
-        problem = item.start()
-        if not problem and not self._becomes(running=True, within_s=START_S):
-            problem = f"it is not running after {START_S:g} s; see {self._log}"
-        if problem:
+        if problem := self._start():
             output.note(f"The service has not started ({problem}). It starts at your next login.")
         if local_network.is_restricted():
             output.note(
@@ -65,7 +66,7 @@ class LoginService:
                 "service needs that for peers and sensors on your LAN. "
                 f"The switch is in {local_network.SETTING}."
             )
-        output.result(
+        return (
             {**document, "installed": True, "at_boot": False, "running": not problem},
             [
                 f"service   {item.name}; it runs while you are logged in",
@@ -75,55 +76,98 @@ class LoginService:
             ],
         )
 
-    def uninstall(self, output: Output) -> None:
-        """Stop the node and remove the service with its log."""
+    def remove(self) -> bool:
+        """Stop the node and remove the service with its log. Return whether there was one."""
         item = self._item
         installed = item.registered() or supervisor.target(self._home) is not None
         with os_errors_explained(self._home):
-            self._stop()
+            self.stop()
             item.remove()
-            for name in (supervisor.LOG, f"{supervisor.LOG}.1"):
+            for name in (supervisor.TARGET, supervisor.LOG, f"{supervisor.LOG}.1"):
                 (self._home / name).unlink(missing_ok=True)
             if self._home.is_dir() and not any(self._home.iterdir()):
                 self._home.rmdir()
-        output.result(
-            {**self._about, "removed": installed},
-            [f"removed the service {item.name}" if installed else "no service is installed"],
-        )
+        return installed
 
-    def state(self) -> dict[str, object]:
+    def state(self) -> dict[str, Any]:
         """Return the fields of ``service status``."""
         folder = supervisor.target(self._home)
+        installed = folder is not None and self._item.registered()
+        python = self._item.python() if installed else None
         return {
             **self._about,
-            "installed": folder is not None and self._item.registered(),
-            "running": supervisor.supervising(self._home),
+            "installed": installed,
+            "running": self.running(),
             "log": str(self._log),
+            "data_dir": str(folder) if installed else None,
+            "python": python and str(python),
         }
 
-    def _stop(self) -> None:
-        (self._home / supervisor.TARGET).unlink(missing_ok=True)
-        if not self._becomes(running=False, within_s=supervisor.STOP_S + 10):
+    def running(self) -> bool:
+        """Whether the supervisor runs."""
+        return supervisor.supervising(self._home)
+
+    def start(self) -> None:
+        """Start the supervisor, unless it runs. The node is ready some seconds later."""
+        with os_errors_explained(self._home):
+            supervisor.restore_target(self._home)
+        if not self.running() and (problem := self._start()):
             raise P2pfleetError(
-                f"The service did not stop within {supervisor.STOP_S + 10:g} s.",
-                "Log out and in again, then repeat the command.",
+                f"The service has not started ({problem}).", "It starts at your next login."
             )
+
+    def stop(self) -> None:
+        """Stop the node and the supervisor, until :meth:`start` or the next login."""
+        home = self._home
+        # A supervisor ends with a node that was asked to stop, and then no file need change.
+        if self.running() and (folder := supervisor.target(home)):
+            with suppress(P2pfleetError):
+                ControlClient(folder, 2.0).call("stop")
+                self._becomes(running=False, within_s=START_S)
+        with os_errors_explained(home):
+            try:
+                if self.running():
+                    with suppress(FileNotFoundError):
+                        files.replace(home / supervisor.TARGET, home / supervisor.STOPPING)
+                if not self._becomes(running=False, within_s=supervisor.STOP_S + 10):
+                    raise P2pfleetError(
+                        f"The service did not stop within {supervisor.STOP_S + 10:g} s.",
+                        "Log out and in again, then repeat the command.",
+                    )
+            finally:
+                supervisor.restore_target(home)
+
+    def _start(self) -> str:
+        problem = self._item.start()
+        if not problem and not self._becomes(running=True, within_s=START_S):
+            problem = f"it is not running after {START_S:g} s; see {self._log}"
+        return problem
 
     def _becomes(self, *, running: bool, within_s: float) -> bool:
         until = time.monotonic() + within_s
-        while supervisor.supervising(self._home) != running:
+        while self.running() != running:
             if time.monotonic() > until:
                 return False
             time.sleep(supervisor.POLL_S / 2)
         return True
 
 
-def login_service(system: bool | None) -> LoginService | None:
-    """Return this user's service; ``None`` on Linux. Elsewhere ``--system`` is refused."""
+def _arguments(home: Path) -> list[str]:
+    return ["-P", "-m", supervisor.__name__, str(home)]
+
+
+def login_service(system: bool | None, autostart: bool = False) -> LoginService | None:
+    """Return this user's service; ``None`` if it is a systemd unit. Only that can be ``--system``.
+
+    On Linux it is an autostart entry if the user has one, or with ``autostart``.
+    """
     home = platformdirs.user_state_path("p2pfleet-service", appauthor=False)
     item = login_item(home)
     if item is not None and system:
         raise usage_error(
             "--system needs Linux with systemd.", "Omit it: the node then starts when you log in."
         )
+    if item is None and not system:
+        entry = AutostartEntry(_arguments(home))
+        item = entry if autostart or entry.registered() or supervisor.supervising(home) else None
     return None if item is None else LoginService(item, home)

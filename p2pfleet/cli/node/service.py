@@ -6,6 +6,8 @@ import os
 import shlex
 import shutil
 import sys
+import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,13 +17,21 @@ import platformdirs
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.node.agreement import settle_agreement
 from p2pfleet.cli.node.init import agree_option
-from p2pfleet.cli.node.login_service import login_service
-from p2pfleet.cli.node.systemd_unit import HEADER, STATE_FOLDER, UNIT, folder_setting, unit_text
+from p2pfleet.cli.node.login_service import LoginService, login_service
+from p2pfleet.cli.node.systemd_unit import (
+    HEADER,
+    STATE_FOLDER,
+    UNIT,
+    folder_setting,
+    unit_paths,
+    unit_text,
+)
 from p2pfleet.cli.options import located, with_output
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.node_file import DATA_DIR_VARIABLE, load_config
 from p2pfleet.config.toml_file import write_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest, usage_error
+from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.node.data_dir import DataDir, folder_option, make_folder
 from p2pfleet.system.files import user_id
 from p2pfleet.system.login import run_tool
@@ -29,14 +39,94 @@ from p2pfleet.system.processes import is_root
 
 SYSTEM_UNITS: Final = Path("/etc/systemd/system")
 BOOTED: Final = Path("/run/systemd/system")
+READY_S = 120.0
 _HOMES = ("/home", "/root")
 _PRIVATE = ("/tmp", "/var/tmp")  # noqa: S108  (a system unit has its own)
 
 _scope = click.option(
     "--system/--user", default=None,
     help="On Linux: a system unit, which needs root, or a unit of this user (default: --system "
-    "for root).",
+    "for root; all commands but install take the only unit that is installed).",
 )  # fmt: skip
+
+
+class SystemdService:
+    """The system's unit or this user's, with the methods of :class:`LoginService`."""
+
+    def __init__(self, system: bool) -> None:
+        self._system, self._file = system, _unit_file(system)
+        self.name = str(self._file)
+
+    def state(self) -> dict[str, Any]:
+        """Return the fields of ``service status``."""
+        installed, text = os.path.exists(self._file), ""
+        with suppress(OSError):
+            text = self._file.read_text(encoding="utf-8", errors="replace")
+        return {
+            "file": str(self._file),
+            "system": self._system,
+            "installed": installed,
+            "running": installed and self.running(),
+            "log": journal(self._system),
+            **unit_paths(text),
+        }
+
+    def running(self) -> bool:
+        """Whether the unit is active."""
+        return not _run("systemctl", _flag(self._system), "is-active", UNIT)
+
+    def start(self) -> None:
+        """Start the unit, unless it runs. The node is ready some seconds later."""
+        _check_privileges(self._system)
+        _systemctl(self._system, "start", UNIT)
+
+    def stop(self) -> None:
+        """Stop the unit, until :meth:`start` or the next boot."""
+        _check_privileges(self._system)
+        _systemctl(self._system, "stop", UNIT)
+
+    def remove(self) -> bool:
+        """Stop the node and remove the unit. Return whether there was one."""
+        if installed := self._file.exists():
+            _check_privileges(self._system)
+            _own_unit(self._file)
+            _systemctl(self._system, "disable", "--now", UNIT)
+            with os_errors_explained(self._file):
+                self._file.unlink()
+            _systemctl(self._system, "daemon-reload")
+        return installed
+
+
+Service = LoginService | SystemdService
+
+
+def installed_services() -> list[Service]:
+    """Return this user's service and the system's, as far as they are installed."""
+    found: list[Service | None] = [SystemdService(False), SystemdService(True)]
+    with suppress(P2pfleetError):  # root has none on macOS
+        found.insert(0, login_service(None))
+    return [one for one in found if one and one.state()["installed"]]
+
+
+def service_of(folder: Path) -> Service | None:
+    """Return the installed service that runs the node of a data folder."""
+    for one in installed_services():
+        named = one.state()["data_dir"]
+        if named and os.path.realpath(named) == os.path.realpath(folder):
+            return one
+    return None
+
+
+def wait_until_ready(chosen: Service) -> None:
+    """Wait until the node of a started service answers. Raises :class:`P2pfleetError`."""
+    state, until = chosen.state(), time.monotonic() + READY_S
+    advice = f"Its log says why: {state['log']}"
+    while state["data_dir"] and not ControlClient(Path(state["data_dir"]), 5.0).alive():
+        if not chosen.running():
+            raise P2pfleetError("The service's node ended right after its start.", advice)
+        if time.monotonic() > until:
+            raise P2pfleetError(f"The service's node is not ready after {READY_S:g} s.", advice)
+        time.sleep(0.3)
 
 
 @click.group()
@@ -66,7 +156,7 @@ def install(
 
     if login := login_service(system):
         config = load_config(None, data_dir=place.folder, read_sections=read_sources)
-        login.install(output, config, only_print, agree)
+        output.result(*login.install(output, config, only_print, agree))
         return
     output.result(*install_unit(output, place, system, only_print, agree))
 
@@ -150,21 +240,45 @@ def check_host(folder: Path) -> None:
 @with_output
 def uninstall(output: Output, system: bool | None) -> None:
     """Stop the service and remove it. The data folder is kept."""
-    if login := login_service(system):
-        login.uninstall(output)
-        return
-    system = _is_system(system)
-    file = _unit_file(system)
-    installed = file.exists()
-    if installed:
-        _check_privileges(system)
-        _own_unit(file)
-        _systemctl(system, "disable", "--now", UNIT)
-        file.unlink()
-        _systemctl(system, "daemon-reload")
+    chosen = _chosen(system)
+    state, removed = chosen.state(), chosen.remove()
     output.result(
-        {"file": str(file), "system": system, "removed": installed},
-        [f"removed {file}" if installed else f"there is no {file}"],
+        {"file": state["file"], "system": state["system"], "removed": removed},
+        [f"removed {chosen.name}" if removed else "no service is installed"],
+    )
+
+
+@service.command(epilog=exit_codes())
+@_scope
+@with_output
+def start(output: Output, system: bool | None) -> None:
+    """Start the installed service, and wait until its node is ready."""
+    chosen = _installed(system)
+    folder = chosen.state()["data_dir"]
+    if folder and not chosen.running() and ControlClient(Path(folder)).alive():
+        raise usage_error(
+            f"A node is already running in {folder}, outside the service.",
+            "Stop it with Ctrl-C, then run this command again.",
+        )
+    chosen.start()
+    wait_until_ready(chosen)
+    output.result(chosen.state(), ["service   running"])
+
+
+@service.command(epilog=exit_codes())
+@_scope
+@with_output
+def stop(output: Output, system: bool | None) -> None:
+    """Stop the service's node, which first hands its units back.
+
+    The service stays installed, and starts again at the next boot or login. To stop computing for
+    longer, use 'p2pfleet pause'.
+    """
+    chosen = _installed(system)
+    chosen.stop()
+    output.result(
+        chosen.state(),
+        ["service   stopped until the next boot or login, or: p2pfleet service start"],
     )
 
 
@@ -173,24 +287,30 @@ def uninstall(output: Output, system: bool | None) -> None:
 @with_output
 def status(output: Output, system: bool | None) -> None:
     """Show whether the service is installed and running, and where its log is."""
-    if login := login_service(system):
-        state = login.state()
-    else:
-        system = _is_system(system)
-        file = _unit_file(system)
-        state = {
-            "file": str(file),
-            "system": system,
-            "installed": file.exists(),
-            "running": file.exists() and not _run("systemctl", _flag(system), "is-active", UNIT),
-            "log": journal(system),
-        }
+    state = _chosen(system).state()
     if state["installed"]:
-        how = "running" if state["running"] else "not running. To start it, install it again."
+        how = "running" if state["running"] else "not running. To start it: p2pfleet service start"
         lines = [f"service   {how}", f"log       {state['log']}"]
     else:
         lines = ["service   not installed. To install it: p2pfleet service install"]
     output.result(state, lines)
+
+
+def _chosen(system: bool | None) -> Service:
+    if login := login_service(system):
+        return login
+    units = [one for one in (False, True) if os.path.exists(_unit_file(one))]
+    return SystemdService(units[0] if system is None and len(units) == 1 else _is_system(system))
+
+
+def _installed(system: bool | None) -> Service:
+    chosen = _chosen(system)
+    if not chosen.state()["installed"]:
+        raise usage_error(
+            "No service is installed.",
+            "To install one: p2pfleet service install   A node in a terminal stops with Ctrl-C.",
+        )
+    return chosen
 
 
 def _is_system(chosen: bool | None) -> bool:

@@ -1,10 +1,10 @@
-"""Keep a node running for the service on Windows and macOS, as systemd does on Linux.
+"""Keep a node running for the service where there is no systemd to do so.
 
 Task Scheduler does not restart a program that exits with an error, keeps no output, and stops a
 program only by killing it. launchd cannot tell a crash from a wrong configuration, and never trims
 a log. So both start this module, with the service's folder as its argument.
 
-It runs the node of the data folder that ``TARGET`` names, until that file is deleted.
+It runs the node of the data folder that ``TARGET`` names, until that file is gone.
 """
 
 from __future__ import annotations
@@ -28,6 +28,8 @@ from p2pfleet.system import files, processes
 from p2pfleet.system.login import NO_WINDOW
 
 TARGET: Final = "data-folder.txt"
+STOPPING: Final = "data-folder.stopping"
+"""The name of ``TARGET`` while ``service stop`` waits for the supervisor."""
 LOG: Final = "service.log"
 POLL_S, RESTART_S, STOP_S = 0.5, 10.0, 30.0
 _FINAL = (ExitCode.OK, ExitCode.USAGE, ExitCode.DAMAGED)
@@ -38,10 +40,16 @@ log = logging.getLogger("p2pfleet.service")
 
 def target(home: Path) -> Path | None:
     """Return the data folder that the service in ``home`` is to run; ``None`` if there is none."""
-    try:
-        return Path(os.fsdecode((home / TARGET).read_bytes()))
-    except FileNotFoundError:
-        return None
+    for name in (TARGET, STOPPING):
+        with suppress(FileNotFoundError):
+            return Path(os.fsdecode((home / name).read_bytes()))
+    return None
+
+
+def restore_target(home: Path) -> None:
+    """Undo the renaming by ``service stop``, which may have been killed meanwhile."""
+    with suppress(FileNotFoundError):
+        files.replace(home / STOPPING, home / TARGET)
 
 
 def supervising(home: Path) -> bool:
@@ -121,6 +129,7 @@ def main(home: Path) -> None:
             time.sleep(POLL_S / 5)
         else:
             return
+        restore_target(home)
         if (folder := target(home)) is None:
             return
         log.addHandler(LogFile(home / LOG))

@@ -91,6 +91,19 @@ def folder_setting(folder: Path) -> str:
     return _quoted(f"{DATA_DIR_VARIABLE}={folder}")
 
 
+def unit_paths(text: str) -> dict[str, str | None]:
+    """Return the ``data_dir`` and the ``python`` of a unit that :func:`unit_text` made."""
+
+    def after(start: str) -> str | None:
+        found = re.search(rf'(?m)^{start}((?:\\.|[^"\\])*)"', text)
+        return re.sub(r"\\(.)", r"\1", found[1]).replace("%%", "%") if found else None
+
+    return {
+        "data_dir": after(f'Environment="{DATA_DIR_VARIABLE}='),
+        "python": after('ExecStart="'),
+    }
+
+
 def _quoted(text: str) -> str:
     if not text.isprintable():
         raise usage_error(

@@ -12,6 +12,7 @@ import pytest
 
 from p2pfleet.cli.node import login_service, supervisor
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.system import files
 from p2pfleet.system.login import LaunchAgent, ScheduledTask
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import serving
@@ -55,16 +56,48 @@ def test_an_agent_is_installed_and_removed(
     assert (document(result)["running"], "has not started" in result.stderr) == (False, True)
     stored = plistlib.loads(agent.file.read_bytes())
     assert stored["ProgramArguments"] == [sys.executable, "-P", "-m", supervisor.__name__, str(own)]
+    assert (stored["ProcessType"], stored["Nice"]) == ("Interactive", 10)
     assert supervisor.target(own) == home
     assert tool.with_suffix(".calls").read_text().splitlines() == [
         "bootout gui/501/p2pfleet.node",
         "enable gui/501/p2pfleet.node",
         f"bootstrap gui/501 {agent.file}",
     ]
-    assert document(invoke("service", "status", "--json"))["installed"]
+    state = document(invoke("service", "status", "--json"))
+    assert (state["installed"], state["data_dir"], state["python"]) == (
+        True,
+        str(home),
+        sys.executable,
+    )
     assert document(invoke("service", "uninstall", "--json"))["removed"]
     assert (agent.file.exists(), own.exists(), home.exists()) == (False, False, True)
     assert "not installed" in invoke("service", "status").stdout
+
+
+def test_an_agent_that_is_still_loaded_is_started_again(agent: LaunchAgent, tool: Path) -> None:
+    tool.write_text(TOOL + '[ "$1" != bootstrap ]')
+    assert agent.start() == ""
+    assert tool.with_suffix(".calls").read_text().endswith("kickstart gui/501/p2pfleet.node\n")
+
+
+def test_a_service_whose_node_keeps_failing_stops_and_stays_installed(
+    invoke: Invoke, agent: LaunchAgent, home: Path, tmp_path: Path
+) -> None:
+    own, began = tmp_path / ODD / "p2pfleet-service", threading.Event()
+    invoke("service", "install", "--agree")
+
+    def supervise() -> None:
+        with files.locked(own):
+            began.set()
+            supervisor.Supervisor(own, home, ["false"]).run()
+
+    threading.Thread(target=supervise, daemon=True).start()
+    assert began.wait(30)
+    state = document(invoke("service", "stop", "--json"))
+    assert (state["installed"], state["running"]) == (True, False)
+    (own / supervisor.TARGET).rename(own / supervisor.STOPPING)  # as if 'stop' had been killed
+    assert "has not started" in invoke("service", "start").stderr
+    assert [one.name for one in own.iterdir()] == [supervisor.TARGET]
 
 
 def test_an_agent_gets_the_browser_that_the_shell_names(
@@ -102,6 +135,7 @@ def test_a_task_keeps_its_paths_and_overrides_the_schedulers_limits(
     root = ElementTree.parse(task.file).getroot()
     values = {one.tag.partition("}")[2]: one.text for one in root.iter()}
     assert values["Command"] == f'"{python.with_name("pythonw.exe")}"'
+    assert task.python() == python.with_name("python.exe")
     assert values["Arguments"] == f'-m "{ODD}"'
     assert values["ExecutionTimeLimit"] == "PT0S"
     assert values["DisallowStartIfOnBatteries"] == values["StopIfGoingOnBatteries"] == "false"

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from p2pfleet.cli.node import service
-from p2pfleet.cli.node.systemd_unit import STATE_FOLDER, unit_text
+from p2pfleet.cli.node.systemd_unit import STATE_FOLDER, unit_paths, unit_text
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import P2pfleetError
 from tests.cli.conftest import Invoke, document
@@ -69,6 +69,28 @@ def test_a_user_unit_is_written_started_and_removed(
     assert document(invoke("service", "uninstall", "--user", "--json"))["removed"]
     assert "systemctl --user disable --now p2pfleet.service" in calls.read_text()
     assert (unit.exists(), (home / "identity.key").exists()) == (False, True)
+
+
+def test_a_unit_is_stopped_and_started_and_a_node_that_ends_at_once_is_reported(
+    invoke: Invoke, calls: Path, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for verb in ("start", "stop"):
+        assert "No service is installed" in invoke("service", verb).stderr
+    invoke("service", "install", "--user", "--agree")
+    state = document(invoke("service", "stop", "--json"))
+    assert (state["installed"], state["data_dir"], state["python"]) == (
+        True,
+        str(home),
+        sys.executable,
+    )
+    assert "systemctl --user stop p2pfleet.service" in calls.read_text()
+    failed = invoke("service", "start")
+    assert (failed.exit_code, "journalctl --user-unit" in failed.stderr) == (1, True)
+    assert "systemctl --user start p2pfleet.service" in calls.read_text()
+    with serving(home):
+        assert "outside the service" in invoke("service", "start").stderr
+        monkeypatch.setenv("FAILS", "nothing")
+        assert document(invoke("service", "start", "--json"))["running"]
 
 
 def test_a_system_unit_runs_as_the_folders_owner_and_never_as_root(
@@ -143,6 +165,7 @@ def test_systemd_accepts_the_unit_and_reads_an_odd_folder_name_as_it_is(
             capture_output=True, text=True, timeout=120, check=False,
         )  # fmt: skip
 
+    assert unit_paths(file.read_text()) == {"data_dir": str(folder), "python": sys.executable}
     done = verify()
     assert (done.returncode, done.stdout + done.stderr) == (0, "")
     parsed = [line.strip() for line in verify(SYSTEMD_LOG_LEVEL="debug").stdout.splitlines()]

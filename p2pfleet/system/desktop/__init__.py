@@ -1,0 +1,1 @@
+"""Integration with the user's desktop."""

@@ -1,0 +1,22 @@
+"""Write and read the files of freedesktop.org's Desktop Entry Specification."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+
+def entry_text(command: Sequence[str], **keys: str) -> str:
+    """Return the entry of an application without a terminal. No value may have a line break."""
+    words = (re.sub(r'(["`$\\])', r"\\\1", word).replace("%", "%%") for word in command)
+    # GLib looks for the program before it replaces "%%", and hides an entry that has none.
+    line = ("env " if "%" in command[0] else "") + " ".join(f'"{word}"' for word in words)
+    keys = {"Type": "Application", **keys, "Exec": line, "Terminal": "false"}
+    lines = "".join(f"{key}={value}\n" for key, value in keys.items())
+    return "[Desktop Entry]\n" + lines.replace("\\", "\\\\")
+
+
+def entry_program(text: str) -> str | None:
+    """Return the first word of the command that :func:`entry_text` was given."""
+    found = re.search(r'(?m)^Exec=(?:env )?"((?:\\.|[^"\\])*)"', text.replace("\\\\", "\\"))
+    return re.sub(r"\\(.)", r"\1", found[1]).replace("%%", "%") if found else None
