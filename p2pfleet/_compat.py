@@ -26,7 +26,9 @@ RENAMED = {"JobLock": "JobCipher", "OwnModel": "LocalModel", "UnitLock": "UnitCi
 class OldPaths:
     """Finder and loader of the modules in ``MOVED``."""
 
-    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+    def find_spec(
+        self, name: str, path: object = None, target: object = None
+    ) -> "ModuleSpec | None":
         if name not in MOVED:
             return None
         # An empty search path: an old package must not load a second copy of a new module.

@@ -17,9 +17,10 @@ from typing import Any, NoReturn
 
 import click
 
-from p2pfleet import __version__, system
+from p2pfleet import system
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
+from p2pfleet.installation.build import described
 from p2pfleet.system.console import arguments, escape_unprintable_output
 from p2pfleet.system.files import ensure_home
 
@@ -226,12 +227,21 @@ def _report_bug(leaf: BaseException, error: BaseException, output: Output) -> in
     return ExitCode.FAILED
 
 
+def _show_version(context: click.Context, _: click.Parameter, asked: bool) -> None:
+    if asked and not context.resilient_parsing:
+        click.echo(f"p2pfleet, version {described()}")
+        context.exit()
+
+
 @click.group(
     cls=Commands,
     epilog=exit_codes(*ExitCode),
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
-@click.version_option(__version__, prog_name="p2pfleet")
+@click.option(
+    "--version", is_flag=True, is_eager=True, expose_value=False, callback=_show_version,
+    help="Show the version and the build id, and exit.",
+)  # fmt: skip
 def cli() -> None:
     """Peer-to-peer volunteer computing for ONNX models.
 

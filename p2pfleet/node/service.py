@@ -28,6 +28,7 @@ from p2pfleet.core.model.ids import JobId, PeerId, parse_peer, peer_text
 from p2pfleet.core.rules.consent import STRANGERS_GRADES
 from p2pfleet.core.state.job.job import REMOVED
 from p2pfleet.energy.usage import DAYS_MAX, ledger_view
+from p2pfleet.installation.build import build_id
 from p2pfleet.node.figures.service import FiguresService
 from p2pfleet.node.job_service import JobService
 from p2pfleet.node.machine import Machine
@@ -85,6 +86,7 @@ class Ping(msgspec.Struct, frozen=True):
     pid: int
     version: str
     disk_trouble: str = ""
+    build: str = ""
 
 
 @dataclass(kw_only=True)
@@ -107,12 +109,15 @@ class NodeService:
     keeper: ProjectKeeper
     figures: FiguresService
     started: float = field(default_factory=time.monotonic)
+    build: str = field(default_factory=build_id)
 
     @rpc
     async def ping(self) -> Ping:
         """Identify the node, its process and its release, and say if its disk takes no writes."""
         driver = self.driver
-        return Ping(peer_text(driver.node.me), os.getpid(), __version__, driver.disk_trouble)
+        return Ping(
+            peer_text(driver.node.me), os.getpid(), __version__, driver.disk_trouble, self.build
+        )
 
     @rpc
     async def status(self) -> Status:
@@ -142,6 +147,7 @@ class NodeService:
             "display_name": node.display_name,
             "identity": self.notices.identity(),
             "version": __version__,
+            "build": self.build,
             "upgrade": upgrade_reason(node),
             "clock": {"ahead_ms": node.skew.ahead_ms, "warning": node.skew.warning},
             "addresses": list(self.network.addresses),

@@ -19,6 +19,7 @@ from p2pfleet.adapters.control import server
 from p2pfleet.adapters.control.socket_path import SOCKET_NAME
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
+from p2pfleet.installation.build import build_id
 from p2pfleet.system.channel import short_path
 
 NETWORK = NetworkFile(NetworkParameters("testnet-fake", testnet=True))
@@ -105,7 +106,7 @@ class FakeNode:
         self.data_dir = data_dir
         self.requests: list[tuple[str, dict[str, Any]]] = []
         self.answers: dict[str, Answer] = {
-            "ping": lambda _: {"peer": PEER, "pid": 1, "version": __version__},
+            "ping": lambda _: {"peer": PEER, "pid": 1, "version": __version__, "build": build_id()},
             "status": lambda _: self.status(),
             "peers": lambda _: [
                 {
@@ -153,7 +154,8 @@ class FakeNode:
                 "name": "testnet-fake", "id": NETWORK.id.hex(), "closed": False, "member": True,
                 "outside": "", "refused": {},
             },
-            "version": __version__, "addresses": [f"/ip4/127.0.0.1/tcp/1/p2p/{PEER}"],
+            "version": __version__, "build": build_id(),
+            "addresses": [f"/ip4/127.0.0.1/tcp/1/p2p/{PEER}"],
             "told": [f"/ip4/127.0.0.1/tcp/1/p2p/{PEER}"],
             "roles": ["volunteer"], "slots": 1, "paused": False, "reason": "", "resumes_ms": None,
             "peers": 4, "jobs": {"active": 1}, "executed": 7, "sandbox": SANDBOX,

@@ -15,6 +15,7 @@ from p2pfleet.adapters.control import client
 from p2pfleet.adapters.control.server import serve_control
 from p2pfleet.adapters.control.socket_path import SOCKET_NAME
 from p2pfleet.core.errors import ExitCode
+from p2pfleet.installation.build import build_id
 from p2pfleet.system.channel import short_path
 
 COMMANDS = [
@@ -59,7 +60,7 @@ def test_a_long_request_is_waited_for_while_the_node_answers_others(tmp_path, mo
 
     async def ping(_):
         pings.release()
-        return {"version": __version__}
+        return {"version": __version__, "build": build_id()}
 
     async def slow(_):
         for _ in range(4):

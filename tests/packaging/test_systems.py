@@ -34,8 +34,10 @@ def matches(pattern, exempt):
 
 
 def test_no_other_package_tests_the_platform():
-    # What runs inside the sandbox can import nothing of ours.
-    assert matches(PLATFORM_TEST, lambda name: "/sandbox/inside/" in name) == []
+    # The installer, and what runs inside the sandbox, can import nothing else of ours.
+    assert (
+        matches(PLATFORM_TEST, re.compile("/sandbox/inside/|^p2pfleet/installation/").search) == []
+    )
 
 
 def test_portable_code_makes_no_call_that_means_something_else_on_windows():

@@ -8,7 +8,6 @@ from typing import Any
 
 import msgspec
 
-from p2pfleet import __version__
 from p2pfleet.adapters.control.socket_path import MAX_LINE_BYTES, SOCKET_NAME
 from p2pfleet.core.errors import (
     Advice,
@@ -18,6 +17,7 @@ from p2pfleet.core.errors import (
     usage_error,
     uses_keywords,
 )
+from p2pfleet.installation.build import described
 from p2pfleet.system import channel
 from p2pfleet.system.clocks import awake_s
 from p2pfleet.system.console import quote
@@ -50,7 +50,7 @@ STABLE_METHODS = (
     "work",
 )
 """Methods that mean the same in every release, so an owner can control a node before upgrading it.
-Their replies may gain fields. Any other method is sent only to a node of this release."""
+Their replies may gain fields. Any other method is sent only to a node of this build."""
 _OWNERS_METHODS = (*STABLE_METHODS, "configure", "project_ban", "project_unban", "share")
 RESTART = (
     "Restart the node with this installation: stop 'p2pfleet run' and start it again, or restart "
@@ -125,11 +125,10 @@ class ControlClient:
             ) from error
 
     def _check_release(self, ping: dict[str, Any]) -> None:
-        version = ping.get("version", "0.2.0 or earlier")
-        if version != __version__:
+        if described(ping) != described():
             raise usage_error(
-                f"The node in {self._data_dir} runs p2pfleet {version} and cannot serve this "
-                f"request from p2pfleet {__version__}.",
+                f"The node in {self._data_dir} runs p2pfleet {described(ping)} and cannot serve "
+                f"this request from p2pfleet {described()}.",
                 RESTART,
             )
 

@@ -7,12 +7,12 @@ import re
 from importlib.metadata import PackageNotFoundError, requires, version
 from pathlib import Path
 
-from p2pfleet import __version__
 from p2pfleet.adapters.control.client import RESTART
 from p2pfleet.cli.doctor.finding import CheckContext, Finding
 from p2pfleet.cli.node.agreement import may_start
 from p2pfleet.core.errors import P2pfleetError, suggest
 from p2pfleet.core.rules.consent import version_at_least
+from p2pfleet.installation.build import described
 from p2pfleet.system import files
 from p2pfleet.system.console import quote
 from p2pfleet.system.processes import is_root
@@ -41,12 +41,12 @@ def versions(context: CheckContext) -> list[Finding]:
         found.append(Finding("versions", "warning", seen, "Reinstall p2pfleet."))
     if status is not None and status.get("upgrade"):
         found.append(Finding("versions", "warning", status["upgrade"], "Upgrade p2pfleet."))
-    if status is not None and status["version"] != __version__:
-        seen = f"the running node is p2pfleet {status['version']}, but {__version__} is installed"
+    if status is not None and described(status) != described():
+        seen = f"the running node is p2pfleet {described(status)}, but {described()} is installed"
         found.append(Finding("versions", "warning", seen, RESTART))
     seen = ", ".join(f"{name} {installed}" for name, installed in have.items())
     python = platform.python_version()
-    return found or [Finding("versions", "ok", f"p2pfleet {__version__}, {seen}, Python {python}")]
+    return found or [Finding("versions", "ok", f"p2pfleet {described()}, {seen}, Python {python}")]
 
 
 def agreement(context: CheckContext) -> list[Finding]:

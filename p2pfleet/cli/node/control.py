@@ -7,7 +7,6 @@ from pathlib import Path
 
 import click
 
-from p2pfleet import __version__
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.node.abilities import ability_lines
 from p2pfleet.cli.node.workers import mention_workers, order_workers, selected_pools, show_workers
@@ -15,6 +14,7 @@ from p2pfleet.cli.options import located, parse_duration
 from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import Advice, ExitCode, Malformed, find_commands, suggest, usage_error
 from p2pfleet.core.model.ids import PeerId, parse_peer
+from p2pfleet.installation.build import described
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.runtime.replies.energy import FINISH, PAUSE, RESUME
 from p2pfleet.runtime.replies.node import MEASURING, MORE_DISK, STATUS, Grants, WorkedJob
@@ -112,8 +112,8 @@ def status(output: Output, place: DataDir) -> None:
         lines.insert(3, "to do     run 'p2pfleet doctor' to see which sensor data is missing")
     if "state" in found and (setting := found["state"]["setting"]) and MORE_DISK not in state:
         lines.insert(3, f"{'setting':<10}{setting}; change it with 'p2pfleet ui'")
-    if found["version"] != __version__:
-        lines.insert(2, f"{'restart':<10}restart the node to use job commands of {__version__}")
+    if described(found) != described():
+        lines.insert(2, f"{'restart':<10}restart the node to use job commands of {described()}")
     lines += [
         f"{'places':<10}{one['taken']:,} of {one['places']:,} taken at {one['page']}"
         for one in found.get("host_places", [])

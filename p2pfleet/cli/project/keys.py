@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 import click
 from msgspec.structs import replace
 
-from p2pfleet import __version__
 from p2pfleet.adapters.control.client import RESTART, ControlClient
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.node.init import agree_option, finish_setup, note_upnp
@@ -30,6 +29,7 @@ from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.core.rules.hosts import hosts_in
 from p2pfleet.core.state.peers.succession import appointed
 from p2pfleet.core.wire.messages import SEQUENCE_MAX, MemberEntry
+from p2pfleet.installation.build import described
 from p2pfleet.node import projects
 from p2pfleet.node.data_dir import DataDir, folder_option, is_on, remembered_network, set_up
 from p2pfleet.node.owner import description, hosting, hosts
@@ -309,7 +309,7 @@ def _seen(output: Output, folder: Path, place: Link, recovery: Recovery) -> list
 def _running(folder: Path) -> bool:
     """Whether the folder's node runs. Raises :class:`P2pfleetError` for one of another release."""
     client = ControlClient(folder)
-    if (alive := client.alive()) and STATUS.call_sync(client)["version"] != __version__:
+    if (alive := client.alive()) and described(STATUS.call_sync(client)) != described():
         raise usage_error(f"The node in {folder} runs another release. {_UNCHANGED}", RESTART)
     return alive
 

@@ -206,6 +206,7 @@ class Status(TypedDict):
     display_name: NotRequired[str]
     identity: NotRequired[IdentityView]
     version: str
+    build: NotRequired[str]
     upgrade: str
     clock: ClockView
     addresses: list[str]

@@ -19,12 +19,11 @@ from pathlib import Path
 from typing import Final
 
 from p2pfleet.core.errors import P2pfleetError, suggest
+from p2pfleet.installation.build import PACKAGE, data_root, package_files
 
 ARCHIVE_FILE: Final = "p2pfleet.zip"
 ARCHIVE_MAX_BYTES: Final = 8 * 2**20
 MARK: Final = b"Packed by p2pfleet for a project's page."
-_PACKAGE: Final = Path(__file__).resolve().parents[2]
-_SUFFIXES: Final = (".py", ".pyi", ".typed", ".js", ".ts", ".css", ".html", ".svg", ".txt", ".opus")
 
 
 @dataclass(frozen=True)
@@ -38,7 +37,7 @@ class Archive:
 @functools.cache
 def own_archive() -> Archive:
     """Return the archive of the running copy. Raises :class:`P2pfleetError`."""
-    return pack(_PACKAGE)
+    return pack(PACKAGE)
 
 
 def pack(package: Path) -> Archive:
@@ -47,7 +46,7 @@ def pack(package: Path) -> Archive:
     Raises:
         P2pfleetError: A file is missing, or the archive is too large.
     """
-    root = package / "_data" if (package / "_data").is_dir() else package.parent
+    root = data_root(package)
     packed = io.BytesIO()
     try:
         listed = (package / "ui" / "public" / "archive.txt").read_text("utf-8").split()
@@ -71,14 +70,12 @@ def pack(package: Path) -> Archive:
 
 
 def _package_files(package: Path) -> list[str]:
-    known, names = _known_files(package.parent), []
-    for folder, inner, files in os.walk(package):
-        inner[:] = [name for name in inner if not name.startswith((".", "_"))]
-        for path in (Path(folder, name) for name in files if name.endswith(_SUFFIXES)):
-            name = path.relative_to(package.parent).as_posix()
-            if name in known or not (known or path.is_symlink() or path.name.startswith(".")):
-                names.append(name)
-    return names
+    known = _known_files(package.parent)
+    return [
+        name
+        for name, path in package_files(package)
+        if name in known or not (known or os.path.islink(path))
+    ]
 
 
 def _known_files(root: Path) -> set[str]:

@@ -15,6 +15,7 @@ from p2pfleet.adapters.control.client import STABLE_METHODS, ControlClient
 from p2pfleet.adapters.control.server import serve_control
 from p2pfleet.adapters.control.socket_path import SOCKET_NAME
 from p2pfleet.core.errors import ExitCode, P2pfleetError, for_caller, option
+from p2pfleet.installation.build import build_id
 from p2pfleet.system.channel import short_path
 from tests.cli.fake_node import JOB, PEER, serving
 
@@ -72,7 +73,7 @@ def test_only_stop_succeeds_when_the_node_ends_before_its_reply(tmp_path: Path) 
 
 def test_errors_name_options_as_the_caller_writes_them(tmp_path: Path) -> None:
     async def ping(_: Any) -> dict[str, str]:
-        return {"version": __version__}
+        return {"version": __version__, "build": build_id()}
 
     async def spell(_: Any) -> str:
         return option("cpu_s", 9)

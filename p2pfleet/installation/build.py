@@ -1,0 +1,60 @@
+"""Identify a copy of p2pfleet by its version and by a hash of its code and pinned dependencies."""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+
+from p2pfleet import __version__
+
+PACKAGE = Path(__file__).resolve().parents[1]
+RECORDED = "_data/build-id.txt"
+"""The installer writes it into the package, so that a command need not read every file."""
+_SUFFIXES = (".py", ".pyi", ".typed", ".js", ".ts", ".css", ".html", ".svg", ".txt", ".opus")
+
+
+@functools.lru_cache(maxsize=1)
+def build_id() -> str:
+    """Return this copy's build id. A node asks at its start, before its files can change."""
+    with suppress(OSError):
+        return (PACKAGE / RECORDED).read_text("ascii")
+    return build_of(PACKAGE)
+
+
+def build_of(package: Path) -> str:
+    """Return 12 hexadecimal digits, which are the same for a clone and for its installation."""
+    files = dict(package_files(package))
+    files["pins"] = str(data_root(package) / "requirements" / "release.txt")
+    digest = hashlib.sha256()
+    for name in sorted(files):
+        with suppress(FileNotFoundError), open(files[name], "rb", buffering=0) as file:
+            content = file.read()
+            digest.update(b"%s %d %s" % (os.fsencode(name), len(content), content))
+    return digest.hexdigest()[:12]
+
+
+def package_files(package: Path) -> Iterator[tuple[str, str]]:
+    """Yield the relative name, with forward slashes, and the path of each source file."""
+    for folder, inner, names in os.walk(package):
+        inner[:] = [name for name in inner if not name.startswith((".", "_"))]
+        relative = Path(folder).relative_to(package.parent).as_posix()
+        for name in names:
+            if name.endswith(_SUFFIXES) and not name.startswith("."):
+                yield f"{relative}/{name}", os.path.join(folder, name)
+
+
+def data_root(package: Path) -> Path:
+    """Return the folder with ``install.py`` and ``requirements``. A wheel has it in the package."""
+    return package / "_data" if (package / "_data").is_dir() else package.parent
+
+
+def described(other: Mapping[str, object] | None = None) -> str:
+    """Return ``VERSION (build ID)`` of this copy, or from a reply such as ``ping``."""
+    if other is None:
+        other = {"version": __version__, "build": build_id()}
+    version = other.get("version", "0.2.0 or earlier")
+    return f"{version} (build {other['build']})" if other.get("build") else str(version)
