@@ -36,5 +36,5 @@ def __getattr__(name: str) -> object:
     return getattr(importlib.import_module(module), name)
 
 
-def __dir__() -> list[str]:
+def __dir__() -> "list[str]":  # quoted for install.py, which runs on Python 3.8
     return sorted({*globals(), *_API})

@@ -63,6 +63,10 @@ _GROUPS = {
         "doctor.command:doctor": (
             "Check that this machine can volunteer, and suggest a fix for each problem."
         ),
+        "installation.upgrade:upgrade": "Install a newer p2pfleet, and restart the node with it.",
+        "installation.uninstall:uninstall": (
+            "Stop the node, and remove the service, the launcher and the program."
+        ),
         "node.init:init": "Set up a data folder: identity, network and configuration.",
         "node.config_check:config": "Check a node's configuration.",
         "node.identity:identity": "Show, export, import or renew the node's identity key.",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import hashlib
 import os
+import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -58,3 +59,33 @@ def described(other: Mapping[str, object] | None = None) -> str:
         other = {"version": __version__, "build": build_id()}
     version = other.get("version", "0.2.0 or earlier")
     return f"{version} (build {other['build']})" if other.get("build") else str(version)
+
+
+def version_of(package: Path) -> str:
+    """Return the version of another copy without running it, or "" if it names none."""
+    with suppress(OSError):
+        text = (package / "__init__.py").read_text("utf-8", "replace")
+        if found := re.search(r'(?m)^__version__ = "([0-9][0-9a-z.+]{0,40})"', text):
+            return found[1]
+    return ""
+
+
+def identify(package: Path) -> dict[str, str]:
+    """Return the ``version`` and the ``build`` of another copy, without running it."""
+    return {"version": version_of(package), "build": build_of(package)}
+
+
+def change_between(installed: Mapping[str, str], offered: Mapping[str, str]) -> str:
+    """Return whether ``offered`` is "newer", "older", the "same", or an "other build"."""
+    old, new = _rank(installed["version"]), _rank(offered["version"])
+    if old == new:
+        return "same" if installed == offered else "other build"
+    return "newer" if new > old else "older"
+
+
+def _rank(version: str) -> tuple[int, ...]:
+    found = re.match(r"(\d+)\.(\d+)\.(\d+)(?:(\.dev|a|b|rc|\.post)(\d+))?", version)
+    if found is None:
+        return ()
+    stage = (".dev", "a", "b", "rc", None, ".post").index(found[4])
+    return (*map(int, found.group(1, 2, 3)), stage, int(found[5] or 0))

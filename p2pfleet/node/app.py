@@ -12,6 +12,7 @@ import secrets
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import trio
@@ -27,6 +28,8 @@ from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.state.node.state import INCARNATION_STEP
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.verified import VerifiedAdmission
+from p2pfleet.installation import relaunch, saved_data
+from p2pfleet.installation.layout import own_installation
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.node.assembly.parts import Folder, Parts, open_parts
 from p2pfleet.node.assembly.services import Services, load_services
@@ -59,6 +62,7 @@ from p2pfleet.system.processes import lift_open_files_limit, tune_malloc
 from p2pfleet.system.shared_folders import machine_name
 
 STOP_S = 1.5
+SAVED_DATA_S = 30.0
 
 
 class RunningNode:
@@ -220,6 +224,7 @@ async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> Non
     if remote:
         nursery.start_soon(remote.run)
     nursery.start_soon(watch_space, config.data_dir, driver.submit)
+    nursery.start_soon(_discard_saved_data, config.data_dir)
     nursery.start_soon(keeper.run)
     nursery.start_soon(services.figures.run)
     nursery.start_soon(services.bans.run)
@@ -232,6 +237,15 @@ async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> Non
         network.reconsider()
         nursery.start_soon(_forward_proofs, parts.members, driver)
     nursery.start_soon(receive, network, config.network.id, driver.submit, clock, driver.traffic)
+
+
+async def _discard_saved_data(folder: Path) -> None:
+    """Delete the copy of the databases that a killed upgrade has left, since this node works."""
+    ours = own_installation()
+    while ours is not None and await trio.Path(folder, saved_data.SAVED).exists():
+        await trio.sleep(SAVED_DATA_S)
+        if not relaunch.is_upgrading(ours):
+            await trio.to_thread.run_sync(saved_data.discard, folder)
 
 
 async def _restore(parts: Parts, keeper: ProjectKeeper) -> None:

@@ -28,6 +28,7 @@ from p2pfleet.core.model.ids import JobId, PeerId, parse_peer, peer_text
 from p2pfleet.core.rules.consent import STRANGERS_GRADES
 from p2pfleet.core.state.job.job import REMOVED
 from p2pfleet.energy.usage import DAYS_MAX, ledger_view
+from p2pfleet.installation import relaunch
 from p2pfleet.installation.build import build_id
 from p2pfleet.node.figures.service import FiguresService
 from p2pfleet.node.job_service import JobService
@@ -87,6 +88,7 @@ class Ping(msgspec.Struct, frozen=True):
     version: str
     disk_trouble: str = ""
     build: str = ""
+    relaunches: bool = False
 
 
 @dataclass(kw_only=True)
@@ -116,7 +118,12 @@ class NodeService:
         """Identify the node, its process and its release, and say if its disk takes no writes."""
         driver = self.driver
         return Ping(
-            peer_text(driver.node.me), os.getpid(), __version__, driver.disk_trouble, self.build
+            peer_text(driver.node.me),
+            os.getpid(),
+            __version__,
+            driver.disk_trouble,
+            self.build,
+            relaunch.is_possible(),
         )
 
     @rpc
@@ -234,8 +241,13 @@ class NodeService:
         return reason
 
     @rpc
-    async def stop(self) -> None:
-        """End the block of ``open_node``. Unlike a cancellation, this first releases the claims."""
+    async def stop(self, upgrade: bool = False, service: bool = False) -> None:
+        """End the block of ``open_node``. Unlike a cancellation, this first releases the claims.
+
+        For an ``upgrade`` the node starts again afterwards, by its manager if it is a ``service``.
+        """
+        if upgrade:
+            relaunch.ask(service)
         self.machine.working.cancel()
 
     @rpc

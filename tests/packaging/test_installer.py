@@ -13,8 +13,12 @@ from pathlib import Path
 
 import pytest
 
-import install
-from install import Python
+from p2pfleet.installation import environment, pythons, search_path
+from p2pfleet.installation import installer as flow
+from p2pfleet.installation.command import LINK_TARGET
+from p2pfleet.installation.layout import Installation
+from p2pfleet.installation.pythons import Python
+from p2pfleet.installation.tools import Failure
 
 CHECKOUT = Path(__file__).parents[2]
 MAC = Python("3.13", "darwin", "arm64", macos="14.0")
@@ -69,17 +73,17 @@ def test_other_systems_are_told_why_not(python: Python, named: str) -> None:
 def test_a_python_is_fetched_only_where_that_helps(
     python: Python, blocks_unsigned: bool, fetches: bool, tmp_path: Path, monkeypatch
 ) -> None:
-    def fetch() -> None:
-        raise install.Failure("no network")
+    def fetch(_) -> None:
+        raise Failure("no network")
 
-    ours = install.Installation(tmp_path)
+    ours = Installation(tmp_path)
     monkeypatch.setenv("PATH", "")
-    monkeypatch.setattr(ours, "fetch_python", fetch)
+    monkeypatch.setattr(pythons, "fetch_python", fetch)
     monkeypatch.setattr(Python, "this", lambda: python)
-    monkeypatch.setattr(install, "smart_app_control", lambda: blocks_unsigned)
+    monkeypatch.setattr(pythons, "smart_app_control", lambda: blocks_unsigned)
 
-    with pytest.raises(install.Failure) as raised:
-        install._other_python(ours, python.problem())
+    with pytest.raises(Failure) as raised:
+        pythons.other_python(ours, python.problem())
 
     assert ("no network" in str(raised.value)) == fetches
     assert str(raised.value).endswith(python.problem())
@@ -101,20 +105,20 @@ PIN = f"#sha256={'a' * 64}"
 def test_the_origin_has_no_credentials(
     address: str, recorded: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(install, "CLONE", tmp_path)
-    assert install.origin_of_copy("") == ""
-    assert install.origin_of_copy(address) == recorded
+    monkeypatch.setattr(flow, "CLONE", tmp_path)
+    assert flow.origin_of_copy("") == ""
+    assert flow.origin_of_copy(address) == recorded
     for command in (["init", "-q"], ["remote", "add", "origin", address]):
         subprocess.run(["git", *command], cwd=tmp_path, check=True)
-    assert install.origin_of_copy("") == recorded
+    assert flow.origin_of_copy("") == recorded
 
 
 def test_join_gets_the_link_the_terminal_and_time_to_end_after_ctrl_c(tmp_path: Path) -> None:
-    python = install.Installation(tmp_path).python
+    python = Installation(tmp_path).python
     python.parent.mkdir(parents=True)
     python.write_text('#!/bin/sh\ntrap "sleep 1; exit 7" INT\necho "$@"\nread line\n')
     python.chmod(0o755)
-    source = "import install; install.Installation.install = lambda *_: 0; exit(install.main())"
+    source = f"import {flow.__name__} as i; i.install = lambda *_: 0; exit(i.main())"
     command = [sys.executable, "-c", source, "--prefix", tmp_path, "--join", "http://a/?b&c"]
     pipes = dict.fromkeys(("stdin", "stdout"), subprocess.PIPE)
 
@@ -126,17 +130,20 @@ def test_join_gets_the_link_the_terminal_and_time_to_end_after_ctrl_c(tmp_path: 
 
 def test_the_installer_opens_no_connection_itself() -> None:
     """python.org's Python for macOS has no root certificates; pip and uv bring or find theirs."""
-    source = "import sys, install; print(*{'ssl', 'socket'} & sys.modules.keys())"
+    source = "import sys, p2pfleet.installation.installer; "
+    source += "print(*{'ssl', 'socket'} & sys.modules.keys())"
     assert subprocess.check_output([sys.executable, "-S", "-c", source], cwd=CHECKOUT) == b"\n"
 
 
 def test_the_python_that_comes_with_macos_can_read_the_script() -> None:
-    ast.parse((CHECKOUT / "install.py").read_text(), feature_version=(3, 8))
+    for pattern in ("install.py", "p2pfleet/_*.py", "p2pfleet/installation/**/*.py"):
+        for file in CHECKOUT.glob(pattern):
+            ast.parse(file.read_text(), feature_version=(3, 8))
 
 
 def test_the_makefile_builds_the_same_packages_from_source() -> None:
     (line,) = re.findall(r"(?m)^ONLY_WHEELS := (.*)", (CHECKOUT / "Makefile").read_text())
-    assert tuple(line.split()) == install.ONLY_WHEELS
+    assert tuple(line.split()) == environment.ONLY_WHEELS
 
 
 @pytest.mark.parametrize("action", [(), ("--uninstall",)])
@@ -166,14 +173,14 @@ def test_a_shell_finds_the_command_until_it_is_removed(
     monkeypatch.setenv("SHELL", "/bin/bash")
     profile = tmp_path / ".bashrc"
     profile.write_text(before)
-    ours = install.Installation(tmp_path / "Zoë's $(files)")
+    ours = Installation(tmp_path / "Zoë's $(files)")
     for file in (ours.marker, ours.environment / "bin" / "p2pfleet", ours.command.parent / "other"):
         file.parent.mkdir(parents=True, exist_ok=True)
         file.touch(0o755)
-    ours.command.symlink_to(install.LINK_TARGET)
+    ours.command.symlink_to(LINK_TARGET)
 
-    ours._offer_command(change_path=True)
-    ours._offer_command(change_path=True)
+    search_path.offer_command(ours, change_path=True)
+    search_path.offer_command(ours, change_path=True)
 
     found = subprocess.check_output(["bash", "-c", ". ~/.bashrc; type -ap p2pfleet"], text=True)
     assert found.splitlines().count(str(ours.command)) == 1
@@ -200,10 +207,10 @@ def test_the_profile_is_the_one_that_the_shell_reads(
     file: str,
 ) -> None:
     monkeypatch.setattr(os, "environ", {"HOME": str(tmp_path), "SHELL": shell})
-    monkeypatch.setattr(install.platform, "system", lambda: system)
+    monkeypatch.setattr(search_path.platform, "system", lambda: system)
     (tmp_path / present).touch()
 
-    assert install.shell_profile() == str(tmp_path / file)
+    assert search_path.shell_profile() == str(tmp_path / file)
 
 
 def test_a_clone_on_windows_has_the_same_files(tmp_path: Path) -> None:

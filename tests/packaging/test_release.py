@@ -264,7 +264,8 @@ def test_make_install_runs_the_demo_without_the_checkout_and_uninstalls(
 
 # Runs install.py as a Python that is too new would.
 TOO_NEW = (
-    "import sys, install; this = install.Python.this()._replace(version='3.99'); "
+    "import sys, p2pfleet.installation.installer as install; "
+    "this = install.Python.this()._replace(version='3.99'); "
     "install.Python.this = lambda: this; sys.exit(install.main())"
 )
 

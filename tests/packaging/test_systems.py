@@ -41,7 +41,10 @@ def test_no_other_package_tests_the_platform():
 
 
 def test_portable_code_makes_no_call_that_means_something_else_on_windows():
-    assert matches(UNPORTABLE, LINUX_ONLY.match) == []
+    standalone = [
+        f"p2pfleet/installation/{one}.py" for one in ("files", "saved_data", "stubs/current")
+    ]
+    assert matches(UNPORTABLE, lambda name: LINUX_ONLY.match(name) or name in standalone) == []
 
 
 @pytest.mark.timeout(1800)  # make runs it at the lowest priority

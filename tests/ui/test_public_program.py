@@ -304,7 +304,7 @@ def test_the_command_clones_a_repository(tmp_path, typed):
         git(tree, *step.split())
     with hosted(tree / ".git") as url:
         done = typed(install_command("Linux", parse_source(url), None, origin=False))
-    assert json.loads(done.stdout)[2:] == ["yes"]
+    assert json.loads(done.stdout)[2:] == ["yes", "--page", url]
 
 
 def test_no_command_is_made_of_an_unchecked_address():

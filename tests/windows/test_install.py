@@ -3,19 +3,32 @@
 from __future__ import annotations
 
 import json
+import shutil
+import subprocess
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from tests.packaging.test_release import _copy_checkout
+from p2pfleet.cli.installation import running
+from p2pfleet.core.model.network import NetworkFile, NetworkParameters
+from p2pfleet.node.data_dir import set_up
+from p2pfleet.testnet.netns import Internet
+from tests.e2e.hosts import wants_hosts
+from tests.e2e.local import wait_until
+from tests.packaging.releases import release
+from tests.packaging.test_upgrade import DESTROYS
 from tests.windows import wine
+from tests.windows.test_from_a_link import windows_wheels
 
 pytestmark = [pytest.mark.packaging, pytest.mark.usefixtures("windows")]
 
 REGISTRY = r"""
 import json, sys, winreg
 from pathlib import Path
-import install
+from p2pfleet.installation import search_path as install
+from p2pfleet.installation.environment import dll_advice
+from p2pfleet.installation.pythons import Python
 
 def path(*value):
     with winreg.CreateKey(winreg.HKEY_CURRENT_USER, "Environment") as key:
@@ -38,7 +51,7 @@ folder = Path("C:/Zo\\xeb \\u0141/bin")
 path({OWN!r})
 seen = [install.add_to_path(folder, install.REGISTRY) for _ in range(2)] + [path()]
 install.remove_from_path(folder, install.REGISTRY)
-print(json.dumps([*seen, path(), install.Python.this().problem()]))
+print(json.dumps([*seen, path(), Python.this().problem()]))
 path("")
 """)
 
@@ -51,9 +64,9 @@ import ctypes
 text = "Eine Anwendungssteuerungsrichtlinie hat diese Datei blockiert"
 ctypes.FormatError = {4551: text + "."}.get  # Wine has no text for it
 failed = "ImportError: DLL load failed while importing _sodium: "
-other = install.dll_advice(failed + "Access is denied.")
+other = dll_advice(failed + "Access is denied.")
 ctypes.WinDLL = lambda name, load=ctypes.WinDLL: load("no-" + name)
-print(json.dumps([install.dll_advice(failed + one) for one in (text, "Not found.")] + [other]))
+print(json.dumps([dll_advice(failed + one) for one in (text, "Not found.")] + [other]))
 """)
 
     assert "Smart App Control" in blocked
@@ -70,48 +83,75 @@ def set_smart_app_control(state: int) -> None:
 
 
 @pytest.mark.long
-def test_from_the_install_command_to_the_demo_and_back(home: Path) -> None:
-    """This downloads from the package index."""
-    clone = _copy_checkout(home / "my clone")
-    prefix = home / "Programs" / "p2pfleet"
-    script = ("-c", "import os, runpy, sys; os.environ['LOCALAPPDATA'] = sys.argv.pop(1); "
-              "runpy.run_path('install.py', run_name='__main__')", wine.path(home))  # fmt: skip
-    evaluate("print(json.dumps(path('')))")
+@pytest.mark.timeout(3600)
+@wants_hosts
+def test_from_the_install_command_through_upgrades_and_back(home: Path) -> None:
+    python, prefix = wine.stock_python(home.with_name("Python")), home / "Programs" / "p2pfleet"
+    clone, command = release(home / "my clone", "1.0.0", quick=False), prefix / "bin/p2pfleet.exe"
+    with (python / "Lib" / "sitecustomize.py").open("a") as file:  # Wine resets this variable
+        file.write(f"import os; os.environ['LOCALAPPDATA'] = {wine.path(home)!a}")
+    variables = {
+        "WINEPATH": f"{wine.path(python)};{wine.path(python / 'Library' / 'bin')}",
+        "WIN_PD_OVERRIDE_LOCAL_APPDATA": wine.path(home), "PIP_NO_INDEX": "1", "UV_OFFLINE": "1",
+        **dict.fromkeys(("PIP_FIND_LINKS", "UV_FIND_LINKS"), wine.path(windows_wheels())),
+    }  # fmt: skip
+    options = {"env": variables, "cwd": home}
 
-    def succeed(*arguments: str, **options: object) -> str:
-        done = wine.run(*arguments, encoding="cp1252", **options)
-        print(done.stdout)
-        assert done.returncode == 0, done.stderr
+    def run(*arguments: str, program: object = command, code: int = 0) -> str:
+        done = wine.run(*arguments, program=program, encoding="cp1252", **options)
+        print(arguments, done.stdout[:1500], done.stderr)
+        assert done.returncode == code
         return done.stdout
 
-    succeed(*script, cwd=clone)
-    wine.patch_trio(prefix / "lib" / "p2pfleet" / "Lib" / "site-packages")
-    clone = clone.rename(home / "elsewhere")
+    def status(folder: Path) -> tuple[str, str]:
+        found = wait_until("the node answers", lambda: running.ask(folder, "status"), 300)
+        return found["version"], found["peer"]
 
-    # Wine gives each program that it starts the Path of the registry, as a new terminal has it.
-    demo = json.loads(succeed("/c", "p2pfleet demo --json", program="cmd", cwd=home))
-    assert demo["units"] == demo["certified"] == 36
-    assert demo["liars_outvoted"] > 0
-    assert demo["equal_to_onnxruntime"]
-    assert demo["verified"]
+    with Internet() as internet, internet.host("pc").inside(), ExitStack() as stack:
+        stack.callback(wine.remove_prefix)
+        variables["WINEDLLOVERRIDES"] = wine.environment()["WINEDLLOVERRIDES"] + wine.NO_DESKTOP
+        evaluate("print(json.dumps(path('')))")
+        run(wine.path(clone / "install.py"), program="py")
+        shutil.rmtree(clone)
 
-    command, data = prefix / "bin" / "p2pfleet.exe", ("--data-dir", wine.path(home / "data"))
-    with wine.start("ui", "--no-open", *data, program=command) as running:
-        try:
-            assert running.stdout.readline().startswith(b"http://")
-            assert "Stop its nodes" in wine.run(*script, "--uninstall", cwd=clone).stderr
-        finally:
-            running.kill()
+        # Wine gives each program that it starts the Path of the registry, as a new terminal has it.
+        demo = json.loads(run("/c", "p2pfleet demo --json", program="cmd"))
+        assert demo["units"] == demo["certified"] == 36
+        assert demo["liars_outvoted"] > 0
+        assert demo["equal_to_onnxruntime"]
+        assert demo["verified"]
 
-    succeed(*script, cwd=clone)  # an upgrade
-    succeed("--version", program=command)
-    set_smart_app_control(1)
-    try:
-        succeed(*script, cwd=clone)
-    finally:
-        set_smart_app_control(0)
-    assert [file.name for file in command.parent.iterdir()] == ["p2pfleet.cmd"]
-    assert "Usage: p2pfleet join" in succeed("/c", "p2pfleet join --help", program="cmd", cwd=home)
-    succeed(*script, "--uninstall", cwd=clone)
-    assert not prefix.exists()
-    assert evaluate("print(json.dumps(path()))") == ["", 2]
+        folders = (home / "in a terminal", home / "p2pfleet")
+        for folder in folders:
+            set_up(folder, "publisher", NetworkFile(NetworkParameters("own")), {"offline": True})
+        quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL, **options}
+        started = [wine.start("run", "--data-dir", wine.path(folders[0]), program=command, **quiet)]
+        before = status(folders[0])
+        release(clone.parent, "1.1.0", quick=False, **DESTROYS)
+        assert "ended while it was starting" in run("upgrade", "--yes", "--json", code=1)
+        assert status(folders[0]) == before
+
+        # Wine stores a task, but does not start it.
+        run("service", "install")
+        task = ("-P", "-m", "p2pfleet.cli.node.supervisor", wine.path(home / "p2pfleet-service"))
+        started += [wine.start(*task, program=prefix / "lib/p2pfleet/Scripts/pythonw.exe", **quiet)]
+        peers = [status(one)[1] for one in folders]
+        release(clone.parent, "1.2.0", quick=False)
+        assert json.loads(run("upgrade", "--yes", "--json"))["upgraded"]
+        assert [status(one) for one in folders] == [("1.2.0", one) for one in peers]
+
+        run("uninstall", "--yes")
+        wait_until("the program is gone", lambda: not prefix.exists(), 120)
+        wait_until("its processes are gone", lambda: None not in [one.poll() for one in started])
+        assert [running.ask(one, "ping") for one in folders] == [{}, {}]
+        assert (folders[1] / "identity.key").exists()
+        assert not (home / "p2pfleet-service").exists()
+        assert evaluate("print(json.dumps(path()))") == ["", 2]
+
+        set_smart_app_control(1)
+        run(wine.path(clone / "install.py"), program="py")
+        assert [file.name for file in command.parent.iterdir()] == ["p2pfleet.cmd"]
+        with wine.start("/c", "p2pfleet ui --no-open", program="cmd", **options) as dashboard:
+            assert dashboard.stdout.readline().startswith(b"http://")
+            run(wine.path(clone / "install.py"), "--uninstall", program="py")
+        assert not prefix.exists()

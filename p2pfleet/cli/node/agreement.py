@@ -143,8 +143,7 @@ def agreement_text(config: NodeConfig) -> list[str]:
         "To choose": f"p2pfleet work{where}   shows and selects publishers and subjects",
         "To leave": f"p2pfleet leave{where}   ends one project, and deletes its models and data",
         "To withdraw": f"p2pfleet agreement withdraw{where}",
-        "To uninstall": f"Stop the node (a service: p2pfleet service uninstall), delete {folder}, "
-        "then uninstall p2pfleet (docs/install.md).",
+        "To uninstall": f"p2pfleet uninstall   removes the program, and asks about {folder}",
     }
     if config.worker:
         pool = pool_of(config.data_dir) or config.data_dir

@@ -23,6 +23,7 @@ from p2pfleet.config.node_file import NO_PROJECT, NodeConfig, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import plain_name
+from p2pfleet.installation import relaunch
 from p2pfleet.node.data_dir import (
     DEFAULT_NETWORK,
     WORKER,
@@ -121,6 +122,15 @@ def run(
         )
         return replace(with_gpu(config), gpu_flag=True) if gpu else config
 
+    if not (lifetime.limited or load().worker):
+        options = [f"--data-dir={home}", *(["--gpu"] if gpu else [])]
+        options += [f"--listen={one}" for one in listen] + [
+            f"--bootstrap={one}" for one in bootstrap
+        ]
+        given = {"profile": profile, "slots": slots}
+        options += [f"--{name}={value}" for name, value in given.items() if value is not None]
+        click.get_current_context().with_resource(relaunch.after_upgrade(["run", *options]))
+
     for start in itertools.count():
         config = load()
         if place.network is not None or not (home / NETWORK_FILE).exists():
@@ -132,7 +142,14 @@ def run(
         config = with_upnp_consent(output, load() if asks else config)  # it may set 'browser'
         if config.worker:
             check_can_compute(config)
-        if not run_node(output, config, projects=True, first=not start, lifetime=lifetime):
+        if not run_node(
+            output,
+            config,
+            while_stdin=relaunch.has_parent(),
+            projects=True,
+            first=not start,
+            lifetime=lifetime,
+        ):
             return
         finish_leaving(home)
         if not project_folders(home):

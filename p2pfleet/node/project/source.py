@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Final
 from urllib.parse import quote, urlsplit
 
 from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.installation.layout import own_installation
 from p2pfleet.node.project.links import parse_link
 
 if TYPE_CHECKING:
@@ -146,7 +147,8 @@ def _recorded_origin() -> str:
     from urllib.request import url2pathname
 
     with suppress(FileNotFoundError):
-        return Path(sys.prefix, "origin.txt").read_text("utf-8")
+        ours = own_installation()
+        return (ours.origin if ours else Path(sys.prefix, "origin.txt")).read_text("utf-8")
     record = json.loads(metadata.distribution("p2pfleet").read_text("direct_url.json") or "{}")
     url: str = "" if record.get("subdirectory") else record.get("url", "")
     if "dir_info" in record:

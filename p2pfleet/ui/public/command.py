@@ -23,9 +23,10 @@ def install_command(system: str, source: Source, link: str | None, *, origin: bo
         system: Where it runs.
         source: What it installs.
         link: The project that it joins afterwards, if any.
-        origin: The installation records ``source``, and offers it on its own pages.
+        origin: The installation offers ``source`` on its own pages. It upgrades from it anyway.
     """
-    arguments = {"--origin": str(source) if origin else None, "--join": link}
+    arguments = {"--origin": str(source)} if origin else {"--page": source.url}
+    arguments["--join"] = link or ""
     if not all(_INERT.fullmatch(one) for one in (str(source), link) if one):
         raise ValueError("an address has characters that a shell interprets")
     steps = ["sys.tracebacklimit=0", "d=tempfile.TemporaryDirectory()"]
@@ -35,7 +36,9 @@ def install_command(system: str, source: Source, link: str | None, *, origin: bo
         # On macOS and a new Windows, Python lacks root certificates. Linux often lacks curl.
         fetch = f"subprocess.check_output(['curl','-fgL','{url}'])"
         if system == "Linux":
-            fetch = f"urllib.request.urlopen('{url}',timeout=60).read()"
+            # Cloudflare refuses Python's own User-Agent by default.
+            request = f"urllib.request.Request('{url}',None,dict([('User-Agent','p2pfleet')]))"
+            fetch = f"urllib.request.urlopen({request},timeout=60).read()"
         steps.append(f"b={fetch}")
         if source.sha256:
             steps.append(

@@ -21,7 +21,7 @@
   if (/^https?:\/\/(?!localhost\b|127\.|\[::1\])[\w.~%+@=,:/[\]-]+$/.test(reached)) {
     const ends = document.querySelector(".hash") ? ["#", "/p2pfleet.zip"] : ["#"];
     for (const command of document.querySelectorAll(".command")) {
-      for (const end of ends) command.textContent = command.textContent.replace(described + end, reached + end);
+      for (const end of ends) command.textContent = command.textContent.replaceAll(described + end, reached + end);
     }
   }
 

@@ -1,0 +1,1 @@
+"""The commands ``upgrade`` and ``uninstall``, and the installer's steps that talk to nodes."""
