@@ -305,7 +305,10 @@ MESSAGE = tagged(
     ("places", "Places", record(
         places=whole(0, 65_535), taken=whole(0, 65_535), waiting=whole(0, 65_535),
         waiting_at_addresses=whole(0, 65_535), volunteers=whole(0, 65_535), spread=boolean,
-        marks=octets(0, 16_384))),
+        marks=octets(0, 16_384),
+        versions=many(record(
+            release=text(0, 32), onnxruntime=text(0, 32), volunteers=whole(0, 65_535)), 0, 64),
+        tab_engine=text(0, 32))),
     ("spent", "Spent", record(job=HASH, step=whole(0, 95), measured=boolean)),
     ("name", "Named", record(name=text(0, 40, f"{LINE}*"))),
     ("hostname", "MachineNamed", record(name=text(0, 40, f"{LINE}*"))),

@@ -37,6 +37,7 @@ from p2pfleet.node.ban_service import BanService
 from p2pfleet.node.data_dir import pool_of
 from p2pfleet.node.disk_use import open_packs, watch_records
 from p2pfleet.node.machine import Machine, ProjectNode, open_machine
+from p2pfleet.node.project.requirement_watch import RequirementWatch
 from p2pfleet.node.projects import project_configs
 from p2pfleet.node.renewal import finish_renewal
 from p2pfleet.node.rpc import rpc_methods
@@ -206,8 +207,20 @@ async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> Non
     )
     reason = services.node.idle_reason
 
+    def apply_to_tabs() -> None:
+        parts.executor.visitors.apply_requirement()
+        if tabs := machine.workers.tabs:
+            tabs.notify()
+
+    required = RequirementWatch(config, driver.node, apply_to_tabs)
+
     def notices() -> list[ProjectNotice]:
-        return [*places.notices(), *page.notices(), *services.figures.holders.notices()]
+        return [
+            *places.notices(),
+            *page.notices(),
+            *services.figures.holders.notices(),
+            *required.notices(),
+        ]
 
     await machine.attach(
         ProjectNode(config, driver, parts.executor, network, parts.work_filter, reason, notices)
@@ -229,6 +242,7 @@ async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> Non
     nursery.start_soon(services.figures.run)
     nursery.start_soon(services.bans.run)
     nursery.start_soon(page.run)
+    nursery.start_soon(required.run)
     nursery.start_soon(places.run)
     nursery.start_soon(services.node.notices.run)
     if config.visitors:

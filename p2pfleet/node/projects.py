@@ -37,6 +37,7 @@ LEAVING: Final = "leaving"
 MOVING: Final = "moving.json"
 PROJECT_FILES: Final = (
     "identity.next", "published.json", "blocks.json", "hosts.json", "exported",
+    "notified.json", "required.json",
     "admission", "bans.json", "invitations.json", "machines.json", "names.json", "node.sqlite",
     "node.sqlite-shm", "node.sqlite-wal", "packs", "pin.json", "project.json", "recording",
     "figures.sqlite", "figures.sqlite-shm", "figures.sqlite-wal", "name-told.json",

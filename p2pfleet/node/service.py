@@ -26,6 +26,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import JobId, PeerId, parse_peer, peer_text
 from p2pfleet.core.rules.consent import STRANGERS_GRADES
+from p2pfleet.core.rules.required import Required
 from p2pfleet.core.state.job.job import REMOVED
 from p2pfleet.energy.usage import DAYS_MAX, ledger_view
 from p2pfleet.installation import relaunch
@@ -35,6 +36,7 @@ from p2pfleet.node.job_service import JobService
 from p2pfleet.node.machine import Machine
 from p2pfleet.node.notices import Notices
 from p2pfleet.node.own_machines import OwnMachines
+from p2pfleet.node.owner.impact import ask_impact
 from p2pfleet.node.receipts import credit_view, export_receipts
 from p2pfleet.node.rpc import rpc
 from p2pfleet.node.settings import READ_AT_START
@@ -64,6 +66,7 @@ from p2pfleet.runtime.replies.node import (
     WorkView,
 )
 from p2pfleet.runtime.replies.peers import BanView, CreditView, Member, PeerView, RecordView
+from p2pfleet.runtime.replies.requirement import Impact
 from p2pfleet.runtime.replies.sandbox import DeviceName, PairingCode, TabsView
 from p2pfleet.runtime.reputation_history import history_view
 from p2pfleet.runtime.views import (
@@ -219,7 +222,7 @@ class NodeService:
         if machine.controller.decision.action == "pause":  # the core hears of it a moment later
             return machine.controller.decision.sentence
         reason = idle_reason(node)
-        if not node.slots or node.still or not reason:
+        if not node.slots or node.still or not reason or node.consent.stopped(wholly=True):
             return reason
         browser = machine.browser if self.machine.report.backend.in_browser else None
         trusts = machine.trusted or machine.config.trusted_publishers
@@ -315,6 +318,11 @@ class NodeService:
             await self.driver.carry_out(ev.RequirementReceived(me, requirement))
         for page in await trio.to_thread.run_sync(opened_pages, network):
             await self.driver.carry_out(ev.MembersReceived(me, page))
+
+    @rpc
+    async def requirement_impact(self, release: str, onnxruntime: str) -> Impact:
+        """Count the machines and tabs that these minimum versions would stop."""
+        return await ask_impact(self.driver, self.clock, Required(release, onnxruntime))
 
     @rpc
     async def names(self) -> dict[str, str]:

@@ -455,6 +455,8 @@ def idle_reason(node: Node) -> str:
         return "this node does not run units"
     if node.under_way:
         return ""
+    if stopped := node.consent.stopped(wholly=True):
+        return f"{stopped}; run 'p2pfleet upgrade'"
     refused = node.consent.strangers()
     if refused and not any(job.volunteer is not None for job in node.jobs.values()):
         return refused

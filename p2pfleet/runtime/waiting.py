@@ -98,6 +98,11 @@ _WORDS: dict[Cause, tuple[str, str]] = {
         "{has} an older ONNX Runtime than the job or the network requires",
         "Ask the owners to upgrade p2pfleet and its package onnxruntime.",
     ),
+    "required": (
+        "{is} stopped by the project's requirement",
+        "Stopped volunteers go on once their owners run 'p2pfleet upgrade'. 'p2pfleet project "
+        "require' shows the requirement, and the project's owner ends it with --lift.",
+    ),
     "not_chosen": (
         "{is} not chosen for this private job",
         "Start the chosen volunteers, or name others with {volunteers}.",
@@ -165,6 +170,11 @@ def waiting_view(
     elif 0 < able < found.needed:
         summary += f"; a unit needs {found.needed}"
         advice.append(f"Start more volunteers, or ask for fewer replicas with {option('quorum')}.")
+    if (more := found.stopped - found.connected) > 0:
+        summary += f"; at the hosts, the project's requirement stops {found.stopped:,}"
+        advice = [*(advice if causes else ()), _WORDS["required"][1]]
+    if more > 0 or found.peers("required"):
+        summary += f"; {found.required.text} is required"
     if able < found.needed and found.peers("numeric_class"):
         summary += f"; {option('audit', 0)} accepts other classes, without an error bound"
     return {

@@ -56,3 +56,35 @@ def test_released_volunteers_compute_parts_that_were_published_ahead(old, tmp_pa
         nodes = [run_released(project, old, project.join(one, slots=1)) for one in ("ann", "bob")]
         job = collected(task)
         assert sum(node.call("status")["executed"] for node in nodes) >= job["units"]
+
+
+def test_released_nodes_carry_a_requirement_and_obey_only_its_runtime(old, tmp_path):
+    with LocalProject(tmp_path) as project:
+        (host,) = project.hosts
+        host.stop()
+        run_released(project, old, host.data_dir)
+        released = run_released(project, old, project.join("ann", slots=1))
+        current = project.volunteer("bob").client
+
+        def require(*options):
+            found = project.owner("project", "require", *options)
+            signed = project.owner("project", "show")
+            for node in (released, current):
+                wait_until(
+                    "it has it", lambda n=node: described(n)["sequence"] == signed["sequence"]
+                )
+                assert described(node)["addresses"] == signed["addresses"]
+            return found
+
+        def described(node):
+            return node.call("status")["project"]
+
+        def stopped():
+            return ["requires" in node.call("status")["reason"] for node in (released, current)]
+
+        (seen,) = require("--release", "99", "--reason", "\u9f8d" * 120)["impact"]["hosts"]
+        assert (seen["release"], seen["counts"], stopped()) == ("0.5.0", False, [False, True])
+        require("--onnxruntime", "99", "--reason", "a hole")
+        wait_until("both have stopped", lambda: all(stopped()))
+        require("--lift")
+        wait_until("both go on", lambda: not any(stopped()))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from importlib import metadata
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -131,11 +132,11 @@ async def test_a_strangers_model_runs_only_in_a_tab(tmp_path: Path, leave_linux)
         await until(lambda: "compared exactly" in idle_reason(node))
         assert "compared exactly" in (await volunteer.call("work"))["skipped"][0]["reason"]
 
-        assert not volunteer.job_service.executor._outdated(publisher.peer)
+        assert not volunteer.job_service.executor._outdated()
         asked = SimpleNamespace(onnxruntime=f"{engine.VERSION}.1")
         node.consent.requirement = SimpleNamespace(requirement=asked)
-        assert engine.VERSION in node.consent.strangers()
-        assert engine.VERSION in volunteer.job_service.executor._outdated(None)
+        assert engine.VERSION in node.consent.unsafe(publisher.peer)
+        assert engine.VERSION in volunteer.job_service.executor._outdated()
         node.consent.requirement = None
 
         browser = volunteer.machine.browser
@@ -155,6 +156,8 @@ async def test_a_trusted_publishers_model_runs_natively_until_the_trust_ends(tmp
     ):  # fmt: skip
         await completes(publisher, await submit(publisher, tmp_path))
         assert unconfined
+        consent = volunteer.job_service.driver.node.consent
+        assert consent.trusted_engine == metadata.version("onnxruntime") != consent.tab_engine
         accepts = await offer(publisher, volunteer)
         assert GENERATION in accepts
         assert not any(need.startswith(CLASS) for need in accepts)

@@ -234,7 +234,7 @@ def test_a_member_with_an_older_release_is_told_how_to_upgrade(
     monkeypatch.setattr(files, "__version__", release or page_watch.__version__)
     said = Watching(tmp_path, signed(tmp_path, LAN)).said()
     assert list(said) == ["release"] * told
-    assert all("99.0.0" in one and "install again" in one for one in said.values())
+    assert all("99.0.0" in one and "p2pfleet upgrade" in one for one in said.values())
 
 
 def test_the_owner_is_told_to_export_until_the_page_is_current(page: Any, tmp_path: Path) -> None:

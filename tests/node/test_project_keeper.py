@@ -16,12 +16,13 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
+from p2pfleet.core.rules.required import is_newer
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.wire.messages import Offer
 from p2pfleet.jobs.project_terms import check_listed, project_warnings
 from p2pfleet.node.owner import names
 from p2pfleet.node.project import Project, files, keep_project, read_project, sign_project
-from p2pfleet.node.project.release import is_newer, release_in
+from p2pfleet.node.project.release import release_in
 from p2pfleet.node.web.project_keeper import LOST_S, ProjectKeeper, moved
 from p2pfleet.runtime.crypto.signing import Signer
 from tests.core.bench import Bench

@@ -228,7 +228,7 @@ def peers(context: CheckContext) -> Finding:
 def project_notices(context: CheckContext) -> list[Finding]:
     """What the running node says about the pages and releases of all its projects."""
     notices = [] if context.status is None else context.status.get("project_notices", [])
-    names = {"release": "versions", "places": "places"}
+    names = {"release": "versions", "required": "versions", "places": "places"}
     return [
         Finding(names.get(one["kind"], "page"), "warning", one["text"], one["remedy"])
         for one in notices

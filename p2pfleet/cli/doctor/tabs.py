@@ -54,7 +54,7 @@ def _engine(config: NodeConfig | None) -> list[Finding]:
         return []
     seen = f"the network requires onnxruntime {asked.onnxruntime}, but tabs have {VERSION}"
     only = _in_browser(config) or config.devices.only
-    return [Finding("tabs", "problem" if only else "warning", seen, "Upgrade p2pfleet.")]
+    return [Finding("tabs", "problem" if only else "warning", seen, "Run 'p2pfleet upgrade'.")]
 
 
 def _browser(context: CheckContext, running: TabsView | None, paired: bool) -> list[Finding]:

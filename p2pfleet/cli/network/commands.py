@@ -21,7 +21,7 @@ from p2pfleet.cli.options import (
 )
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.addresses import check_bootstrap
-from p2pfleet.config.network_file import MAX_BOOTSTRAP, load_network, save_network
+from p2pfleet.config.network_file import MAX_BOOTSTRAP, NETWORK_FILE, load_network, save_network
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import (
@@ -37,7 +37,8 @@ from p2pfleet.core.model.swarm_key import (
     SWARM_KEY_BYTES,
     parse_swarm_key,
 )
-from p2pfleet.node.data_dir import DataDir
+from p2pfleet.core.rules.required import Required
+from p2pfleet.node.data_dir import DataDir, folder_option, is_on
 from p2pfleet.node.owner.entry_points import running_addresses
 from p2pfleet.node.owner.records import folder_key
 
@@ -133,21 +134,46 @@ def show(output: Output, folder: Path, file: Path | None) -> None:
 @click.argument("file", type=FILE, required=False)
 @click.option(
     "--onnxruntime", required=True, metavar="VERSION",
-    help="The minimum onnxruntime version for running untrusted jobs.",
+    help="The minimum onnxruntime version for running the network's jobs; 0 for any.",
 )  # fmt: skip
 @owners_folder
 def require(output: Output, folder: Path, file: Path | None, onnxruntime: str) -> None:
     """Add an owner-signed requirement for all nodes to the network in FILE.
 
-    A node that starts with the updated FILE spreads the requirement to the other nodes. The default
-    is the data folder's network file.
+    The default is the data folder's network file. The running node, or any that starts with the
+    updated FILE, spreads the requirement. A project's hosts get it at once; 'p2pfleet project
+    require' also takes a release and a reason.
     """
+    from p2pfleet.cli.project.require import publish
+    from p2pfleet.node.project import read_project
+    from p2pfleet.node.projects import reload_network
     from p2pfleet.runtime.crypto.requirements import with_requirement
 
     file = network_file(file, folder)
     signer = folder_key(folder, existing=True)
     after = with_requirement(load_network(file), signer, onnxruntime, time.time_ns() // 10**6)
+    # The key may be kept apart from the node whose file this is.
+    homes = [one for one in (folder, file.parent) if (one / "identity.key").exists()]
+    home = next((one for one in homes if is_on(one, after)), None)
+    project = None if home is None else read_project(home)
+    if home is not None and project is not None:
+        known = project.required
+        kept = Required(known.release, "", known.reason if known.release else "")
+        publish(output, home, project, signer, kept.with_runtime(onnxruntime))
+        signed = load_network(home / NETWORK_FILE).requirement
+        after = msgspec.structs.replace(after, requirement=signed)
     save_network(file, after)
+    if home is None:
+        output.note(f"No node has it yet. It spreads from the first one that starts with {file}.")
+    elif project is None:
+        own = load_network(home / NETWORK_FILE)
+        own = msgspec.structs.replace(own, requirement=after.requirement)
+        save_network(home / NETWORK_FILE, own)
+        output.note(
+            "The running node passes it to the members."
+            if reload_network(home)
+            else f"Members get it once the node runs: p2pfleet run{folder_option(home)}"
+        )
     _show(output, file, after)
 
 
@@ -232,7 +258,7 @@ def _show(output: Output, file: Path, found: NetworkFile) -> None:
         "owner": document["owner"] or "nobody",
         "puzzle": f"{bits} bits: {2**bits:,} attempts per identity on average" if bits else "none",
         "closed": _closed_text(found),
-        "requires": "nothing" if asked is None else f"onnxruntime {asked.onnxruntime} or newer",
+        "requires": Required().with_runtime(asked.onnxruntime if asked else "").text,
         "bootstrap": ", ".join(found.bootstrap) or "none",
         "file": document["file"],
     }

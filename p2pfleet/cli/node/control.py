@@ -120,7 +120,7 @@ def status(output: Output, place: DataDir) -> None:
     ]
     labels = {"release": "upgrade", "name": "name", "host": "host", "places": "host"}
     for notice in found.get("project_notices", []):
-        label = labels.get(notice["kind"], "page")
+        label = "stopped" if notice["kind"] == "required" else labels.get(notice["kind"], "page")
         lines.insert(2, f"{label:<10}{notice['text']} {notice['remedy']}")
     if found["upgrade"]:
         lines.insert(2, f"{'upgrade':<10}{found['upgrade']}")

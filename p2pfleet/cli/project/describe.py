@@ -312,7 +312,9 @@ def update(
     before = (me,) if known is None else known.description.publishers
     fields["publishers"] = description.publishers_after(network, before, added, removed)
     plan = hosts.planned(known, wanted, retired, dropped, fields["publishers"])
-    listed = description.addresses_after(plan.entries, entries, dropped, room=2 if wanted else 0)
+    reserved = 0 if known is None else len(known.required.entries)
+    room = reserved + (2 if wanted else 0)
+    listed = description.addresses_after(plan.entries, entries, dropped, room)
     was_own = known is not None and hosting.is_own_page(folder, known)
     if "page" not in fields and (page := plan.page(known, was_own and host is None)):
         fields["page"] = page
@@ -354,7 +356,7 @@ def update(
         fields = first | fields
     if "page" not in fields and (serves or (host and was_own)):
         fields["page"] = hosting.own_page(folder)
-    fields["addresses"] = hosts.fitted(listed)
+    fields["addresses"] = hosts.fitted(listed, reserved)
     if made:
         servers.admit(folder, holder, made, ())
     project = sign_project(folder, network.parameters, signer, time.time_ns() // 10**6, **fields)

@@ -178,6 +178,7 @@ def recover(
     """
     from p2pfleet.config.editing import set_keys
     from p2pfleet.node.owner import key_changes
+    from p2pfleet.node.owner.requirement import recovered_requirement
 
     recovery, place = read_recovery(recovery_file), parse_link(link)
     network = recovery.network
@@ -198,6 +199,7 @@ def recover(
     running, fresh = _running(folder), not (folder / NODE_FILE).exists()
     seen, own = _seen(output, folder, place, recovery), hosts.own_hosts(folder).load()
     hosted, left = hosts.recovered_hosts(own, seen, fields["page"], vouched)
+    required, about_required = recovered_requirement(folder, seen)
     kept = hosts_in(tuple(hosted))
     away = host is None and any(one.page == fields["page"] for one in kept)
     if away:
@@ -226,7 +228,8 @@ def recover(
         listed = (*hosting.listed(here, network.parameters.closed), *others)
         fields |= {
             "publishers": (new.peer, *publishers),
-            "addresses": hosts.fitted((*hosted, *listed)),
+            "addresses": hosts.fitted((*hosted, *listed), len(required.entries)),
+            "required": required,
         }
         now_ms = time.time_ns() // 10**6
         project = key_changes.recovered(recovery, seen, old, new, now_ms, fields)
@@ -243,6 +246,8 @@ def recover(
         finish_setup(output, folder, profile, agree)
     note_upnp(output, settings)
     hosts.record_hosts(folder, hosted)
+    if about_required:
+        output.note(about_required)
     for one in kept:
         if one.entry not in own:
             output.note(

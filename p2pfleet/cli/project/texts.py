@@ -107,6 +107,7 @@ def card(project: Project) -> list[str]:
         "Purpose": purpose,
         "Contact": [about.contact or "none given"],
         "Asks for": ["; ".join(filter(None, asks)) or "not stated"],
+        "Requires": [project.required.text] if project.required else [],
         "Jobs from": [
             peer_text(one) + (" (the owner)" if one == about.owner else "")
             for one in about.publishers

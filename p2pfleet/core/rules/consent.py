@@ -31,11 +31,8 @@ def _padded(numbers: str) -> list[int]:
     return found + [0] * (4 - len(found))
 
 
-def refused(capability: Capability, minimum: str | None, trusted: bool) -> str:
-    """Return why a node's sandbox or onnxruntime rules out a publisher's work; empty if neither.
-
-    ``minimum`` is the network's required version; ``trusted`` means the owner named the publisher.
-    """
+def refused(capability: Capability, trusted: bool) -> str:
+    """Return why a node's sandbox rules out a publisher's work; empty if it does not."""
     if capability.grade not in TRUSTED_GRADES:
         return "no work is run: the sandbox does not work on this machine (grade none)"
     if trusted:
@@ -44,12 +41,6 @@ def refused(capability: Capability, minimum: str | None, trusted: bool) -> str:
         return (
             f"the sandbox is too weak for untrusted jobs (grade {capability.grade}): only "
             "jobs of trusted publishers are run"
-        )
-    if minimum is not None and not version_at_least(capability.onnxruntime, minimum):
-        return (
-            f"the network requires onnxruntime {minimum} or newer, and this node has "
-            f"{capability.onnxruntime or 'unknown'}: upgrade p2pfleet to run untrusted jobs "
-            "again"
         )
     return ""
 

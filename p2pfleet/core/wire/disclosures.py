@@ -604,15 +604,18 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     ),
     Disclosure(
         key="host",
-        what="if your node is a host: its free disk space, places, volunteers and jobs' progress",
+        what="if your node is a host: its free disk space, places, volunteers by version, and "
+        "jobs' progress",
         to="connected",
         why="A publisher sees how much work fits, and volunteers skip finished jobs.",
-        off="Only a project's host sends it.",
+        off="Only a project's host sends it. Only the owner and publishers get the versions.",
         publishing=True,
         fields={
             "HostState": "room_bytes volunteers jobs",
             "HostedJob": "job open",
-            "Places": "places taken waiting waiting_at_addresses volunteers spread marks",
+            "Places": "places taken waiting waiting_at_addresses volunteers spread marks "
+            "versions tab_engine",
+            "VersionCount": "release onnxruntime volunteers",
         },
     ),
     Disclosure(

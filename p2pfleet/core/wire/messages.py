@@ -13,7 +13,7 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from p2pfleet.core.model.amounts import Size
-from p2pfleet.core.model.capability import Capability, Version
+from p2pfleet.core.model.capability import Capability, RuntimeVersion, Version
 from p2pfleet.core.model.decoding import DRAFT_BYTES_MAX
 from p2pfleet.core.model.ids import (
     CidField,
@@ -74,6 +74,7 @@ BANNED_VISITORS_MAX = 384
 BLOCKS_MAX = 256
 BLOCK_KEYS_MAX = 128
 SKIPPED_MAX = 64
+VERSIONS_MAX = 64
 Block = Annotated[str, Meta(max_length=24, pattern=r"^[0-9a-z.:/]+\Z")]
 REPLACEMENTS_MAX = 8
 KEY_CHANGES_MAX = 2 * REPLACEMENTS_MAX + 2  # around an appointment and a recovery
@@ -162,7 +163,7 @@ class PeerRecord(Packed, frozen=True, tag="p2pfleet/1/peer"):
 
 
 class Requirement(Packed, frozen=True, tag="p2pfleet/1/requirement"):
-    """The network owner's minimum ``onnxruntime`` for untrusted work. Higher ``sequence`` wins."""
+    """The network owner's minimum ``onnxruntime`` for its jobs. Higher ``sequence`` wins."""
 
     network: NetworkIdField
     owner: PeerIdField
@@ -890,6 +891,14 @@ class HostState(Packed, frozen=True, tag="host"):
     jobs: Annotated[tuple[HostedJob, ...], Meta(max_length=512)]
 
 
+class VersionCount(Packed, frozen=True):
+    """The number of a host's volunteers that have these versions."""
+
+    release: Annotated[str, Meta(max_length=32)]
+    onnxruntime: RuntimeVersion
+    volunteers: Annotated[int, Meta(ge=0, le=65_535)]
+
+
 class Places(Packed, frozen=True, tag="places"):
     """From a host: its places, and the volunteers at all hosts. Since version 1.7."""
 
@@ -900,6 +909,8 @@ class Places(Packed, frozen=True, tag="places"):
     volunteers: Annotated[int, Meta(ge=0, le=65_535)]
     spread: bool
     marks: Annotated[bytes, Meta(max_length=16_384)]
+    versions: Annotated[tuple[VersionCount, ...], Meta(max_length=VERSIONS_MAX)] = ()
+    tab_engine: RuntimeVersion = ""
 
 
 class Spent(Packed, frozen=True, tag="spent"):

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import trio
 
-from p2pfleet.adapters.browser.engine import VERSION as TAB_ENGINE
+from p2pfleet import __version__
 from p2pfleet.adapters.network import NetworkConfig, OpenNetwork, open_network
 from p2pfleet.adapters.network.offline import OfflineNetwork
 from p2pfleet.adapters.sandbox.declared_outputs import declared_outputs
@@ -21,6 +21,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.ids import Cid, JobId, PeerId, cid_from_sha256, parse_peer
 from p2pfleet.core.model.job import BlobRef
+from p2pfleet.core.rules.required import release_of
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.messages import Manifest
@@ -30,6 +31,7 @@ from p2pfleet.node.job_cleanup import ForeignData
 from p2pfleet.node.machine import Machine
 from p2pfleet.node.owner.entry_points import published_endpoints
 from p2pfleet.node.project.page_routes import stored_page_routes
+from p2pfleet.node.tabs.backend import tab_engine
 from p2pfleet.node.web.places import with_places
 from p2pfleet.node.work_filter import WorkFilter
 from p2pfleet.node.workers.models import SharedModels
@@ -198,6 +200,9 @@ def _core(machine: Machine, config: NodeConfig, me: PeerId, choice: Choice) -> N
         accepts=machine.report.accepts(config.contrib_ops),
         trusted_accepts=None if trusted is None else trusted.accepts(config.contrib_ops),
         changes=opened_changes(config.network),
+        release=release_of(__version__),
+        trusted_engine=None if trusted is None else trusted.capability.onnxruntime,
+        tab_engine=tab_engine(machine.executors.strangers),
     )
     return Node.create(
         me,
@@ -277,10 +282,6 @@ def _executor(
         report = machine.trusted_report if machine.trusts(publisher) else None
         return (report or machine.report).backend, node.consent.accepts_from(publisher)
 
-    def outdated(publisher: PeerId | None) -> str:
-        trusted = publisher is not None and machine.trusts(publisher)
-        return "" if trusted else node.consent.outdated(TAB_ENGINE)
-
     return Executor(
         me=signer.peer,
         network=config.network.id,
@@ -301,7 +302,7 @@ def _executor(
         is_quantised=is_quantised,
         link_blob=_linker(config, packs),
         offer_to=offer_to,
-        outdated=outdated,
+        outdated=node.consent.tabs_outdated,
         sharing=InputSharing(
             network.inputs,
             cache,

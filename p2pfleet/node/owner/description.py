@@ -116,7 +116,7 @@ def addresses_after(
     if (count := len(found) + room) > PROJECT_ADDRESSES_MAX:
         raise usage_error(
             f"The project would have {count} addresses; the limit is {PROJECT_ADDRESSES_MAX}, and "
-            "a host takes two.",
+            "a host takes two. A requirement takes up to three.",
             "Remove some with --remove-address.",
         )
     return found

@@ -189,12 +189,12 @@ def planned(
     return Plan([one for one in entries if one not in leaving], sorted(gone), pages)
 
 
-def fitted(entries: Iterable[str]) -> tuple[str, ...]:
-    """Return as many of the entries as a description holds. Those of hosts are never left out."""
+def fitted(entries: Iterable[str], reserved: int = 0) -> tuple[str, ...]:
+    """Return the entries that fit beside ``reserved`` others. Those of hosts are never left out."""
     found = tuple(dict.fromkeys(entries))
     hosted = entries_of(found, hosts_in(found))
-    others = [one for one in found if one not in hosted][: PROJECT_ADDRESSES_MAX - len(hosted)]
-    return (*hosted, *others)
+    others = [one for one in found if one not in hosted]
+    return (*hosted, *others[: max(0, PROJECT_ADDRESSES_MAX - reserved - len(hosted))])
 
 
 def own_hosts(folder: Path) -> JsonFile[tuple[str, ...]]:

@@ -67,6 +67,7 @@ def replaced(
     end = f"/p2p/{peer_text(old.peer)}"
     fields = asdict(about) | {
         "sequence": now_ms,
+        "required": replace(known.required, reason="") if foreign else known.required,
         "publishers": [new.peer] if foreign else publishers,
         "addresses": fitted(
             with_peer(one, new.peer) if one.endswith(end) else one
@@ -146,8 +147,9 @@ def signed_again(
     after = replace(
         network, successor=keys.successor, changes=keys.changes, requirement=None, pages=()
     )
-    if network.requirement is not None:
-        after = with_requirement(after, new, network.requirement.onnxruntime, now_ms)
+    signed = network.requirement.onnxruntime if network.requirement else ""
+    if runtime := project.required.onnxruntime or signed:
+        after = with_requirement(after, new, runtime, now_ms)
     if network.parameters.closed:
         kept = [one for one in members if one.peer not in project.retired]
         after = with_entries(after, new, kept, now_ms, every_page=True)

@@ -17,6 +17,7 @@ from p2pfleet.core.errors import Accept, Malformed, Verdict
 from p2pfleet.core.model.ids import NetworkId, PeerId, parse_peer, peer_text
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters, network_id, network_terms
 from p2pfleet.core.rules.hosts import Host, hosts_in, without_hosts
+from p2pfleet.core.rules.required import Required, required_in
 from p2pfleet.core.state.peers.succession import appointed, judge_description, retired
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.messages import KEY_CHANGES_MAX, Description, KeyChange, Sealed
@@ -157,6 +158,11 @@ class Project:
         return release_in(self.description.addresses)
 
     @property
+    def required(self) -> Required:
+        """The lowest versions that may compute for it."""
+        return required_in(self.description.addresses)
+
+    @property
     def retired(self) -> tuple[PeerId, ...]:
         """The project's earlier keys, oldest first."""
         assert self.parameters.owner is not None
@@ -226,6 +232,7 @@ class Project:
             "addresses": list(self.addresses),
             "hosts": [{"peer": peer_text(one.peer), "page": one.page} for one in self.hosts],
             "release": self.release,
+            "requirement": asdict(self.required) if self.required else None,
             "link": self.link,
             "fingerprint": self.fingerprint,
             "owner": peer_text(self.description.owner),

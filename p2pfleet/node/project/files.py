@@ -14,8 +14,9 @@ from p2pfleet.config.network_file import MAX_BOOTSTRAP, NETWORK_FILE, load_netwo
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters, network_id
+from p2pfleet.core.rules.required import Required
 from p2pfleet.core.wire.codec import decode, encode
-from p2pfleet.core.wire.messages import SEQUENCE_MAX, Description
+from p2pfleet.core.wire.messages import PROJECT_ADDRESSES_MAX, SEQUENCE_MAX, Description
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.verified import VerifiedDescription
 from p2pfleet.durable_file import os_errors_explained, replace_file
@@ -166,7 +167,7 @@ def sign_project(
         signer: The owner's key.
         now_ms: The wall clock.
         **fields: The fields of :class:`Description` that change. The first description needs
-            ``name`` and ``page``.
+            ``name`` and ``page``. The requirement stays, unless ``required`` gives another.
 
     Raises:
         P2pfleetError: ``signer`` is not the owner, a field is beyond its limits, or the key's
@@ -175,7 +176,7 @@ def sign_project(
     with project_lock(folder):
         known = read_project(folder)
         check_owner(parameters, known, signer.peer)
-        values = {"sequence": -1} if known is None else asdict(known.description)
+        values: dict[str, Any] = {"sequence": -1} if known is None else asdict(known.description)
         if values["sequence"] == SEQUENCE_MAX:
             raise usage_error(
                 "The description in force has the largest sequence number, so this key can sign no "
@@ -186,6 +187,7 @@ def sign_project(
                     "project replace-key",
                 ),
             )
+        values["required"] = Required() if known is None else known.required
         values |= fields | {"sequence": max(values["sequence"] + 1, now_ms)}
         signed = sign_description(parameters, signer, now_ms, values)
         if known is not None:
@@ -201,12 +203,20 @@ def sign_description(
     """Sign these ``fields`` and this release. Raises :class:`P2pfleetError` if one is invalid."""
     values: dict[str, Any] = {"sequence": now_ms, "purpose": "", "contact": "", "addresses": ()}
     values |= {"publishers": (signer.peer,), "download_mb": 0, "memory_mb": 0} | fields
+    required = values.pop("required", Required())
+    entries = with_release(values["addresses"], __version__, required)
+    if required and len(entries) > PROJECT_ADDRESSES_MAX:
+        raise usage_error(
+            f"The project would have {len(entries)} addresses; the limit is "
+            f"{PROJECT_ADDRESSES_MAX}, and its requirement takes {len(required.entries)}.",
+            suggest("Shorten its reason, or use '{}'.", "project update --remove-address ADDR"),
+        )
     values |= {
         "network": network_id(parameters),
         "owner": signer.peer,
         "issued_ms": now_ms,
         "publishers": tuple(sorted(set(values["publishers"]))),
-        "addresses": with_release(values["addresses"], __version__),
+        "addresses": entries,
     }
     try:
         body: Description = decode(encode(Description(**values)), Description, MAX_FRAME_BYTES)

@@ -29,6 +29,12 @@ BROWSER: Final = Backend(
 OWN_BROWSER: Final = replace(BROWSER, in_browser=True, accepts=OWN_ACCEPTS)
 
 
+def tab_engine(strangers: Sandbox) -> str:
+    """Return the version of the tabs' engine, or of an older one that admits their models."""
+    admits = strangers.report.capability.onnxruntime if strangers.executes else ""
+    return admits if admits and not version_at_least(admits, VERSION) else VERSION
+
+
 def stated(backend: Backend, strangers: Sandbox, trusts_some: bool) -> SandboxReport:
     """Return what a node with this back end and executor states (``protocol/volunteers.md``).
 
@@ -41,7 +47,7 @@ def stated(backend: Backend, strangers: Sandbox, trusts_some: bool) -> SandboxRe
     own_class, found = secrets.token_bytes(32), native.capability
     if strangers.executes:
         # The sandbox still admits strangers' models, so its grade and its version count too.
-        older = VERSION if version_at_least(found.onnxruntime, VERSION) else found.onnxruntime
+        older = tab_engine(strangers)
         return replace(
             native, capability=Capability(found.grade, own_class, older), backend=backend
         )

@@ -21,16 +21,16 @@ from p2pfleet import __version__
 from p2pfleet.config.page import PageConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.rules.required import is_newer
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.project import Project, pins
 from p2pfleet.node.project.page_fetch import fetch_offers, is_public
-from p2pfleet.node.project.release import is_newer
 from p2pfleet.node.projects import home_of
 from p2pfleet.node.web.certificate import Renewal
 from p2pfleet.node.web.project_keeper import ProjectKeeper
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.power.traffic_budget import TrafficBudget
-from p2pfleet.runtime.replies.node import NoticeKind, ProjectNotice
+from p2pfleet.runtime.replies.node import UPGRADE, NoticeKind, ProjectNotice
 
 log = logging.getLogger(__name__)
 
@@ -221,8 +221,7 @@ class PageWatch:
                 "release",
                 f"The owner of {name!r} runs p2pfleet {project.release}; this node runs "
                 f"{__version__}.",
-                "To upgrade, stop the node and install again, from where you got p2pfleet or as "
-                f"{page} describes. Your identity and settings are kept.",
+                f"{UPGRADE} Your identity and settings are kept.",
             )
         if lasts and not (self._node.outside or self._node.clock_fault or self._is_refused()):
             present = self._node.membership.present()

@@ -20,6 +20,7 @@ from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import network_id
 from p2pfleet.core.rules.hosts import hosts_in
+from p2pfleet.core.rules.required import required_in
 from p2pfleet.core.wire.messages import PROJECT_ADDRESSES_MAX, Description
 from p2pfleet.node.owner.entry_points import record_published
 from p2pfleet.node.owner.names import Names
@@ -150,7 +151,8 @@ class ProjectKeeper:
         here, now = self._network.addresses, trio.current_time()
         self._hosts.update(map(_host, (*here, *own_part(known))))
         changes = moved(known, here, self._network.told, self._hosts)
-        if not changes and with_release(known.addresses, __version__) != known.addresses:
+        current = with_release(known.addresses, __version__, required_in(known.addresses))
+        if not changes and current != known.addresses:
             changes = {"addresses": without_release(known.addresses)}
         if changes != self._moved[0]:
             self._moved = (changes, now)
@@ -193,7 +195,7 @@ def moved(
     if hosts_in(known.addresses):  # volunteers enter through the hosts
         mine = [one for one in mine if before and _public(one)]
     others = [one for one in without_release(known.addresses) if one not in before]
-    mine = mine[: PROJECT_ADDRESSES_MAX - len(others)]
+    mine = mine[: PROJECT_ADDRESSES_MAX - len(others) - len(required_in(known.addresses).entries)]
     changes: dict[str, Any] = {}
     if mine and set(mine) != set(before):
         changes["addresses"] = (*mine, *others)

@@ -125,7 +125,8 @@ class Lifetime:
             ends = left_s <= 0 or (idle and not timer.awaited)
             if machine.config.worker:
                 late = ends or trio.current_time() - started_s >= CONNECT_S
-                error = _failure(machine, notices, late, alone=ends and not timer.connected_s)
+                alone, collected = ends and not timer.connected_s, ends or not timer.awaited
+                error = _failure(machine, notices, late, alone, collected)
                 if error := error or (_too_small(machine) if ends else None):
                     return error
             stranded = [key.hex()[:8] for key in timer.awaited if not now.jobs[key].attended]
@@ -142,7 +143,9 @@ class Lifetime:
                 return f"no work for the time of --exit-when-idle ({machine.state()['sentence']})"
 
 
-def _failure(machine: Machine, notices: Notices, late: bool, alone: bool) -> P2pfleetError | None:
+def _failure(
+    machine: Machine, notices: Notices, late: bool, alone: bool, collected: bool
+) -> P2pfleetError | None:
     """Return why a worker is of no use. ``late`` says that it has waited long enough."""
     node = notices.node
     if cause := notices.refused():
@@ -161,6 +164,9 @@ def _failure(machine: Machine, notices: Notices, late: bool, alone: bool) -> P2p
     consent = node.consent
     if (cause := consent.strangers()) and not (consent.trusted or consent.native):
         return P2pfleetError(f"this worker can compute nothing: {cause}.")
+    # Not at once: a stored requirement may have been lifted, and results may await collection.
+    if late and collected and (cause := consent.stopped(wholly=True)):
+        return P2pfleetError(f"this worker has stopped: {cause}.", suggest("Run '{}'.", "upgrade"))
     return None
 
 

@@ -135,7 +135,7 @@ class Executor:
         traffic: TrafficLimit = UNLIMITED,
         is_quantised: Callable[[bytes], bool] = lambda model: False,
         link_blob: Callable[[BlobRef], None] | None = None,
-        outdated: Outdated = lambda publisher: "",
+        outdated: Outdated = str,
         sharing: InputSharing | None = None,
         hosts: HostView | None = None,
         released: Callable[[], None] = lambda: None,

@@ -17,7 +17,6 @@ from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256, cid_sha256, 
 from p2pfleet.core.model.job import BlobRef, Limits, PrivateTable, RunOptions
 from p2pfleet.core.model.memory import as_held
 from p2pfleet.core.rules.admission import beyond
-from p2pfleet.core.rules.consent import refused
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.volunteer.volunteer import RELEASED_FAULTS
 from p2pfleet.core.wire.batches import decode_batch, decode_inputs
@@ -172,16 +171,8 @@ def _check_may_run(consent: Consent, manifest: Manifest, own: bool) -> None:
     """Apply a volunteer's safety rules to another publisher's job; own jobs are exempt."""
     if own:
         return
-    requirement = consent.requirement
-    why = refused(
-        consent.capability,
-        None if requirement is None else requirement.requirement.onnxruntime,
-        consent.needs_no_sandbox(manifest.publisher),
-    )
-    if why:
-        raise P2pfleetError(
-            f"{why[:1].upper()}{why[1:]}.", suggest("`{}` says more about the sandbox.", "status")
-        )
+    if why := consent.unsafe(manifest.publisher):
+        raise P2pfleetError(f"{why[:1].upper()}{why[1:]}.", suggest("`{}` says more.", "status"))
 
 
 def decided_unit(store: Store, job: JobId, number: int) -> tuple[str, Digest | None]:

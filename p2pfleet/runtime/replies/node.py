@@ -11,7 +11,8 @@ from p2pfleet.runtime.traffic import Traffic
 
 Work = Literal["all", "inference", "generation", "special", "largest"]
 Remedy = Literal["gpu", "trust", "memory"]
-NoticeKind = Literal["places", "name", "release", "lost", "export", "link", "host"]
+NoticeKind = Literal["places", "name", "release", "required", "lost", "export", "link", "host"]
+UPGRADE = "Run 'p2pfleet upgrade', or press Upgrade in the dashboard."
 MEASURING = "starting: measuring the CPU use of other programs, which takes a few seconds"
 MORE_DISK = "to raise the quota, run 'p2pfleet project host --disk-mb N'"
 
@@ -58,6 +59,7 @@ class ProjectView(DescriptionView):
     retired_keys: NotRequired[list[str]]
     key_changes: NotRequired[list[KeyChangeView]]
     release: NotRequired[str]
+    requirement: NotRequired[dict[str, str] | None]
     hosts: NotRequired[list[HostView]]
 
 

@@ -128,6 +128,7 @@ SAMPLES: tuple[Any, ...] = (
     ms.HostedJob(SAMPLE.job, 0),
     ms.Places(256, 3, 0, 1, 200, True, BOB[-4:]),
     ms.TabsOffer(2, 2**30, 2**27, (ms.Skipped(SAMPLE.job, "it is private"),)),
+    ms.VersionCount("0.6.1", "1.32.0", 2),
     ms.Leaving(SAMPLE.job),
     ms.Named("Ann"),
     ms.NameDropped(),

@@ -19,7 +19,7 @@ from tests.core.samples import manifest
 JOB, MODEL = bytes(32), b"a model"
 
 
-def check(packs, faults, outdated=lambda _: ""):
+def check(packs, faults, outdated=str):
     """Return the events of one ``AdmitToTabs``, each with its time."""
     terms, told = replace(manifest(), model=packs.add(MODEL), model_bytes=len(MODEL)), []
 
@@ -61,7 +61,7 @@ def test_a_refused_model_is_not_checked_again(packs):
 
 def test_tabs_are_admitted_once_the_network_accepts_their_engine(packs):
     answers = ["too old", ""]
-    told = check(packs, [], lambda _: answers.pop(0))
+    told = check(packs, [], lambda: answers.pop(0))
     assert [event.reason for _, event in told] == ["too old", ""]
 
 

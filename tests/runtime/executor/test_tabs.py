@@ -397,10 +397,31 @@ async def test_a_native_job_starts_the_browser_only_for_units_that_it_may_take(p
 
 @guarded()
 async def test_a_tab_gets_nothing_if_the_network_requires_a_newer_engine(packs) -> None:
-    async with rig(packs, outdated=lambda publisher: "too old") as there:
-        slot = await run_with(there, tab := FakeTab())
+    async with rig(packs, outdated=lambda: "too old") as there:
+        slot = there.add(tab := FakeTab())
+        await there.open()
+        await until(lambda: slot.declined)
+        await there.order()
         await there.completes()
         assert (slot.declined, tab.started) == ({JOB: "too old"}, [])
+
+
+@guarded()
+async def test_a_requirement_ends_a_tabs_running_unit_and_the_tab_returns_when_it_is_lifted(packs):
+    why = [""]
+    async with rig(packs, only=True, outdated=lambda: why[0]) as there:
+        await run_with(there, tab := FakeTab(unit_s=FOREVER))
+        await until(lambda: tab.calls)
+        why[0] = "too old"
+        there.tabs.notify()
+        await until(lambda: len(there.of(ev.UnitUnavailable)) == len(INPUTS))
+        assert (tab.started[0].dead, there.slots()[-1], there.of(ev.UnitFaulted)) == (True, 0, [])
+        why[0], tab.unit_s = "", 0.001
+        there.tabs.notify()
+        await until(lambda: there.slots()[-1])
+        there.events.clear()
+        await there.order()
+        await there.completes()
 
 
 @pytest.mark.parametrize("kill", [False, True])

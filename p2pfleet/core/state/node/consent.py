@@ -13,8 +13,9 @@ from p2pfleet.core.model.job import Limits
 from p2pfleet.core.model.memory import as_held
 from p2pfleet.core.model.needs import DEFAULT_ACCEPTS
 from p2pfleet.core.rules.admission import beyond
-from p2pfleet.core.rules.consent import judge_requirement, refused, unwanted, version_at_least
+from p2pfleet.core.rules.consent import judge_requirement, refused, unwanted
 from p2pfleet.core.rules.hosts import hosts_in
+from p2pfleet.core.rules.required import Required, required_in
 from p2pfleet.core.state.peers.succession import (
     judge_description,
     not_the_owners,
@@ -42,6 +43,9 @@ class Consent(msgspec.Struct):
         description: The project, whose publishers alone are served unless the owner names others.
         changes: The project's key changes. They may be known before its description.
         native: Further publishers whose models are trusted. The work filter applies to them.
+        release: This node's release of p2pfleet.
+        trusted_engine: The ONNX Runtime of trusted models, if it is not that of ``capability``.
+        tab_engine: The oldest ONNX Runtime that loads a model on its way into a tab.
     """
 
     capability: Capability
@@ -56,6 +60,9 @@ class Consent(msgspec.Struct):
     trusted_accepts: tuple[str, ...] | None = None
     changes: KeyChain = ()
     native: tuple[PeerId, ...] = ()
+    release: str = ""
+    trusted_engine: str | None = None
+    tab_engine: str = ""
 
     @property
     def signer(self) -> PeerId | None:
@@ -130,9 +137,32 @@ class Consent(msgspec.Struct):
         """The shares that the owner gave to publishers; all others have 1."""
         return self.choice.weights
 
+    @property
+    def required(self) -> Required:
+        """The versions that the description and the network's requirement ask for together."""
+        entries = () if self.description is None else self.description.description.addresses
+        signed = "" if self.requirement is None else self.requirement.requirement.onnxruntime
+        return required_in(entries).with_runtime(signed)
+
     def strangers(self) -> str:
-        """Return why no jobs of untrusted publishers run here; empty if they do."""
-        return self._refused(trusted=False)
+        """Return why the sandbox rules out untrusted publishers' jobs; empty if it does not."""
+        return refused(self.capability, trusted=False)
+
+    def stopped(self, wholly: bool = False) -> str:
+        """Return why the requirement stops the work of some publisher, or ``wholly`` of all."""
+        if not self.required:
+            return ""
+        if self.description is None:
+            trusts = {False, bool(self.trusted or self.native)}
+        else:
+            trusts = set(map(self.needs_no_sandbox, self.description.description.publishers))
+        reasons = [self._outdated(one) for one in trusts if not refused(self.capability, one)]
+        return min(reasons, default="") if wholly else max(reasons, default="")
+
+    def unsafe(self, publisher: PeerId) -> str:
+        """Return why the sandbox or the requirement rules out a publisher's models, if one does."""
+        trusted = self.needs_no_sandbox(publisher)
+        return refused(self.capability, trusted) or self._outdated(trusted)
 
     def to(self, manifest: Manifest) -> str:
         """Return why a job does not run here; empty if it may."""
@@ -141,7 +171,7 @@ class Consent(msgspec.Struct):
         return (
             unwanted(self.choice, publisher, manifest.labels.known_subject, trusted)
             or self._unlisted(publisher)
-            or self._refused(self.needs_no_sandbox(publisher))
+            or self.unsafe(publisher)
             or self._too_large(as_held(manifest.limits, self.accepts_from(publisher)))
         )
 
@@ -157,7 +187,7 @@ class Consent(msgspec.Struct):
         """Return whether a publisher's jobs may run here, leaving their subjects aside."""
         if publisher in self.choice.deny or not (self.choice.strangers or self.names(publisher)):
             return False
-        return not (self._unlisted(publisher) or self._refused(self.needs_no_sandbox(publisher)))
+        return not (self._unlisted(publisher) or self.unsafe(publisher))
 
     def needs_no_sandbox(self, publisher: PeerId) -> bool:
         """Whether the owner trusts a publisher's models."""
@@ -168,12 +198,9 @@ class Consent(msgspec.Struct):
         native = self.needs_no_sandbox(publisher) and self.trusted_accepts is not None
         return (self.trusted_accepts or ()) if native else self.accepts
 
-    def outdated(self, version: str) -> str:
-        """Return why tabs with an engine of this version get no stranger's job; else nothing."""
-        minimum = None if self.requirement is None else self.requirement.requirement.onnxruntime
-        if minimum is None or version_at_least(version, minimum):
-            return ""
-        return f"the network requires onnxruntime {minimum} or newer, and tabs have {version}"
+    def tabs_outdated(self) -> str:
+        """Return why the requirement keeps all jobs from this node's tabs, if it does."""
+        return self._unmet("tabs have", self.tab_engine)
 
     def names(self, publisher: PeerId) -> bool:
         """Whether the owner allowed a publisher by name, which gives it more than executions.
@@ -188,6 +215,18 @@ class Consent(msgspec.Struct):
             return ""
         return "its publisher is not one of the project's publishers"
 
-    def _refused(self, trusted: bool) -> str:
-        minimum = None if self.requirement is None else self.requirement.requirement.onnxruntime
-        return refused(self.capability, minimum, trusted)
+    def _outdated(self, trusted: bool) -> str:
+        if self.trusted_engine is None:
+            return self._unmet("this node has", self.capability.onnxruntime)
+        if trusted:
+            return self._unmet("this node has", self.trusted_engine)
+        return self._unmet("this node and its browser have", self.capability.onnxruntime)
+
+    def _unmet(self, who: str, engine: str) -> str:
+        required = self.required
+        if not (unmet := required and required.unmet(self.release, engine)):
+            return ""
+        pairs = (unmet.release, self.release), (unmet.onnxruntime, engine)
+        have = " and ".join(version or "an unknown one" for asked, version in pairs if asked)
+        asker = "network" if self.description is None else "project"
+        return f"the {asker} requires {unmet.text}, and {who} {have}"

@@ -27,8 +27,9 @@ def gateway_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     if job.archive is not None:
         visitors.refusal = "its votes do not fit the host's memory"
         return effects
+    outdated = node.consent.tabs_outdated()
     if not visitors.suits:
-        return effects + _ask(node, job, visitors)
+        return effects if outdated else effects + _ask(node, job, visitors)
     terms, deadline_at = job.manifest, node.round_context(job).deadline_at
     # An older publisher would not know where a visitor's outputs are. A host keeps them for one
     # that is away.
@@ -49,7 +50,7 @@ def gateway_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
         sources=lambda: node.sources(job),
         visits=node.visits,
         is_idle=lambda peer: _is_idle(node, peer),
-        takes=lambda shard: wanted and not node.hindered and job.takes(shard),
+        takes=lambda shard: wanted and not (node.hindered or outdated) and job.takes(shard),
         authors=lambda shard: len(job.log(shard).next),
         volunteers=lambda: filter(counting, _volunteers(node, job)),
         serves=lambda peer: blocks.serves(terms.publisher, peer, node.visits[peer].block, wall_ms),

@@ -25,9 +25,11 @@ from p2pfleet.core.model.needs import (
     IN_PLACE,
     STATES,
 )
-from p2pfleet.core.rules.consent import STRANGERS_GRADES, refused
+from p2pfleet.core.rules.consent import STRANGERS_GRADES
+from p2pfleet.core.rules.required import Required, release_of
 from p2pfleet.core.rules.tabs import PRIVATE, beyond_tab, unfit_for_visitors
 from p2pfleet.core.state.job.job import Job
+from p2pfleet.core.state.node.census import outcome, outcomes
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.node.tab_offer import tabs_offer
 from p2pfleet.core.wire.messages import Manifest, Offer, TabsOffer
@@ -47,6 +49,7 @@ Cause = Literal[
     "version",
     "sandbox",
     "runtime",
+    "required",
     "not_chosen",
     "banned",
     "distrusted",
@@ -79,12 +82,15 @@ class Survey(msgspec.Struct, frozen=True):
 
     ``entry`` tells whether a node through which volunteers enter the project is connected: a host,
     or without hosts the owner, if that is another node. It is ``None`` if that says nothing.
+    ``stopped`` counts the volunteers here and at the hosts that lack what is ``required``.
     """
 
     groups: tuple[Group, ...]
     needed: int
     tabs: tuple[TabGroup, ...] = ()
     entry: bool | None = None
+    required: Required = Required()
+    stopped: int = 0
 
     @property
     def able_tabs(self) -> int:
@@ -133,7 +139,9 @@ def survey(node: NodeState, terms: JobNeeds, needed: int, now: Millis) -> Survey
     for gateway, offer in tab_offers(node, now):
         tabs[_tabs_obstacle(terms, gateway, offer)] += offer.tabs
     by_reason = tuple(TabGroup(count, reason) for reason, count in sorted(tabs.items()))
-    return Survey(tuple(groups), needed, by_reason, _entry(node))
+    required = node.consent.required
+    stopped = outcomes(node, required)["stop"] if required else 0
+    return Survey(tuple(groups), needed, by_reason, _entry(node), required, stopped)
 
 
 def tab_offers(node: NodeState, now: Millis) -> Iterator[tuple[PeerId, TabsOffer]]:
@@ -216,6 +224,11 @@ def _cause(node: NodeState, terms: JobNeeds, peer: PeerId, now: Millis) -> tuple
         return "distrusted", 0
     if not node.standing.served(peer, terms.manifest.trust.model_class, terms.manifest.issued_ms):
         return "distrusted", 0
+    record, required = node.membership.records[peer], node.consent.required
+    if required and not (offer and offer.available) and record.capability.grade != "none":
+        versions = release_of(record.software), record.capability.onnxruntime
+        if outcome(required, *versions) in ("stop", "stop_unless_trusting"):
+            return "required" if node.consent.description else "runtime", 0
     unavailable: Cause = "unavailable" if node.consent.lists(node.me) else "unlisted"
     at, told = node.membership.tab_offers.get(peer, (now, None))
     skipped = told.skipped if told and not told.tabs and now - at <= OFFER_LIFE_MS else ()
@@ -231,9 +244,8 @@ def _cause(node: NodeState, terms: JobNeeds, peer: PeerId, now: Millis) -> tuple
             return obstacle
         if offer.available:  # also with a weak sandbox, if its owner trusts this publisher
             return "willing", 0
-    capability, asked = node.membership.records[peer].capability, node.consent.requirement
-    if refused(capability, None if asked is None else asked.requirement.onnxruntime, False):
-        return "runtime" if capability.grade in STRANGERS_GRADES else "sandbox", 0
+    if record.capability.grade not in STRANGERS_GRADES:
+        return "sandbox", 0
     return "unknown" if offer is None else unavailable, 0
 
 

@@ -25,6 +25,8 @@ def skipped_by_all(node: NodeState, job: Job, wall_ms: int) -> str:
     terms = job.manifest
     if why := unfit_for_visitors(terms, job.needs, job.private is not None):
         return why
+    if why := node.consent.tabs_outdated():
+        return why
     if job.visitors is not None and job.visitors.refusal:
         return job.visitors.refusal
     deadline_ms = terms.effort.deadline_ms

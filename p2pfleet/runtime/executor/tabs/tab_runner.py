@@ -21,7 +21,6 @@ import trio
 
 from p2pfleet.core.events import Event, JobUnavailable, SlotsChanged, UnitFaulted, UnitUnavailable
 from p2pfleet.core.model.decoding import GROUP_UNITS
-from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.model.job import Exact
 from p2pfleet.core.rules.tabs import NEEDS_GPU, PRIVATE, unfit_for_tabs
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
@@ -58,9 +57,8 @@ TRIAL_GAP_S: Final = 2.0
 NO_GPU: Final = "the GPU is not used for it: the browser found none that is right and fast"
 EXACT: Final = "it is compared exactly, so the GPU is not used"
 
-Outdated = Callable[[PeerId | None], str]
-"""Says why the tabs' engine is too old for a publisher's jobs, if it is. Visitors trust no
-publisher, and ask with ``None``."""
+Outdated = Callable[[], str]
+"""Says why the network's requirement keeps all jobs from tabs, if it does."""
 
 
 @dataclass
@@ -89,6 +87,7 @@ class TabRunner:
         self._generates = self._job.options.decoding is not None
         self._uses: dict[TabSlot, _Use] = {}
         self._changed = trio.Event()
+        self._stopped = ""
         self._ran_here = False  # whether this machine's browser has been ready for the job
 
     @property
@@ -139,7 +138,8 @@ class TabRunner:
                 return
             while True:
                 self._survey(unsuited)
-                self._follow_browser(unsuited)
+                self._follow_requirement()
+                self._follow_browser(unsuited or self._stopped)
                 self.advance()
                 each = 1 if self._generates else CLAIMS_A_TAB  # a slot's claims fill a group
                 slots = self._native.slots + each * self._ready_tabs() + self._on_standby()
@@ -175,6 +175,18 @@ class TabRunner:
             if use.turn is None:
                 use.turn = trio.CancelScope()
                 self._job.start(partial(self._turn, use))
+
+    def _follow_requirement(self) -> None:
+        """End the calls of outdated tabs, and let them return once the requirement allows it."""
+        job, before, self._stopped = self._job.id, self._stopped, self._outdated()
+        if before and before != self._stopped:
+            browser = self._browser.declined if self._browser else {}
+            for declined in (browser, *(slot.declined for slot in self._uses)):
+                if declined.get(job) == before:
+                    del declined[job]
+        for slot in self._uses if self._stopped else ():
+            if job not in slot.declined:
+                self._decline(slot, self._stopped)
 
     def _follow_browser(self, unsuited: str) -> None:
         """Note whether this machine's browser skips the job, or has to start before it claims."""
@@ -347,7 +359,7 @@ class TabRunner:
         await trio.sleep(busy_s * (100 / self._context.children.governor.percent - 1))
 
     def _check_engine(self) -> None:
-        if why := self._outdated(self._job.manifest.publisher):
+        if why := self._outdated():
             raise Unsuited(why)
 
     async def _child(self, use: _Use, work: TabWork) -> SandboxJob | None:

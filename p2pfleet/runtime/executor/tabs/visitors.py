@@ -80,6 +80,11 @@ class VisitorRuns:
             for visitor in self._visitors.values():
                 visitor.end(job)
 
+    def apply_requirement(self) -> None:
+        """End the running units if the tabs are outdated. That counts against no visitor."""
+        for visitor in self._visitors.values() if self._outdated() else ():
+            visitor.end()
+
     def admit(self, job: JobId) -> None:
         """Start checking whether a job suits visitors."""
         failed = [TabsAdmitted(job, "its check ended in an internal error")]  # which is logged
@@ -104,7 +109,7 @@ class VisitorRuns:
         manifest, needs, largest = opened.manifest, opened.inputs.needs, opened.inputs.largest
         if why := unfit_for_visitors(manifest, needs, opened.ciphers is not None, largest):
             return [TabsAdmitted(job, why)]
-        while why := self._outdated(None):  # the network's owner may lower the requirement
+        while why := self._outdated():  # the network's owner may lower the requirement
             await self._context.submit(TabsAdmitted(job, why))
             await trio.sleep(REQUIREMENT_S)
         assert admit is not None
@@ -146,8 +151,7 @@ class VisitorRuns:
     async def _run(self, peer: PeerId, act: Execute) -> Finished:
         job, visitor = self._jobs[act.job], self._visitors[peer]
         opened = self._pipelines[act.job].job
-        if why := self._outdated(None):
-            raise ExecutionFault("unsuited", why)
+        self._check_engine()
         limits = opened.manifest.limits
         limits = replace(limits, output_bytes=min(OUTPUT_BYTES_MAX, limits.output_bytes))
         async with job.inputs:
@@ -155,10 +159,15 @@ class VisitorRuns:
             inputs = {act.unit: await opened.input_of(act.unit, act.sources)}
             async with visitor.turn(act.job, opened.manifest, self._context.project):
                 lent = nullcontext(await visitor.child(act.job, job.work))
+                self._check_engine()
                 began = trio.current_time()
                 done = await run_units(inputs, lambda _: lent, opened.options, limits, strict=True)
                 wall_ms = round(1000 * (trio.current_time() - began))
         return Finished(act.unit, done[act.unit].outputs, wall_ms, visitor=peer)
+
+    def _check_engine(self) -> None:
+        if why := self._outdated():
+            raise ExecutionFault("killed", why)
 
     async def _store(self, job_id: JobId, finished: Finished) -> None:
         """Store an output together with those that arrive during the previous write."""

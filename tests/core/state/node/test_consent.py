@@ -13,7 +13,7 @@ from p2pfleet.core.errors import ACCEPT, Ignore, Reject
 from p2pfleet.core.model.capability import Capability, Grade
 from p2pfleet.core.model.choice import Choice, Said
 from p2pfleet.core.model.ids import NetworkId, PeerId, peer_text
-from p2pfleet.core.rules.consent import judge_requirement, refused, unwanted, version_at_least
+from p2pfleet.core.rules.consent import judge_requirement, unwanted, version_at_least
 from p2pfleet.core.state.job.anti_entropy import SUMMARY_MS
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.node import Node
@@ -81,16 +81,18 @@ def delivered(effects: list[Any]) -> list[tuple[PeerId, ...]]:
         ("none", "1.32.0", None, True, "does not work"),
         ("A", "1.32.0", "1.32.0", False, ""),
         ("A", "1.32.0", "1.32.1", False, "onnxruntime 1.32.1 or newer, and this node has 1.32.0"),
-        ("A", "", "1.0", False, "this node has unknown"),
-        ("A", "1.32.0", "99", True, ""),
-        ("C", "1.32.0", "99", True, ""),
+        ("A", "", "1.0", False, "this node has an unknown"),
+        ("A", "1.32.0", "99", True, "onnxruntime 99"),
+        ("C", "1.32.0", "99", True, "onnxruntime 99"),
         ("C", "1.32.0", "99", False, "too weak"),
     ],
 )
-def test_work_is_refused_by_grade_and_version_unless_its_publisher_is_trusted(
+def test_work_is_refused_by_version_and_unless_its_publisher_is_trusted_by_grade(
     grade: Grade, have: str, minimum: str | None, trusted: bool, word: str
 ) -> None:
-    reason = refused(Capability(grade, b"", have), minimum, trusted)
+    asked = None if minimum is None else requirement(minimum)
+    consent = Consent(Capability(grade, b"", have), trusted=(PAULA,) * trusted, requirement=asked)
+    reason = consent.unsafe(PAULA)
     assert word in reason
     assert bool(reason) == bool(word)
 
@@ -360,13 +362,13 @@ def test_a_job_that_comes_while_the_version_is_too_low_is_taken_on_later() -> No
     assert [effect.job for effect in only(ef.OpenJob, told)] == [SAMPLE.job]
 
 
-def test_a_requirement_does_not_concern_those_whom_the_owner_trusts() -> None:
+def test_a_requirement_binds_those_whom_the_owner_trusts_too() -> None:
     consent = msgspec.structs.replace(OWNED, trusted=(PAULA,))
     bench, _ = working(consent=consent)
-    held = dict(bench.volunteer().held)
+    held = tuple(sorted(bench.volunteer().held))
     told = bench.tell(received(BOB, requirement("99.0").sealed))
-    assert only(ef.ShutJob, told) == []
-    assert bench.volunteer().held == held
+    assert len(only(ef.ShutJob, told)) == 1
+    assert ms.Release(held) in entries(told)
 
 
 def test_a_requirement_does_not_concern_a_publishers_own_job() -> None:

@@ -93,10 +93,10 @@ def test_a_parting_description_cannot_be_slipped_in_later() -> None:
 def test_the_old_keys_requirement_ends_with_it_and_its_sender_is_not_blamed() -> None:
     bench, thiefs = Bench(consent=DESCRIBED), requirement(OWNER, ms.SEQUENCE_MAX)
     bench.tell(received(BOB, thiefs))
-    assert bench.node.consent.strangers()
+    assert bench.node.consent.stopped()
     bench.tell(told(BOB, PLANNED))
     (report,) = bench.tell(received(BOB, thiefs))
-    assert (type(report.verdict), bench.node.consent.strangers()) == (Ignore, "")
+    assert (type(report.verdict), bench.node.consent.stopped()) == (Ignore, "")
 
 
 @pytest.mark.parametrize("how", [{}, {"trusted": (PAULA,)}, {"choice": Choice(allow=(PAULA,))}])

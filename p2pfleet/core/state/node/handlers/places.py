@@ -10,8 +10,9 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, PeerTarget, Send
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.rules.hosts import must_spread, needless_hosts
+from p2pfleet.core.state.node.census import versions_of, welcome_volunteers
 from p2pfleet.core.state.node.state import NodeState
-from p2pfleet.core.wire.messages import Places
+from p2pfleet.core.wire.messages import VERSIONS_MAX, Places, VersionCount
 
 MARK_BYTES = 4
 VISIT_MS = 5_000
@@ -25,16 +26,28 @@ def mark(peer: PeerId) -> bytes:
 
 
 def _own_marks(node: NodeState) -> set[bytes]:
-    banned = node.bans.volunteers if node.bans else ()
-    return set(map(mark, set(node.membership.candidates()).difference(node.consent.hosts, banned)))
+    return set(map(mark, welcome_volunteers(node)))
+
+
+def _marks(reports: Iterable[Places]) -> set[bytes]:
+    told = (one.marks for one in reports)
+    return {
+        marks[at : at + MARK_BYTES] for marks in told for at in range(0, len(marks), MARK_BYTES)
+    }
 
 
 def placed(node: NodeState) -> set[bytes]:
     """Return the marks of the volunteers here, and on a host of those at the other hosts."""
-    found = _own_marks(node)
-    for marks in (one.marks for one in node.places.reports.values()):
-        found.update(marks[at : at + MARK_BYTES] for at in range(0, len(marks), MARK_BYTES))
-    return found
+    return _own_marks(node) | _marks(node.places.reports.values())
+
+
+def _versions(node: NodeState) -> tuple[VersionCount, ...]:
+    """Count the volunteers by version. One that has several hosts counts at the lowest key."""
+    counted = _marks(one for host, one in node.places.reports.items() if host < node.me)
+    own = versions_of(node, (one for one in welcome_volunteers(node) if mark(one) not in counted))
+    return tuple(
+        VersionCount(*versions, count) for versions, count in own.most_common(VERSIONS_MAX)
+    )
 
 
 def report(node: NodeState) -> Places:
@@ -58,7 +71,12 @@ def tell(node: NodeState, peers: Iterable[PeerId]) -> list[Effect]:
         told, peers = replace(told, spread=state.spread), node.membership.present()
     readers = sorted(peer for peer in peers if peer in node.membership.fleet_aware)
     effects: list[Effect] = []
-    if others := tuple(peer for peer in readers if peer not in hosts):
+    # Only the project's own keys learn how many machines have a version with a known hole.
+    staff = node.consent.name_readers
+    if publishers := tuple(peer for peer in readers if peer in staff and peer not in hosts):
+        detailed = replace(told, versions=_versions(node), tab_engine=node.consent.tab_engine)
+        effects.append(Send(publishers, detailed))
+    if others := tuple(peer for peer in readers if peer not in staff):
         effects.append(Send(others, told))
     if fellows := tuple(peer for peer in readers if peer in hosts):
         effects.append(Send(fellows, replace(told, marks=b"".join(sorted(_own_marks(node))))))
