@@ -171,6 +171,10 @@ def _explain(error: BaseException, output: Output) -> int:
         return ExitCode.INTERRUPTED
     for leaf in leaves:
         if isinstance(leaf, P2pfleetError):
+            if leaf.code == ExitCode.NO_NODE and output.place is not None:
+                from p2pfleet.cli.node.service import correct_start_advice
+
+                correct_start_advice(leaf, output.place)
             output.error(leaf)
             return leaf.code
         if isinstance(leaf, click.ClickException):

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import os
+import subprocess
 import sys
 import threading
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -23,6 +26,13 @@ from p2pfleet.system.console import has_screen, quote
 
 if TYPE_CHECKING:
     from p2pfleet.ui.fleet import Fleet
+    from p2pfleet.ui.server import Served
+
+_SERVING = "serving the dashboard; press Ctrl-C to stop"
+IDLE_S = 1800.0
+"""The launcher's server ends once no page has asked for this long."""
+HANDOVER_VARIABLE = "P2PFLEET_UI_UPGRADED"
+"""Gives the next release's server the token that open pages have."""
 
 
 @click.command(epilog=exit_codes())
@@ -43,6 +53,7 @@ if TYPE_CHECKING:
     help="The address that the browser uses, behind a reverse proxy or under another host name, "
     "such as https://home.example.org/fleet/.",
 )  # fmt: skip
+@click.option("--launched", is_flag=True, hidden=True)
 @located
 def ui(
     output: Output,
@@ -52,36 +63,68 @@ def ui(
     port: int,
     listen: str,
     public_url: str | None,
+    launched: bool = False,
 ) -> None:
     """Open a dashboard of this node in the browser.
 
     It shows what the machine is doing, your jobs and the network, for each of its projects. You can
-    pause the node, change its limits, and invite members to a closed network that you own. It runs
-    until Ctrl-C, also while the node is stopped.
+    pause the node, change its limits, leave a project, upgrade or uninstall p2pfleet, and invite
+    members to a closed network that you own. It runs until Ctrl-C, also while the node is stopped.
 
     The printed address contains a random token that gives full access. The environment variable
-    P2PFLEET_UI_TOKEN sets a fixed one, such as for Prometheus, which reads /metrics.
+    P2PFLEET_UI_TOKEN sets a fixed one, such as for Prometheus, which reads /metrics. A dashboard
+    with a fixed token, or for other machines, cannot start the node, leave, upgrade or uninstall.
     """
-    from p2pfleet.ui.server import serving
+    from p2pfleet.cli.desktop.launcher import only_server
+    from p2pfleet.cli.node.service import start_command
+    from p2pfleet.system.login import start_detached
+    from p2pfleet.ui.server import TOKEN_VARIABLE, serving
+    from p2pfleet.ui.upkeep import Operation, Upkeep, program
 
-    with (
-        suppress(KeyboardInterrupt),
-        Interruptions().raised(),
-        serving(_fleet(output, place, testnet), listen, port, public_url) as served,
-    ):
-        if served.exposed:
-            output.note(
-                f"warning: other machines can reach the dashboard on {listen}, over plain HTTP. "
-                "Anyone who sees the token can control this node. Outside a trusted network, use "
-                "an SSH tunnel instead."
-            )
-        if public_url is not None:
-            output.note(f"the dashboard listens on {served.listening}; a proxy must forward there")
-        click.echo(json.dumps({"url": served.url}) if output.as_json else served.url)
-        sys.stdout.flush()
-        if not no_open:
-            open_browser(served.launch_url)
-        wait_for_ctrl_c(output)
+    if launched:
+        os.environ.pop(TOKEN_VARIABLE, None)
+    folder = place.folder.absolute()
+    upkeep = Upkeep(folder, partial(start_command, folder), launched)
+    if token := os.environ.pop(HANDOVER_VARIABLE, ""):
+        upkeep.operation = Operation("upgrade", result={})
+    with suppress(KeyboardInterrupt), Interruptions().raised():
+        with ExitStack() as stack:
+            record = stack.enter_context(only_server(folder)) if launched else None
+            if launched and record is None:
+                return
+            fleet = _fleet(output, place, testnet)
+            served = stack.enter_context(serving(fleet, listen, port, public_url, upkeep, token))
+            if record is not None:
+                record(served.port, served.token)
+            elif not token:
+                _announce(output, served, listen, proxied=public_url is not None)
+            if not no_open:
+                open_browser(served.launch_url)
+            while not upkeep.upgraded.wait(min(1.0, IDLE_S)):
+                idle = not upkeep.busy and time.monotonic() - served.dashboard.used_s > IDLE_S
+                if launched and idle:
+                    return
+        again = [*program(), "ui", "--no-open", f"--data-dir={folder}"]
+        again += [f"--listen={listen}", f"--port={served.port}"]
+        variables = os.environ | {HANDOVER_VARIABLE: served.token}
+        if launched:
+            start_detached([*again, "--launched"], env=variables)
+        else:
+            sys.exit(subprocess.call(again, env=variables))
+
+
+def _announce(output: Output, served: Served, listen: str, proxied: bool) -> None:
+    if served.exposed:
+        output.note(
+            f"warning: other machines can reach the dashboard on {listen}, over plain HTTP. "
+            "Anyone who sees the token can control this node. Outside a trusted network, use "
+            "an SSH tunnel instead."
+        )
+    if proxied:
+        output.note(f"the dashboard listens on {served.listening}; a proxy must forward there")
+    click.echo(json.dumps({"url": served.url}) if output.as_json else served.url)
+    sys.stdout.flush()
+    output.note(_SERVING)
 
 
 def _fleet(output: Output, place: DataDir, directory: Path | None) -> Fleet:
@@ -118,6 +161,6 @@ def open_browser(url: str) -> None:
 
 def wait_for_ctrl_c(output: Output) -> None:
     """Block until a signal raises :class:`KeyboardInterrupt`."""
-    output.note("serving the dashboard; press Ctrl-C to stop")
+    output.note(_SERVING)
     while True:
         time.sleep(1)  # the signal may reach another thread, which would not end a longer sleep

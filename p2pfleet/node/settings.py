@@ -154,8 +154,8 @@ class Settings:
 
 
 def gpu_warnings(turned_on: bool) -> list[str]:
-    """Return what else the owner has to do. A systemd unit's restrictions follow ``gpu``."""
-    text = "If the node is a service, run 'p2pfleet service install' again to give it the GPU."
+    """Return what else the owner has to do. A system unit's restrictions follow ``gpu``."""
+    text = "If root installed the node's service, run 'p2pfleet service install' again for the GPU."
     return [text] if turned_on and HAS_NAMESPACES else []
 
 
@@ -168,8 +168,8 @@ def _check_machine_has(changes: Mapping[str, Any]) -> None:
             raise usage_error(
                 f"{key} cannot be {value:,}: this node has only {most:,} {unit} to use.",
                 suggest(
-                    "Choose less. For a service, change node.toml and run '{}' again, which sizes "
-                    "the service's limits.",
+                    "Choose less. For a system service, change node.toml and run '{}' again, which "
+                    "sizes the service's limits.",
                     "service install",
                 ),
             )

@@ -22,7 +22,7 @@ from xml.sax.saxutils import escape, unescape
 import platformdirs
 
 from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
-from p2pfleet.system.desktop.entry import entry_program, entry_text
+from p2pfleet.system.desktop.entry import check_printable, entry_program, entry_text
 from p2pfleet.system.files import user_id
 from p2pfleet.system.local_network import responsible_apps
 from p2pfleet.system.processes import DETACHED, lower_priority
@@ -192,16 +192,16 @@ class LaunchAgent:
         }
         if apps := responsible_apps():  # whose Local Network permission the agent uses
             agent["AssociatedBundleIdentifiers"] = apps
-        if named := os.environ.get("CHROMIUM"):  # an agent does not get the shell's environment
-            check_printable(browser := str(Path(shutil.which(named) or named).absolute()))
-            agent["EnvironmentVariables"] = {"CHROMIUM": browser}
+        if variables := shell_settings():
+            agent["EnvironmentVariables"] = variables
         return plistlib.dumps(agent).decode()
 
     def register(self, definition: str) -> None:
         self.remove()  # launchd reads the file only when it loads the agent
         self.file.parent.mkdir(parents=True, exist_ok=True)
+        # launchd refuses a file that others may write, and it may hold the password of a proxy.
+        self.file.touch(0o600)
         self.file.write_text(definition, encoding="utf-8")
-        self.file.chmod(0o644)  # launchd refuses a file that others may write
 
     def registered(self) -> bool:
         return self.file.exists()
@@ -265,6 +265,24 @@ class AutostartEntry:
         self.file.unlink(missing_ok=True)
 
 
+def shell_settings() -> dict[str, str]:
+    """Return the shell's variables that a node needs, and that a service would not inherit."""
+    found = {}
+    for name, value in sorted(os.environ.items()):
+        if value and re.fullmatch("(?i)(https?|all|no)_proxy|SSL_CERT_DIR", name):
+            found[name] = " ".join(value.split())
+        elif value and name in ("CHROMIUM", "SSL_CERT_FILE"):
+            found[name] = str(Path(shutil.which(value) or value).absolute())
+    for value in found.values():
+        check_printable(value)
+    return found
+
+
+def console_python(python: Path) -> Path:
+    """Return python.exe for pythonw.exe. It gets a hidden console, which its children inherit."""
+    return python.with_name(python.name.replace("pythonw", "python"))
+
+
 def start_detached(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
     """Start a program that outlives this process and its terminal. Raises :class:`OSError`."""
     streams = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
@@ -301,15 +319,6 @@ def has_group(name: str) -> bool:
         with suppress(KeyError):
             return bool(grp.getgrnam(name))
     return False
-
-
-def check_printable(text: str) -> None:
-    """Raise :class:`P2pfleetError` if ``text`` could break the file that it is written into."""
-    if re.search(r"[\x00-\x1f\ud800-\udfff\ufffe\uffff]", text):
-        raise usage_error(
-            f"{text!r} cannot be written into a service or launcher: it has a control character.",
-            "Rename the folder.",
-        )
 
 
 def run_tool(*command: str) -> str:

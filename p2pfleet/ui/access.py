@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 import re
 import secrets
+from collections import deque
 from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final
@@ -75,8 +76,7 @@ class PublicUrl:
 class Access:
     """The credentials of one server, and the host names under which it answers.
 
-    ``token`` is in the printed URL. ``launch_token`` works once; it is given to the browser, whose
-    command line other users of the machine can read.
+    ``token`` is in the printed URL.
     """
 
     def __init__(
@@ -89,10 +89,15 @@ class Access:
     ) -> None:
         self.token = token
         self.public = public
-        self.launch_token = secrets.token_urlsafe(24)
+        self._launch_tokens: deque[str] = deque(maxlen=8)
         self.cookie = f"p2pfleet-{port}"  # browsers share cookies between the ports of a host
         self._names = {"localhost", *(name.lower() for name in names)}
         self._any_address = any_address
+
+    def launch_token(self) -> str:
+        """Return a token that works once, for a browser, whose command line others can read."""
+        self._launch_tokens.append(token := secrets.token_urlsafe(24))
+        return token
 
     def knows_host(self, header: str) -> bool:
         """Whether a Host header names this machine. Another name may be DNS rebinding."""
@@ -123,8 +128,8 @@ class Access:
     def logs_in(self, request: Request) -> bool:
         """Whether the request opens the page with a valid token in its URL."""
         given = request.query_params.get("token", "") if request.scope["path"] == "/" else ""
-        if _equal(given, self.launch_token):
-            self.launch_token = secrets.token_urlsafe(24)
+        if any(_equal(given, one) for one in tuple(self._launch_tokens)):
+            self._launch_tokens.remove(given)
             return True
         return _equal(given, self.token)
 
@@ -160,7 +165,8 @@ class Guard:
         login = refusal is None and access.logs_in(request)
         if refusal is None and not login and not access.authorises(request):
             refusal = PlainTextResponse(
-                "This dashboard needs its token. Open the address that 'p2pfleet ui' printed.",
+                "This dashboard needs its token. Open the address that 'p2pfleet ui' printed, or "
+                "open p2pfleet from your applications.",
                 401,
                 {"WWW-Authenticate": "Bearer"},
             )

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated, Any, Final, Literal, TypeVar
 
@@ -18,6 +20,7 @@ from starlette.responses import FileResponse, Response
 from starlette.routing import Route
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
+from p2pfleet.installation.build import described
 from p2pfleet.runtime.replies.jobs import JOBS
 from p2pfleet.runtime.replies.node import Status
 from p2pfleet.runtime.replies.sandbox import DEVICE_PAIR
@@ -26,6 +29,7 @@ from p2pfleet.ui.downloads import Downloads
 from p2pfleet.ui.fleet import Fleet
 from p2pfleet.ui.job_page import JobPages
 from p2pfleet.ui.metrics import exposition
+from p2pfleet.ui.upkeep import Upkeep, UpkeepRequest
 
 STATIC: Final = Path(__file__).with_name("static")
 MEDIA_TYPES: Final = {
@@ -56,10 +60,21 @@ class _Action(msgspec.Struct, forbid_unknown_fields=True):
     params: dict[str, Any] = {}
 
 
-class Dashboard:
-    """The Starlette ``app`` for a fleet. It must be served behind ``access.Guard``."""
+class _UpkeepAction(msgspec.Struct):
+    params: UpkeepRequest
 
-    def __init__(self, fleet: Fleet) -> None:
+
+class Dashboard:
+    """The Starlette ``app`` for a fleet. It must be served behind ``access.Guard``.
+
+    ``used_s`` is when a page or the launcher last asked, on the monotonic clock.
+    """
+
+    def __init__(
+        self, fleet: Fleet, upkeep: Upkeep | None, launch_token: Callable[[], str]
+    ) -> None:
+        self.used_s = time.monotonic()
+        self._upkeep, self._launch_token = upkeep, launch_token
         self.downloads = Downloads()
         self._fleet = fleet
         self._jobs = JobPages()
@@ -72,6 +87,7 @@ class Dashboard:
             routes=[
                 Route("/api/view", self._view),
                 Route("/api/actions/{name}", self._action, methods=["POST"]),
+                Route("/api/launch", self._launch, methods=["POST"]),
                 Route("/download/{key}", self._download),
                 Route("/metrics", self._metrics),
                 Route("/{name:path}", self._static),
@@ -85,16 +101,32 @@ class Dashboard:
             raise HTTPException(404)
         return Response(found[0], media_type=found[1])
 
+    async def _launch(self, _: Request) -> Response:
+        self.used_s = time.monotonic()
+        return _json(self._launch_token())
+
     def _view(self, request: Request) -> Response:
+        self.used_s = time.monotonic()
+        upkeep = self._upkeep.view() if self._upkeep else None
+        if upkeep and upkeep["operation"]:  # the node and the files may be changing
+            return _json({"upkeep": upkeep})
         query = _parsed(dict(request.query_params), _Query)
         member = self._fleet.viewed(query.node)
-        found = pages.frame(self._fleet, member, query.page)
+        found = pages.frame(self._fleet, member, query.page) | {"upkeep": upkeep}
+        if self._upkeep and (found["absent"] or {}).get("stopped"):
+            start = member.reader.in_background("service", self._upkeep.start_command, 5, wait_s=2)
+            found["startable"] = bool(start.value)
         status: Status | None = found["status"]
         running = status is not None
         if query.page == "network":
             found |= pages.network_page(self._fleet, member, status)
         if running and query.page in ("machine", "settings"):
             found |= pages.machine_page(self._fleet, member)
+            if upkeep and (other := described(status)) != upkeep["version"]:
+                found["warnings"].append(
+                    f"The node runs p2pfleet {other}, and this dashboard {upkeep['version']}. "
+                    "Restart the one that has run since before the upgrade."
+                )
         elif running and query.page == "job":
             found |= self._jobs.job(member.reader, query.job, query.start, query.end)
         elif running:
@@ -115,6 +147,13 @@ class Dashboard:
         return _json(await trio.to_thread.run_sync(self._act, name, action, abandon_on_cancel=True))
 
     def _act(self, name: str, action: _Action) -> Any:
+        if name == "upkeep":
+            if self._upkeep is None:
+                raise HTTPException(
+                    403, "This dashboard cannot start, leave, upgrade or uninstall."
+                )
+            self._upkeep.begin(_parsed(msgspec.json.encode(action), _UpkeepAction).params)
+            return {}
         reader, params = self._fleet.member(action.node).reader, action.params
         try:
             if name in ("configure", "doctor"):

@@ -30,7 +30,8 @@ SIGNALS: Final = {"kill": KILL, "freeze": FREEZE, "thaw": THAW}
 class Member:
     """One node. ``record`` is its entry in the testnet, if it belongs to one.
 
-    ``home`` is the data folder that ``p2pfleet run`` takes to start it.
+    ``home`` is the data folder that ``p2pfleet run`` takes to start it. ``network`` is the id of
+    the project, and is empty in a testnet.
     """
 
     key: str
@@ -38,6 +39,7 @@ class Member:
     reader: NodeReader
     home: Path
     record: NodeRecord | None = None
+    network: str = ""
 
     def process_state(self) -> Literal["running", "frozen", "stopped"] | None:
         """Return the state of a testnet node's process; ``None`` for another node."""
@@ -107,7 +109,7 @@ class Fleet:
         for folder in dict.fromkeys([home, *project_folders(home)]):
             network, name = _described(folder, _stamps(folder))
             key = OWN if folder == home else folder.name
-            found.append(Member(key, name, self._reader(folder, network), home))
+            found.append(Member(key, name, self._reader(folder, network), home, None, network))
         return found
 
     def _reader(self, folder: Path, network: str = "") -> NodeReader:

@@ -75,6 +75,7 @@ def status_of(
         "message": "No node is running.",
         "advice": "Start one with this command. The page will follow by itself.",
         "command": f"p2pfleet run{where}",
+        "stopped": True,
     }
 
 
@@ -82,7 +83,9 @@ def frame(fleet: Fleet, member: Member, page: str) -> dict[str, Any]:
     """Return what every page needs: the nodes, the chosen one, and its status."""
     status, absent = status_of(member, 4 if page == "job" else LIVE_S)
     return {
-        "nodes": [{"key": one.key, "name": one.name} for one in fleet.members()],
+        "nodes": [
+            {"key": one.key, "name": one.name, "network": one.network} for one in fleet.members()
+        ],
         "node": member.key,
         "folder_option": folder_option(member.reader.folder),
         "testnet": None if fleet.testnet is None else str(fleet.testnet.network_file),
@@ -144,7 +147,13 @@ def _projects(group: list[Member], warnings: list[str]) -> dict[str, Any]:
         "done": _done(credit),
         "names": names,
         "warnings": [*labelled, *warnings],
+        "outdated": any(_is_outdated(status) for _, status in running),
     }
+
+
+def _is_outdated(status: Status) -> bool:
+    kinds = {one["kind"] for one in status.get("project_notices", ())}
+    return bool(status["upgrade"] or kinds & {"required", "release"})
 
 
 def _done(credit: list[PublisherCredit]) -> dict[str, Any]:

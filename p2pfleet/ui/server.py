@@ -24,6 +24,7 @@ from p2pfleet.system.routes import main_host
 from p2pfleet.ui.access import Access, Guard, PublicUrl
 from p2pfleet.ui.app import Dashboard
 from p2pfleet.ui.fleet import Fleet
+from p2pfleet.ui.upkeep import Upkeep
 
 LOOPBACK: Final = "127.0.0.1"
 TOKEN_VARIABLE: Final = "P2PFLEET_UI_TOKEN"  # noqa: S105
@@ -46,20 +47,32 @@ class Served:
     launch_url: str
     exposed: bool
     listening: str
+    port: int
+    token: str
+    dashboard: Dashboard
 
 
 @contextmanager
 def serving(
-    fleet: Fleet, host: str = LOOPBACK, port: int = 0, public_url: str | None = None
+    fleet: Fleet,
+    host: str = LOOPBACK,
+    port: int = 0,
+    public_url: str | None = None,
+    upkeep: Upkeep | None = None,
+    token: str = "",
 ) -> Iterator[Served]:
     """Serve the dashboard while the block runs. Port 0 is any free one.
 
     ``public_url`` is the address that browsers use instead, such as that of a reverse proxy.
+    ``token`` is the random one of a server that this one replaces.
+
+    ``upkeep`` is offered only on loopback, without a proxy, and with a random token. Any other
+    token crosses a network or is stored in another program, such as Prometheus.
 
     Raises:
         P2pfleetError: An address cannot be used, or the token from the environment is too weak.
     """
-    token = _token()
+    token = token or _token()
     public = None if public_url is None else PublicUrl.parse(public_url)
     listener = listen("the dashboard", host, port, _OTHER_ADDRESS)
     bound, port = listener.getsockname()[:2]
@@ -68,7 +81,8 @@ def serving(
     machine = socket.gethostname()
     names = (host, machine, f"{machine}.local") if exposed else (host,)
     access = Access(token, port, names, any_address=exposed, public=public)
-    dashboard = Dashboard(fleet)
+    shared = exposed or public or os.environ.get(TOKEN_VARIABLE) or fleet.testnet
+    dashboard = Dashboard(fleet, None if shared else upkeep, access.launch_token)
     config = Config()
     config.bind = [f"fd://{listener.detach()}"]
     config.loglevel, config.include_server_header, config.graceful_timeout = "ERROR", False, 0
@@ -78,7 +92,9 @@ def serving(
     base = f"{own if public is None else public.origin + public.prefix}/?token="
     try:
         background.resource()
-        yield Served(base + token, base + access.launch_token, exposed, own)
+        yield Served(
+            base + token, base + access.launch_token(), exposed, own, port, token, dashboard
+        )
     finally:
         background.stop(STOP_S)
         dashboard.downloads.close()

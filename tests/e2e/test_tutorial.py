@@ -136,7 +136,7 @@ class Reader:
     def open_terminal(self, name: str, line: str):
         machine, downloads = self.machines[name], re.search(r"install\.py| hf:", line)
         inherited = os.environ if downloads else self.net.environment
-        dropped = ("P2PFLEET_", "XDG_", "HF_HOME", "VIRTUAL_ENV")
+        dropped = ("P2PFLEET_", "XDG_", "DBUS_", "HF_HOME", "VIRTUAL_ENV")
         variables = {key: value for key, value in inherited.items() if not key.startswith(dropped)}
         variables |= {
             "HOME": str(machine.home), "PATH": f"{machine.home}/usr/local/bin:/usr/bin:/bin",
@@ -150,7 +150,7 @@ class Reader:
         """Run a command until it ends or its node is ready, and answer as the page does."""
         name, answered = step.machine, 0
         answers = [typed or self.copied["KEY"] for _, typed in re.findall(QUESTION, step.shown)]
-        ready = "status: p2pfleet" if name == "friend" else "project page: listening"
+        ready = "project page: listening"
         stack = self.net.stack.enter_context(ExitStack())
         window = stack.enter_context(self.open_terminal(name, f"{line}; echo exit code $?."))
 
@@ -159,9 +159,10 @@ class Reader:
             text = window.text.replace("\r\n", "\n")
             if len(re.findall(QUESTION, text)) > answered:
                 assert answers[answered:], f"the page does not answer this:\n{text}"
-                if "Start the node now?" in text:
+                if "Run in the background" in text:
                     config = self.machines[name].home / ".local/share/p2pfleet/node.toml"
                     replace(config, 'based_on = "home"', 'based_on = "none"')
+                    self.net.stack.callback(self.enter, step, "p2pfleet service stop")
                 window.type(answers[answered] + "\r")
                 answered += 1
             return text if re.search(rf"(exit code \d+\.|{ready}.*)\n", text) else ""

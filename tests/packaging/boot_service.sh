@@ -2,14 +2,15 @@
 # boot_service.sh FOLDER: boots systemd as process 1 over a copy-on-write view of this machine's disk, with the units in
 # FOLDER/units, and ends when its target "probe" has been reached and left. Run it by
 #     unshare --mount --pid --fork --uts --ipc --net --cgroup --kill-child bash boot_service.sh FOLDER
-# What is written to /out inside is in FOLDER/out afterwards; everything else is gone.
+# What is written to /out inside is in FOLDER/out afterwards; everything else is gone, unless the caller has mounted
+# FOLDER/layer, from which the machine can then boot again.
 set -euo pipefail
 folder=$1
 root=$folder/root
 mkdir -p "$root" "$folder/layer" "$folder/out"
 mount --make-rprivate /
-mount -t tmpfs -o size=4g tmpfs "$folder/layer"
-mkdir "$folder/layer/upper" "$folder/layer/work"
+mountpoint -q "$folder/layer" || mount -t tmpfs -o size=4g tmpfs "$folder/layer"
+mkdir -p "$folder/layer/upper" "$folder/layer/work"
 mount -t overlay overlay \
     -o "lowerdir=/,upperdir=$folder/layer/upper,workdir=$folder/layer/work" "$root"
 mount -t proc proc "$root/proc"
@@ -21,7 +22,7 @@ for device in null zero full random urandom tty; do
     touch "$root/dev/$device"
     mount --bind "/dev/$device" "$root/dev/$device"
 done
-mkdir "$root/dev/pts" "$root/dev/shm" "$root/out"
+mkdir -p "$root/dev/pts" "$root/dev/shm" "$root/out"
 mount -t devpts -o newinstance,ptmxmode=666 devpts "$root/dev/pts"
 ln -s pts/ptmx "$root/dev/ptmx"
 mount --bind "$folder/out" "$root/out"
@@ -34,7 +35,7 @@ while read -r place; do
 done <"$folder/places"
 
 # Nothing starts but what is asked for, and nothing tells the node that it is in a container.
-rm -rf "$root"/etc/systemd/system/*.wants "$root/.dockerenv"
+[ -d "$root/before" ] || rm -rf "$root"/etc/systemd/system/*.wants "$root/.dockerenv"
 : >"$root/etc/machine-id"
 # Else /tmp is emptied at boot, and this checkout may lie there.
 mkdir -p "$root/etc/tmpfiles.d"
@@ -43,7 +44,7 @@ cp -r "$folder/units/." "$root/etc/systemd/system/"
 cp -a "$folder/state/." "$root/var/lib/"
 
 # Not by chroot: in one, the kernel allows no user namespaces.
-mkdir "$root/before"
+mkdir -p "$root/before"
 cd "$root"
 pivot_root . before
 cd /

@@ -89,6 +89,8 @@ class Terminal:
         for question in declined:
             self.expect(question)
             self.type("\r")
+        self.expect("Run in the background")
+        self.type("n\r")
         self.expect("Start the node now?")
         # With the profile's energy policy, a volunteer pauses while other tests use the CPU.
         config = next(home.rglob("identity.key")).with_name("node.toml")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -18,6 +17,7 @@ from p2pfleet.cli.output import Output
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.durable_file import os_errors_explained, replace_file
+from p2pfleet.installation.layout import stable_python
 from p2pfleet.node.data_dir import folder_option, make_folder
 from p2pfleet.system import files, local_network
 from p2pfleet.system.login import AutostartEntry, LoginItem, login_item
@@ -38,7 +38,7 @@ class LoginService:
     ) -> tuple[dict[str, Any], list[str]]:
         """Register and start the service, and return the result for ``--json`` and a terminal."""
         item, home, folder = self._item, self._home, config.data_dir.absolute()
-        text = item.definition(Path(sys.executable), _arguments(home))
+        text = item.definition(stable_python(), _arguments(home))
         document = {**self._about, "data_dir": str(folder), "unit": text}
         if only_print:
             return {**document, "installed": False}, text.splitlines()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import shlex
 import shutil
-import sys
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -28,11 +27,13 @@ from p2pfleet.cli.node.systemd_unit import (
 )
 from p2pfleet.cli.options import located, with_output
 from p2pfleet.cli.output import Output, exit_codes
-from p2pfleet.config.node_file import DATA_DIR_VARIABLE, load_config
+from p2pfleet.config.node_file import DATA_DIR_VARIABLE, NO_PROJECT, load_config
 from p2pfleet.config.toml_file import write_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest, usage_error
 from p2pfleet.durable_file import os_errors_explained
+from p2pfleet.installation.layout import stable_python
 from p2pfleet.node.data_dir import DataDir, folder_option, make_folder
+from p2pfleet.node.projects import LEFT, home_of, project_folders
 from p2pfleet.system.files import user_id
 from p2pfleet.system.login import run_tool
 from p2pfleet.system.processes import is_root
@@ -117,6 +118,25 @@ def service_of(folder: Path) -> Service | None:
     return None
 
 
+def start_command(folder: Path) -> list[str]:
+    """Return the arguments of p2pfleet that start a data folder's service; none without one."""
+    if (found := service_of(folder)) is None:
+        return []
+    several = len(installed_services()) > 1
+    return ["service", "start", *([_flag(found.state()["system"])] if several else [])]
+
+
+def correct_start_advice(error: P2pfleetError, place: DataDir) -> None:
+    """Replace the advice to use ``run`` if the folder has a service, or has left its projects."""
+    if error.advice.startswith("Start one with: "):
+        with suppress(P2pfleetError, OSError):
+            home = home_of(place.folder)
+            if place.network is None and (home / LEFT).exists() and not project_folders(home):
+                error.suggestion = "This machine has left its last project. " + NO_PROJECT
+            elif words := start_command(home):
+                error.suggestion = suggest(f"Start its service with: p2pfleet {' '.join(words)}")
+
+
 def wait_until_ready(chosen: Service) -> None:
     """Wait until the node of a started service answers. Raises :class:`P2pfleetError`."""
     state, until = chosen.state(), time.monotonic() + READY_S
@@ -149,8 +169,8 @@ def install(
 
     On Linux it is a systemd unit. A user unit also enables lingering, so that the node runs without
     a login. A system unit is hardened and runs as the folder's owner, or for /var/lib/p2pfleet
-    under an account of its own. Run the command again after changing gpu, slots, memory_mb or
-    total_memory_mb.
+    under an account of its own. For a system unit, run the command again after changing gpu, slots,
+    memory_mb or total_memory_mb.
     """
     from p2pfleet.node.telemetry_setup import read_sources
 
@@ -170,7 +190,7 @@ def install_unit(
     system = _is_system(system)
     folder = _system_folder(place) if system else place.folder
     config = load_config(None, data_dir=folder, read_sections=read_sources)
-    python = Path(sys.executable)
+    python = stable_python()
     user = _account(folder) if system else None
     if system:
         _check_visible(python, folder, user)
@@ -194,7 +214,7 @@ def install_unit(
     settle_agreement(output, config, agree)
     make_folder(file.parent)
     write_file(file, text)
-    file.chmod(0o644)
+    file.chmod(0o644 if system else 0o600)  # a user's may hold the password of a proxy
     for arguments in (("daemon-reload",), ("enable", UNIT), ("restart", UNIT)):
         _systemctl(system, *arguments)
     problem = "" if system else _run("loginctl", "enable-linger")
@@ -216,6 +236,11 @@ def has_systemd() -> bool:
     return BOOTED.is_dir()
 
 
+def has_user_manager() -> bool:
+    """Whether this user's systemd manager can be reached. After su or sudo it cannot."""
+    return not _run("systemctl", "--user", "show-environment")
+
+
 def host_folder(place: DataDir, serviced: bool) -> Path:
     """Return a host's data folder. Root's is one for which the service gets an account."""
     named = place.data_dir is not None or os.environ.get(DATA_DIR_VARIABLE)
@@ -232,7 +257,7 @@ def check_host(folder: Path) -> None:
                 f"Omit --data-dir, which then is {STATE_FOLDER}. Or create the folder first, for "
                 "the account that is to run the service.",
             )
-        _check_visible(Path(sys.executable), folder, None)
+        _check_visible(stable_python(), folder, None)
 
 
 @service.command(epilog=exit_codes())

@@ -23,9 +23,10 @@ from typing import Final
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.installation.layout import stable_python
 from p2pfleet.node.logs import LogFile
 from p2pfleet.system import files, processes
-from p2pfleet.system.login import NO_WINDOW
+from p2pfleet.system.login import NO_WINDOW, console_python
 
 TARGET: Final = "data-folder.txt"
 STOPPING: Final = "data-folder.stopping"
@@ -135,9 +136,7 @@ def main(home: Path) -> None:
         log.addHandler(LogFile(home / LOG))
         log.setLevel(logging.INFO)
         log.info("%s starting the node in %s", time.strftime("%Y-%m-%d %H:%M:%S"), folder)
-        # Unlike pythonw.exe, python.exe gets a hidden console, which the node's children inherit.
-        python = Path(sys.executable)
-        python = python.with_name(python.name.replace("pythonw", "python"))
+        python = console_python(stable_python())
         command = [str(python), "-P", "-m", "p2pfleet.cli.main", "run", f"--data-dir={folder}"]
         supervisor = Supervisor(home, folder, command)
         signal.signal(signal.SIGTERM, lambda *_: setattr(supervisor, "signalled", True))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from pathlib import Path
 from typing import Final
@@ -9,7 +10,7 @@ from typing import Final
 from p2pfleet.config.node_file import DATA_DIR_VARIABLE, NodeConfig
 from p2pfleet.core.errors import usage_error
 from p2pfleet.resources import resource_path
-from p2pfleet.system.login import has_group
+from p2pfleet.system.login import has_group, shell_settings
 from p2pfleet.system.processes import library_path
 
 UNIT: Final = "p2pfleet.service"
@@ -48,7 +49,9 @@ def unit_text(config: NodeConfig, python: Path, *, system: bool, user: str | Non
         "Environment": folder_setting(config.data_dir),
         "ExecStart": f"{_quoted(str(python))} -P -m p2pfleet.cli.main run",
     }
-    if config.slots:
+    if config.slots and not system:  # it has room for all that the dashboard lets its owner choose
+        changes["TasksMax"] = str(960 + 64 * max(config.slots, os.cpu_count() or 1))
+    elif config.slots:
         changes["MemoryMax"] = f"{config.units_memory_mb + config.browser_mb + _NODE_MB}M"
         changes["TasksMax"] = str(448 + 64 * config.slots + (512 if config.devices.gpu else 0))
     if config.devices.gpu:  # the browser compiles at run time, and opens /dev/dri
@@ -61,8 +64,9 @@ def unit_text(config: NodeConfig, python: Path, *, system: bool, user: str | Non
     if system and config.visitors:  # the unit can write to no home folder
         cache = "Environment=XDG_CACHE_HOME=%C\nCacheDirectory=p2pfleet"
         changes["Environment"] = f"{folder_setting(config.data_dir)}\n{cache}"
-    for name, folders in library_path(relative=False).items():  # this Python may need it to start
-        setting = _quoted(f"{name}={folders}")
+    # This Python may need its libraries to start. Every user can read a system unit's variables.
+    for name, text in (library_path(relative=False) | ({} if system else shell_settings())).items():
+        setting = _quoted(f"{name}={text}")
         changes["Environment"] = f"{changes['Environment']}\nEnvironment={setting}"
     if config.page.url:
         changes["Description"] = "p2pfleet host"

@@ -14,6 +14,7 @@ import click
 from click.core import ParameterSource
 
 from p2pfleet import system
+from p2pfleet.cli.desktop.background import add_launcher, offer_service, start_service
 from p2pfleet.cli.node.abilities import ability_lines, confirm_gpu, confirm_trust, work_lines
 from p2pfleet.cli.node.agreement import (
     agreement_text,
@@ -40,6 +41,7 @@ from p2pfleet.cli.node.sandbox_check import (
     warn_of_sandbox,
     with_browser,
 )
+from p2pfleet.cli.node.service import service_of, start_command
 from p2pfleet.cli.node.workers import check_can_compute
 from p2pfleet.cli.options import machines_folder
 from p2pfleet.cli.output import Output, can_ask, exit_codes
@@ -162,7 +164,8 @@ class _Offer:
 )  # fmt: skip
 @click.option(
     "--start/--no-start", default=None,
-    help="Run the node afterwards (default: ask on a terminal, otherwise do not).",
+    help="Run the node afterwards, in the foreground (default: ask on a terminal, otherwise do "
+    "not).",
 )  # fmt: skip
 @lifetime_options
 @machines_folder
@@ -188,6 +191,9 @@ def join(
     file). The command checks the owner's signature and this machine's sandbox, shows who asks for
     what, and changes nothing unless you agree. A machine can join several projects; 'p2pfleet
     leave' undoes it.
+
+    On a terminal, it then offers to run the node as a service, with a launcher that opens the
+    dashboard. With --agree, --start, --no-start or --json, it installs neither.
 
     Other users can read a command line, so give an invitation as a file. Without LINK, the variable
     P2PFLEET_INVITATION is used. Once the node has started, Ctrl-C or SIGTERM ends it with code 0.
@@ -288,6 +294,13 @@ def join(
             output.note(warning)
     unasked = able and not (worker or chosen.devices.gpu or chosen.devices.browser or able["trust"])
     startable = config.slots > 0 and not (running or worker)
+    service = service_of(home) if config.slots and not worker else None
+    if service and not running:
+        go_on = " ".join(["p2pfleet", *start_command(home)])
+    prompts = start is None and can_ask(output) and may_start(config)
+    offers = prompts and not agree
+    hints = [] if start and not running else [f"next      {go_on}"]
+    hints += [f"service   p2pfleet service install{where}"] if startable and not service else []
     output.result(
         {
             "peer": peer,
@@ -308,12 +321,22 @@ def join(
             *([f"GPU       off; to give it too: p2pfleet work gpu on{where}"] if unasked else []),
             f"peer id   {peer}",
             f"folder    {folder}",
-            *([] if start and not running else [f"next      {go_on}"]),
-            *([f"service   p2pfleet service install{where}"] if startable else []),
+            *([] if offers and startable else hints),
         ],
     )
-    if start is None and startable and can_ask(output):
-        start = may_start(config) and click.confirm("Start the node now?", default=True, err=True)
+    if offers and service:
+        add_launcher(output, service, home)
+    elif offers and startable and offer_service(output, home):
+        return
+    if prompts and startable:
+        if not service and offers:
+            output.note("In this terminal, the node runs until you close it.")
+        start = click.confirm("Start the node now?", default=True, err=True)
+        if start and service:
+            start_service(output, service)
+            return
+        if offers and not start:
+            output.result(None, hints)
     if start and not running:
         sys.stdout.flush()
         output.as_json = False  # the one document has been printed

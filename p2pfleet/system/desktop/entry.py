@@ -5,6 +5,17 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
+from p2pfleet.core.errors import usage_error
+
+
+def check_printable(text: str) -> None:
+    """Raise :class:`P2pfleetError` if ``text`` could break the file that it is written into."""
+    if re.search(r"[\x00-\x1f\ud800-\udfff\ufffe\uffff]", text):
+        raise usage_error(
+            f"{text!r} cannot be written into a service or launcher: it has a control character.",
+            "Rename the folder.",
+        )
+
 
 def entry_text(command: Sequence[str], **keys: str) -> str:
     """Return the entry of an application without a terminal. No value may have a line break."""

@@ -13,8 +13,7 @@ from typing import Final
 
 import platformdirs
 
-from p2pfleet.system.desktop.entry import entry_text
-from p2pfleet.system.login import check_printable
+from p2pfleet.system.desktop.entry import check_printable, entry_text
 
 NAME: Final = "p2pfleet"
 MENU: Final = {"win32": "the Start menu", "darwin": "Spotlight"}.get(

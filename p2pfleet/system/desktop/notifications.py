@@ -8,7 +8,7 @@ import subprocess
 import sys
 from contextlib import suppress
 
-from p2pfleet.system.login import NO_WINDOW
+from p2pfleet.system.processes import DETACHED
 
 ANSWER_S = 60.0
 _APPLESCRIPT = (
@@ -55,7 +55,7 @@ def notify(title: str, body: str) -> bool:
         with suppress(OSError, ValueError, subprocess.SubprocessError):
             subprocess.run(
                 command, stdin=null, stdout=null, stderr=null, env=env, timeout=ANSWER_S,
-                check=True, **NO_WINDOW,
+                check=True, **DETACHED,
             )  # fmt: skip
             return True
     return False

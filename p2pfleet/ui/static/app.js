@@ -8,6 +8,7 @@ import { networkPage } from "./network.js";
 import { command, foreign, hero, note, useNames } from "./parts.js";
 import { link, request, route } from "./session.js";
 import { settingsPage } from "./settings.js";
+import { interruptedPage, operationPage, startButton, upkeepCard } from "./upkeep.js";
 
 const POLL_MS = 1000;
 const PAGES = { machine: machinePage, jobs: jobsPage, job: jobPage, network: networkPage, settings: settingsPage };
@@ -16,10 +17,13 @@ const main = document.getElementById("page");
 let timer;
 let latest = 0;
 let revealed;
+let upkeep;
+let answeredAt;
 
 async function update() {
   clearTimeout(timer);
-  if (document.hidden) return;
+  const { operation } = upkeep ?? {};
+  if (document.hidden && (!operation || operation.result || operation.error)) return;
   const turn = ++latest;
   const asked = route();
   const known = Object.hasOwn(PAGES, asked.page ?? "");
@@ -31,7 +35,10 @@ async function update() {
   }
   if (turn !== latest) return;
   timer = setTimeout(update, POLL_MS);
-  if (problem) morph(main, [problemPage(problem)]);
+  if (problem) return morph(main, [problemPage(problem)]);
+  if (upkeep && data.upkeep && upkeep.version !== data.upkeep.version) return location.reload(); // for the new release's scripts
+  [upkeep, answeredAt] = [data.upkeep, Date.now()];
+  if (upkeep?.operation) drawOperation();
   else if (asked.node && asked.node !== data.node) location.replace("#"); // its project was left
   else if (known) draw(asked.page, data);
   else location.replace(link({ page: firstPage(data) }));
@@ -41,13 +48,20 @@ function firstPage({ testnet, status }) {
   return testnet ? "network" : status?.slots === 0 ? "jobs" : "machine";
 }
 
+const brand = () => h("span.brand", h("img", { src: "icon.svg", alt: "", width: 28, height: 28 }), "p2pfleet");
+
+function drawOperation() {
+  morph(document.getElementById("header"), [h("div", brand())]);
+  morph(main, [operationPage(upkeep)]);
+}
+
 function draw(page, data) {
   const tab = page === "job" ? "jobs" : page;
   useNames(data.names);
   document.title = `${TABS[tab]} · p2pfleet`;
   morph(document.getElementById("header"), [header(tab, data)]);
   const shown = data.status || (page === "network" && data.testnet);
-  morph(main, shown ? PAGES[page](data) : [absentPage(data)]);
+  morph(main, shown ? PAGES[page](data) : [absentPage(data), upkeep && upkeepCard(data)]);
   reveal(route().setting);
 }
 
@@ -73,14 +87,15 @@ function header(current, { nodes, node, status, testnet }) {
   const option = ({ key, name }) => h("option", { value: key, selected: key === node }, name);
   return h(
     "div",
-    h("span.brand", h("img", { src: "icon.svg", alt: "", width: 28, height: 28 }), "p2pfleet"),
+    brand(),
     h("nav", { "aria-label": "Pages" }, Object.entries(TABS).map(tab)),
     nodes.length === 1 && h("span.note.where", status && (status.project ? foreign(status.project.name) : `network ${status.network.name}`)),
     nodes.length > 1 && (testnet || !["machine", "settings"].includes(current)) && h("select", { "aria-label": testnet ? "Node" : "Project", "data-key": node, "data-live": true, onchange: choose }, nodes.map(option)),
   );
 }
 
-function absentPage({ absent, testnet }) {
+function absentPage({ absent, testnet, startable }) {
+  if (startable) return hero("idle", absent.message, startButton());
   return hero(
     "idle",
     absent.message,
@@ -93,7 +108,8 @@ function absentPage({ absent, testnet }) {
 
 function problemPage(error) {
   if (error.status) return hero("warning", error.message, h("p", h("a", { href: "#" }, "Go to the first page")));
-  return hero("warning", "The dashboard has stopped.", note("This does not affect the node. Start it again with:"), command("p2pfleet ui"));
+  const again = upkeep?.launched ? note("This does not affect the node. To see it again, open p2pfleet from your applications.") : [note("This does not affect the node. Start it again with:"), command("p2pfleet ui")];
+  return interruptedPage(upkeep, Date.now() - answeredAt) ?? hero("warning", "The dashboard has stopped.", again);
 }
 
 // The token is in a cookie by now, and should not stay in the address bar.

@@ -10,6 +10,7 @@ import { hoursCard, publishersCard } from "./preferences.js";
 import { sharesCard } from "./projects.js";
 import { act } from "./session.js";
 import { stateHero } from "./state.js";
+import { upkeepCard } from "./upkeep.js";
 
 const LEVELS = { problem: "bad", warning: "warning", unknown: "idle", ok: "good" };
 
@@ -27,6 +28,7 @@ export function settingsPage(data) {
     computes && status.devices && devicesCard(data),
     place(doctorCard(data), status, "health"),
     machinesCard(data),
+    upkeepCard(data),
   ];
 }
 

@@ -4,6 +4,7 @@ import { h } from "./dom.js";
 import { count, duration, sentence } from "./format.js";
 import { foreign, hero, nameOf, note, notice, peerName } from "./parts.js";
 import { act, link } from "./session.js";
+import { upgradeButton } from "./upkeep.js";
 
 const PAUSES = [["1 hour", 1], ["4 hours", 4], ["8 hours", 8], ["1 day", 24], ["1 week", 168]];
 
@@ -52,10 +53,11 @@ function taskProgress({ done, total, text }) {
 }
 
 /** What follows the state on the first page: when and how a pause ends, warnings, and the buttons. */
-function details({ status, settings, timeline, warnings, doctor }) {
+function details({ status, settings, timeline, warnings, doctor, upkeep, outdated }) {
   const problems = doctor?.filter(({ level }) => level === "problem").length;
   const notices = [
     warnings.map((text) => notice(foreign(sentence(text)))),
+    upkeep && outdated && h("div.buttons", { "data-key": "upgrade" }, upgradeButton("primary")),
     problems > 0 && notice(["The ", h("a", { href: link({ page: "settings", setting: "health" }) }, "health checks"), ` found ${count(problems, "problem")}.`]),
   ];
   if (!status.slots && !status.paused) return [notices, h("p", h("a", { href: link({ page: "jobs" }) }, "Show its jobs"))];
@@ -76,7 +78,7 @@ function details({ status, settings, timeline, warnings, doctor }) {
       "div.buttons",
       { "data-key": "controls" },
       main,
-      h(held || !main || kind === "computing" ? "button.primary" : "button", { "data-key": "pause", onclick: () => act(held ? "resume" : "pause") }, held ? "Resume" : "Pause"),
+      h(held || !(main || (upkeep && outdated)) || kind === "computing" ? "button.primary" : "button", { "data-key": "pause", onclick: () => act(held ? "resume" : "pause") }, held ? "Resume" : "Pause"),
       h(
         "form.joined",
         { "data-key": "for", onsubmit: pauseFor },

@@ -13,7 +13,7 @@ import pytest
 from p2pfleet.cli.node import login_service, supervisor
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.system import files
-from p2pfleet.system.login import LaunchAgent, ScheduledTask
+from p2pfleet.system.login import LaunchAgent, ScheduledTask, shell_settings
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import serving
 
@@ -107,7 +107,8 @@ def test_an_agent_gets_the_browser_that_the_shell_names(
         found = plistlib.loads(agent.definition(Path("python"), []).encode())
         return found.get("EnvironmentVariables")
 
-    monkeypatch.delenv("CHROMIUM", raising=False)
+    for name in shell_settings():
+        monkeypatch.delenv(name)
     assert variables() is None
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("CHROMIUM", "shells/headless")

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from p2pfleet.cli.node.systemd_unit import unit_text
 from p2pfleet.config.machine_share import MachineShare, share_of
 from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.node.settings import Settings
@@ -58,7 +59,7 @@ def test_init_writes_the_share_and_the_agreement_names_it(invoke: Invoke, home: 
     assert load_config(None).unit_limits.memory_bytes == 8 << 30
     for figure in ("15 of the 16", "8,192 of 16,384 MiB", "75 W"):
         assert figure in done.stderr
-    assert "MemoryMax=10240M" in invoke("service", "install", "--user", "--print").stdout
+    assert "MemoryMax=10240M" in unit_text(load_config(None), Path("/python"), system=True)
 
 
 @pytest.mark.parametrize(

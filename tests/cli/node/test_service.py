@@ -65,7 +65,7 @@ def test_a_user_unit_is_written_started_and_removed(
     config = home / "node.toml"
     config.write_text('slots = 4\n[energy]\nbased_on = "none"\n')
     assert invoke("service", "install", "--user").exit_code == 0
-    assert "MemoryMax=10240M" in unit.read_text()
+    assert "MemoryMax=90%" in unit.read_text(), "the dashboard can raise the node's own limit"
     assert document(invoke("service", "uninstall", "--user", "--json"))["removed"]
     assert "systemctl --user disable --now p2pfleet.service" in calls.read_text()
     assert (unit.exists(), (home / "identity.key").exists()) == (False, True)
@@ -138,6 +138,16 @@ def test_another_unit_is_left_alone(invoke: Invoke, unit: Path) -> None:
     for command in ("install", "uninstall"):
         assert "left alone" in invoke("service", command, "--user").stderr
     assert unit.read_text() == "[Service]\n"
+
+
+def test_only_a_users_unit_gets_the_shells_proxy(
+    invoke: Invoke, unit: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("https_proxy", "http://ann:p%40ss@proxy.invalid:3128")
+    invoke("service", "install", "--user", "--agree")
+    assert 'Environment="https_proxy=http://ann:p%%40ss@proxy.invalid:3128"' in unit.read_text()
+    assert unit.stat().st_mode & 0o077 == 0
+    assert "proxy" not in unit_text(load_config(None), Path("/python"), system=True)
 
 
 def test_a_refused_linger_is_reported(invoke: Invoke, monkeypatch: pytest.MonkeyPatch) -> None:
