@@ -6,7 +6,7 @@ import functools
 import hashlib
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -26,9 +26,9 @@ def build_id() -> str:
     return build_of(PACKAGE)
 
 
-def build_of(package: Path) -> str:
+def build_of(package: Path, only: Container[str] | None = None) -> str:
     """Return 12 hexadecimal digits, which are the same for a clone and for its installation."""
-    files = dict(package_files(package))
+    files = {name: path for name, path in package_files(package) if only is None or name in only}
     files["pins"] = str(data_root(package) / "requirements" / "release.txt")
     digest = hashlib.sha256()
     for name in sorted(files):

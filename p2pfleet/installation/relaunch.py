@@ -65,7 +65,7 @@ def _start_again(ours: Installation, arguments: Sequence[str]) -> NoReturn:
     if _asked[-1] or has_parent():
         _wait_for_switch(ours)
         sys.exit(AGAIN)
-    if not WINDOWS:  # frees the node's memory
+    if not WINDOWS:  # frees the node's memory, and lets its version be deleted
         command = [sys.executable, "-P", "-m", __name__, *arguments]
         os.execv(sys.executable, command)  # noqa: S606
     sys.exit(_supervise(ours, arguments))

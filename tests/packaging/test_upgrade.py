@@ -195,8 +195,8 @@ def test_an_upgrade_that_is_killed_while_it_switches(volunteer, tmp_path):
         volunteer.upgrade(tree, at, "kill('.steps')", code=1)
         volunteer.check(version)
     volunteer.compute()
-    # The node's parent, which has run since the beginning, still uses the first.
-    assert {one.name for one in user.ours.versions.iterdir()} == {"1", user.ours.current()}
+    # A service's supervisor, which has run since the beginning, still uses the first.
+    assert {one.name for one in user.ours.versions.iterdir()} - {"1"} == {user.ours.current()}
 
 
 @pytest.mark.long

@@ -183,7 +183,9 @@ def test_bad_sources_are_explained(ours, tmp_path, monkeypatch):
     }  # fmt: skip
     with server(lambda request: answers[request.path[1:-4]]) as url:
         for word in answers:
-            said = CliRunner().invoke(cli, ["upgrade", "-y", f"--source={url}/{word}.zip"]).stderr
+            said = (
+                CliRunner().invoke(cli, ["upgrade", "--yes", f"--source={url}/{word}.zip"]).stderr
+            )
             assert word in said.replace(f"{word}.zip", "")
     assert "does not exist" in fleet("upgrade", "--source", "nowhere", code=2)
     assert "does not contain" in fleet("upgrade", "--source", "prefix", code=2)

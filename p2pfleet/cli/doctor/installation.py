@@ -34,13 +34,13 @@ def versions(context: CheckContext) -> list[Finding]:
     runtime = have["onnxruntime"]
     if asked is not None and runtime and not version_at_least(runtime, asked.onnxruntime):
         seen = f"the network requires onnxruntime {asked.onnxruntime}, but {runtime} is installed"
-        found.append(Finding("versions", "problem", seen, "Upgrade p2pfleet."))
+        found.append(Finding("versions", "problem", seen, "Run: p2pfleet upgrade"))
     pinned = next(filter(None, map(_PIN.match, _requirements())), None)
     if pinned is not None and have["libp2p"] not in (None, pinned[1]):
         seen = f"libp2p {have['libp2p']} is installed, but p2pfleet was tested with {pinned[1]}"
         found.append(Finding("versions", "warning", seen, "Reinstall p2pfleet."))
     if status is not None and status.get("upgrade"):
-        found.append(Finding("versions", "warning", status["upgrade"], "Upgrade p2pfleet."))
+        found.append(Finding("versions", "warning", status["upgrade"], "Run: p2pfleet upgrade"))
     if status is not None and described(status) != described():
         seen = f"the running node is p2pfleet {described(status)}, but {described()} is installed"
         found.append(Finding("versions", "warning", seen, RESTART))

@@ -27,7 +27,7 @@ DASHBOARD_S: Final = 3.0
 
 
 @click.command(epilog=exit_codes())
-@click.option("--yes", "-y", is_flag=True, help="Do not ask. Data is kept without --delete-data.")
+@click.option("--yes", is_flag=True, help="Do not ask. Data is kept without --delete-data.")
 @click.option(
     "--delete-data", is_flag=True,
     help="Also delete the data folder and the cache, unless they have a project's key or a "

@@ -40,7 +40,7 @@ _UNPROTECTED: Final = (
     "a clone. It becomes the source of later upgrades (default: where this version came from).",
 )  # fmt: skip
 @click.option("--check", is_flag=True, help="Only show what the source offers.")
-@click.option("--yes", "-y", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Do not ask.")
 @click.option("--expect", metavar="DIGEST", help="Install only what --check showed with DIGEST.")
 @click.option("--allow-downgrade", is_flag=True, help="Install an older version too.")
 @with_output

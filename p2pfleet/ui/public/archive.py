@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from p2pfleet.core.errors import P2pfleetError, suggest
-from p2pfleet.installation.build import PACKAGE, data_root, package_files
+from p2pfleet.installation.build import PACKAGE, build_of, data_root, package_files
 
 ARCHIVE_FILE: Final = "p2pfleet.zip"
 ARCHIVE_MAX_BYTES: Final = 8 * 2**20
@@ -28,10 +28,11 @@ MARK: Final = b"Packed by p2pfleet for a project's page."
 
 @dataclass(frozen=True)
 class Archive:
-    """A zip file, and its hash in hexadecimal."""
+    """A zip file, its hash in hexadecimal, and the build id of its content."""
 
     content: bytes
     sha256: str
+    build: str = ""
 
 
 @functools.cache
@@ -66,7 +67,11 @@ def pack(package: Path) -> Archive:
             f"This copy of p2pfleet cannot be packed for the page: {error}.",
             suggest("Install p2pfleet again, or give '{}' a --source.", "project update"),
         ) from error
-    return Archive(packed.getvalue(), hashlib.sha256(packed.getvalue()).hexdigest())
+    return Archive(
+        packed.getvalue(),
+        hashlib.sha256(packed.getvalue()).hexdigest(),
+        build_of(package, only=contents),
+    )
 
 
 def _package_files(package: Path) -> list[str]:
