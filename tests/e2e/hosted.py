@@ -220,6 +220,7 @@ class HostedInternet:
             "listenAddress": "0.0.0.0:14000", "managementListenAddress": "0.0.0.0:15000",
             "certificate": "pem", "privateKey": "key", "httpPort": 80, "tlsPort": 443,
             "certificateValidityPeriod": lifetime_s,
+            "profiles": {"shortlived": {"description": "", "validityPeriod": lifetime_s}},
         }  # fmt: skip
         (home / "pebble.json").write_text(json.dumps({"pebble": settings}))
         process = self.authority.spawn("pebble", "-config", "pebble.json")

@@ -7,12 +7,21 @@ import os
 import pty
 import re
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from tests import debian
-from tests.e2e.hosted import DIRECTORY, NAME, Printed, hosted_internet, stop, wants_pebble
+from tests.e2e.hosted import (
+    AUTHORITY,
+    DIRECTORY,
+    NAME,
+    Printed,
+    hosted_internet,
+    stop,
+    wants_pebble,
+)
 from tests.e2e.local import affine_model, inputs, wait_until
 from tests.ui.proxy import AROUND, TEMPORARY
 
@@ -163,3 +172,58 @@ def test_a_terminal_shows_the_terms_and_not_the_key(tmp_path):
             assert process.wait() == 0
         assert b"Its terms: data:text/plain" in screen
         assert printed.key[20:40].encode() not in screen
+
+
+@pytest.mark.long
+def test_a_host_without_a_name_gets_a_certificate_for_its_address(tmp_path):
+    with hosted_internet(tmp_path) as net:
+        laptop, server, ana = net.machine("laptop"), net.server(named=False), net.machine("ana")
+        address = net.names[server.host.ip] = server.host.ip
+        printed, link = net.new_project(laptop, "--server", address)
+        net.set_up(server, printed)
+        server.start("run")
+        wait_until("a certificate", lambda: laptop.certificate(address))
+        ana.allow_only(443)
+        ana.fleet("join", link, "--agree")
+        ana.start("run")
+        wait_until("she enters through the page", lambda: ana.client.call("status")["peers"])
+
+
+REVOKE = """
+import sys
+from pathlib import Path
+from p2pfleet.adapters.certificate_authority import JWKEC, _session, x509
+pem = Path(sys.argv[2]).read_bytes()
+with _session(sys.argv[1], JWKEC.load(pem)) as acme:
+    acme.revoke(x509.load_pem_x509_certificates(pem)[0], 1)
+"""
+
+
+@pytest.mark.long
+def test_a_revoked_certificate_is_replaced_even_if_the_authority_refuses_to_link_them(tmp_path):
+    with hosted_internet(tmp_path) as net:
+        if b"renewalInfo" not in net.authority.get(AUTHORITY, 14000, "/dir")[2]:
+            pytest.skip("wants a pebble with renewal information, such as 2.10")
+        laptop, server, _ = net.project()
+        (file,) = server.folder.glob("acme/*/certificate.pem")
+        plan, revoked = file.with_name("schedule.json"), file.read_bytes()
+
+        def replaced(step):
+            wait_until("a window", lambda: json.loads(plan.read_text())["window"])
+            step()
+            plan.unlink()  # instead of waiting for six hours
+            wait_until(
+                "another certificate", lambda: file.read_bytes() != revoked and plan.exists()
+            )
+
+        def restore():
+            (tmp_path / "old.pem").write_bytes(revoked)
+            (tmp_path / "old.pem").replace(file)
+
+        replaced(lambda: server.shell(f"{sys.executable} - {DIRECTORY} {file}", REVOKE))
+        assert net.authority.log().count("is a replacement of") == 1
+        replaced(restore)  # the authority has seen it replaced already
+        file.with_name("account.key").unlink()
+        replaced(restore)
+        assert net.authority.log().count("POST /order-plz") == 6
+        assert laptop.certificate()

@@ -30,7 +30,9 @@ def issued(start, lifetime_s):
     first, last = (
         datetime.datetime.fromtimestamp(one, datetime.UTC) for one in (start, start + lifetime_s)
     )
-    built = x509.CertificateBuilder(name, name, key.public_key(), 1, first, last)
+    built = x509.CertificateBuilder(name, name, key.public_key(), 0x87654321, first, last)
+    issuer = bytes.fromhex("69885B6B87464041E1B37B847BA0AE2CDE01C8D4")
+    built = built.add_extension(x509.AuthorityKeyIdentifier(issuer, None, None), critical=False)
     return pem + built.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
 
@@ -41,8 +43,16 @@ class World:
         self.folder, self.now, self.asked = folder, START, []
         self.error, self.lifetime_s, self.behind_s = None, 90 * DAY, 0
         self.page = PageConfig(url="https://localhost", acme="https://ca.invalid/staging")
+        self.window, self.looked, self.replaced = None, [], []
 
-    def issue(self, *_):
+    def renewal_window(self, *_):
+        self.looked.append(self.now - START)
+        if isinstance(self.window, Exception):
+            raise self.window
+        return self.window
+
+    def issue(self, *arguments):
+        self.replaced.append(arguments[-1])
         self.asked.append(self.now - START)
         if self.error:
             raise self.error
@@ -64,6 +74,7 @@ class World:
 def world(tmp_path, monkeypatch):
     found = World(tmp_path)
     monkeypatch.setattr(authority, "issue", found.issue)
+    monkeypatch.setattr(authority, "renewal_window", found.renewal_window)
     return found
 
 
@@ -164,3 +175,78 @@ def test_an_answer_that_is_not_acme_is_an_outage(site, body):
     with pytest.raises(AuthorityError) as raised:
         authority.issue(site.url, authority.new_key(), "a.example.org", print)
     assert raised.value.cause == "unreachable"
+
+
+def test_a_renewal_that_leaves_no_record_is_reported_as_overdue(world):
+    world.run(60 * DAY, 60 * DAY)
+    assert world.renewal.trouble() is None
+    world.now += 3600
+    assert "overdue" in world.renewal.trouble()[0]
+
+
+RFC_ID = "aYhba4dGQEHhs3uEe6CuLN4ByNQ.AIdlQyE"
+RFC_WINDOW = {"start": "2025-01-02T04:00:00Z", "end": "2025-01-03T04:00:00Z"}
+
+
+def test_a_certificate_is_named_as_in_the_example_of_rfc_9773():
+    assert authority.certificate_id(issued(START, DAY)) == RFC_ID
+
+
+@pytest.mark.parametrize(
+    ("status", "window", "expected"),
+    [
+        (200, RFC_WINDOW, (1_735_790_400, 1_735_876_800, 21_600, "")),
+        (200, RFC_WINDOW | {"end": RFC_WINDOW["start"]}, None),
+        (200, {"start": 1}, None),
+        (404, RFC_WINDOW, None),
+        (521, RFC_WINDOW, "unreachable"),
+    ],
+)
+def test_renewal_information_is_read(site, status, window, expected):
+    def answer(one):
+        assert one.headers["User-Agent"].startswith("p2pfleet/")
+        if one.path != f"/info/{RFC_ID}":
+            return reply(one, json.dumps({"renewalInfo": f"{site.url}/info"}).encode())
+        body = json.dumps({"suggestedWindow": window}).encode()
+        return reply(one, body, status, **{"Retry-After": "21600"})
+
+    site.answer = answer
+    try:
+        found = authority.renewal_window(site.url, RFC_ID)
+    except AuthorityError as error:
+        found = error.cause
+    assert found == expected
+
+
+@pytest.mark.parametrize(("suggested", "renewed"), [(10, 10), (70, 70), (200, 81)])
+def test_the_authoritys_window_decides_unless_it_is_too_late(world, suggested, renewed):
+    world.window = authority.Window(START + suggested * DAY - 60, START + suggested * DAY, 0, "")
+    for day in (0, 1, renewed - 1, renewed):
+        world.now = START + day * DAY
+        world.run(1, 1)
+    assert (world.asked, world.replaced) == ([0, renewed * DAY], ["", RFC_ID])
+
+
+def test_an_authority_that_always_says_now_does_not_cause_order_after_order(world):
+    world.window = authority.Window(1, 2, 0, "")
+    world.run(8 * 3600, 3600)
+    assert world.asked == [0, 3600, 7 * 3600]
+
+
+@pytest.mark.parametrize(("told_s", "pause_s"), [(1, 60), (0, 21_600), (9 * DAY, DAY // 2)])
+def test_the_window_is_fetched_again_within_limits_and_its_time_drawn_once(world, told_s, pause_s):
+    world.window = authority.Window(START + 50 * DAY, START + 60 * DAY, told_s, "")
+    world.run(pause_s, pause_s // 2)
+    due = world.renewal.due_at(world.renewal.validity())
+    world.run(pause_s, pause_s // 2)
+    assert world.looked == [pause_s // 2, pause_s * 3 // 2]
+    assert world.renewal.due_at(world.renewal.validity()) == due
+
+
+def test_missing_renewal_information_is_retried_and_is_no_trouble(world):
+    world.window = AuthorityError("unreachable", "HTTP 503")
+    world.run(4800, 120)
+    assert (world.looked, world.renewal.trouble()) == ([120, 240, 480, 960, 1920], None)
+    world.now += 100 * DAY
+    world.run(1, 1)
+    assert (len(world.looked), len(world.asked)) == (5, 2), "none for an expired certificate"

@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from p2pfleet import __version__
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.durable_file import make_folder, os_errors_explained, replace_file
 from p2pfleet.system.files import cache_folder
@@ -97,10 +98,10 @@ def _download(folder: Path) -> bytes:
     import httpx
 
     url, archive = f"{registry()}/onnxruntime-web/-/{ARCHIVE}", bytearray()
-    advice = _advice(folder)
+    advice, agent = _advice(folder), {"User-Agent": f"p2pfleet/{__version__}"}
     try:
         with httpx.stream(
-            "GET", url, verify=client_context(), follow_redirects=True, timeout=30
+            "GET", url, headers=agent, verify=client_context(), follow_redirects=True, timeout=30
         ) as response:
             if response.is_success:
                 for chunk in response.iter_bytes():

@@ -16,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from p2pfleet import __version__
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.durable_file import make_folder, os_errors_explained, replace_file
 from p2pfleet.ports.traffic import UNLIMITED, OverBudget, TrafficLimit
@@ -127,9 +128,12 @@ def _install(folder: Path, version: str, platform: str, traffic: TrafficLimit) -
 def _get(url: str, write: Callable[[bytes], object], most: int, traffic: TrafficLimit) -> None:
     import httpx
 
+    agent = {"User-Agent": f"p2pfleet/{__version__}"}
     try:
         # No redirects: Google uses none, and one could lead away from HTTPS.
-        with httpx.stream("GET", url, verify=client_context(), timeout=15) as response:
+        with httpx.stream(
+            "GET", url, headers=agent, verify=client_context(), timeout=15
+        ) as response:
             if not response.is_success:
                 raise _failure(url, f"status {response.status_code}")
             traffic.check(int(response.headers.get("content-length", 0)))

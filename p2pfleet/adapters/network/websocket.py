@@ -26,6 +26,8 @@ HEAD_BYTES: Final = 32 * 1024
 SMALL_BYTES: Final = 1024
 SMALL_FRAMES_PER_S: Final = 2_000.0
 """A peer that sends more frames under ``SMALL_BYTES`` is read more slowly."""
+TEMPORARY: Final = frozenset({408, 429, 500, 502, 503, 504, *range(520, 527), 530})
+"""Statuses that pass. From 520 on they are Cloudflare's, for a server that it cannot use now."""
 _END_OF_HEAD: Final = b"\r\n\r\n"
 _BAD_REQUEST: Final = b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
 
@@ -220,7 +222,7 @@ async def _request(stream: trio.abc.Stream, netloc: str, path: str) -> WebSocket
         protocol.receive_data(early)
         return WebSocket(stream, protocol)
     status = answer.status_code if isinstance(answer, events.RejectConnection) else 0
-    if status in (408, 429, 502, 503, 504):
+    if status in TEMPORARY:
         raise ConnectionRefusedError(f"its node takes no connection now (HTTP {status})")
     raise NotOffered(f"it takes no connections of nodes (HTTP {status})")
 

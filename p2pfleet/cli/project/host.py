@@ -196,12 +196,12 @@ def _directory(
     directory = wanted or known or LETS_ENCRYPT
     if needs_proxy(this.page):
         raise usage_error(
-            f"A host serves HTTPS itself only at port 443 of a DNS name, not at {this.page}.",
+            f"A host serves HTTPS itself only at port 443 and without a path, not at {this.page}.",
             "Give --behind-proxy.",
         )
     if directory == LETS_ENCRYPT and not is_certifiable(name_of(this.page)):
         raise usage_error(
-            f"Let's Encrypt cannot certify {name_of(this.page)}: it is not a public DNS name.",
+            f"Let's Encrypt cannot certify {name_of(this.page)}: it is no public name or address.",
             "Give --behind-proxy, or your own authority with --acme-directory.",
         )
     return directory
@@ -303,7 +303,7 @@ def _await_certificate(output: Output, renewal: Renewal) -> bool:
     deadline = time.monotonic() + CERTIFICATE_S
     with output.while_busy(lambda: f"waiting for the certificate of {renewal.name}"):
         while time.monotonic() < deadline and not renewal.attempts().problem:
-            if (valid := renewal.validity()) and time.time() < valid.renew_at:
+            if (valid := renewal.validity()) and time.time() < renewal.due_at(valid):
                 break
             time.sleep(0.2)
     return renewal.validity() is not None

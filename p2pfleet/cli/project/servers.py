@@ -20,6 +20,7 @@ from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkParameters
 from p2pfleet.core.model.puzzle import DEFAULT_TIME
 from p2pfleet.core.rules.hosts import Host
+from p2pfleet.core.rules.subnets import parse_host
 from p2pfleet.durable_file import os_errors_explained, replace_file
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.owner import description, hosts
@@ -34,8 +35,8 @@ DELIVER_S = 30.0
 server_options = stacked(
     click.option(
         "--server", metavar="NAME",
-        help="Make the server with this DNS name a host of the project, and print the command to "
-        "run there. Behind a proxy, it may be a URL with a port or a path.",
+        help="Make the server with this DNS name or public IP address a host of the project, and "
+        "print the command to run there. Behind a proxy, it may be a URL with a port or a path.",
     ),
     click.option(
         "--server-port", type=click.IntRange(1024, 65534),
@@ -78,6 +79,11 @@ def generating(output: Output, what: str, slow: bool) -> Iterator[None]:
 
 def make_host(output: Output, server: hosts.Server, parameters: NetworkParameters) -> NewHost:
     """Make a key for ``server`` that fits the network."""
+    if (address := parse_host(hosts.name_of(server.page))) and address.is_global:
+        output.note(
+            f"The host's link works only while the server keeps the address {address}, and Let's "
+            "Encrypt certifies an address for only six days at a time. A DNS name is safer."
+        )
     with generating(output, "the host's key", parameters.puzzle_bits > 0):
         return NewHost(server, *description.member_key(parameters))
 

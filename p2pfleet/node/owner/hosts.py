@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.rules.hosts import HOSTS_MAX, Host, hosts_in
+from p2pfleet.core.rules.subnets import parse_host
 from p2pfleet.core.wire.messages import PROJECT_ADDRESSES_MAX
 from p2pfleet.node.owner.hosting import announced
 from p2pfleet.node.project import Project
@@ -68,7 +69,8 @@ def parse_server(text: str, port: int) -> Server:
         )
     if "://" not in text and not is_certifiable(name_of(page)):
         raise usage_error(
-            f"p2pfleet cannot get a certificate for {name_of(page)}: it is not a public DNS name.",
+            f"p2pfleet cannot get a certificate for {name_of(page)}: it is not a public name or "
+            "address.",
             "Point a name at the server (a free dynamic DNS name will do), and give that. If you "
             f"have a proxy with a certificate of your own, give the whole URL: --server {page}",
         )
@@ -81,16 +83,17 @@ def parse_server(text: str, port: int) -> Server:
 
 
 def is_certifiable(name: str) -> bool:
-    """Whether ``name`` can be in the public DNS, as a public authority requires."""
+    """Whether ``name`` is a public DNS name or IP address, as a public authority requires."""
+    if address := parse_host(name):
+        return address.is_global and not address.is_multicast
     ending = name.rpartition(".")[2]
-    is_address = ":" in name or ending.isdigit()
-    return not is_address and is_public_name(name) and ending not in _RESERVED
+    return not ending.isdigit() and is_public_name(name) and ending not in _RESERVED
 
 
 def needs_proxy(page: str) -> bool:
-    """Whether a host cannot serve ``page`` itself, which it does at port 443 of a DNS name."""
+    """Whether a host cannot serve ``page`` itself, which it does at port 443 and without a path."""
     name = name_of(page)
-    return page != f"https://{name}" or name.rpartition(".")[2].isdigit()
+    return page not in (f"https://{name}", f"https://[{name}]")
 
 
 def entries_of(entries: Iterable[str], hosts: Iterable[Host]) -> list[str]:

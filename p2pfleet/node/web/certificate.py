@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
+import random
 import socket
 import ssl
 import time
@@ -21,6 +22,7 @@ from msgspec.structs import replace
 
 from p2pfleet.config.page import PageConfig
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.rules.subnets import parse_host
 from p2pfleet.durable_file import os_errors_explained, replace_file
 from p2pfleet.node.data_dir import make_folder
 from p2pfleet.node.notices import utc_text
@@ -37,6 +39,10 @@ FREE_FAILURES, FAILURE_EVERY_S = 4, 900.0
 """Let's Encrypt allows five failed validations an hour. Not even the owner may ask faster."""
 RETRY_AFTER_MAX_S: Final = 8 * 86_400.0
 SHORT_LIVED_S: Final = 10 * 86_400.0
+ASK_MIN_S, ASK_S, ASK_MAX_S = 60.0, 6 * 3600.0, 12 * 3600.0
+"""The pause between requests for renewal information. Let's Encrypt wants two a day or more."""
+ASK_RETRIES: Final = 4
+OVERDUE_S: Final = 900.0
 
 
 class Attempts(msgspec.Struct, frozen=True):
@@ -53,6 +59,23 @@ class Attempts(msgspec.Struct, frozen=True):
     not_before: float = 0.0
     problem: str = ""
     remedy: str = ""
+    outages: int = 0
+
+
+class Schedule(msgspec.Struct, frozen=True):
+    """What the authority suggests for the certificate that ``ends`` then (RFC 9773).
+
+    Attributes:
+        renew_at: A random time in the ``window``.
+        not_before: Keeps an authority that always says "now" from causing order after order.
+        outages: The requests in a row that failed for a reason that may pass.
+    """
+
+    ends: float
+    not_before: float = 0.0
+    window: tuple[float, float] | None = None
+    renew_at: float = 0.0
+    ask_at: float = 0.0
     outages: int = 0
 
 
@@ -106,6 +129,20 @@ class Renewal:
                 return found
         return Attempts()
 
+    def due_at(self, valid: Validity) -> float:
+        """Return when to renew: as the authority suggests, but with a tenth of the time left."""
+        plan = self._schedule(valid)
+        if plan.window is None:
+            return valid.renew_at
+        return min(max(plan.renew_at, plan.not_before), valid.end - (valid.end - valid.start) / 10)
+
+    def problem(self) -> str:
+        """Return why the host lacks a certificate or has not renewed it; empty if all is well."""
+        valid = self.validity()
+        # A full disk, or a page's process that does not run, leaves no record of an attempt.
+        late = valid is not None and self._now() > min(self.due_at(valid) + OVERDUE_S, valid.end)
+        return self.attempts().problem or ("its renewal is overdue" if late else "")
+
     def hurry(self) -> None:
         """Try again as soon as the authority's limits allow."""
         found = self.attempts()
@@ -115,9 +152,9 @@ class Renewal:
             self._save(replace(found, retry_at=found.not_before))
 
     def trouble(self) -> tuple[str, str] | None:
-        """Return what is wrong and the remedy, if the last attempt failed."""
+        """Return what is wrong and the remedy, if there is a :meth:`problem`."""
         found, valid = self.attempts(), self.validity()
-        if not found.problem:
+        if not (problem := self.problem()):
             return None
         if valid is None:
             state = f"{self.name} has no certificate yet"
@@ -125,6 +162,8 @@ class Renewal:
             state = f"The certificate of {self.name} expired at {moment(valid.end)}"
         else:
             state = f"The certificate of {self.name} is not renewed, and ends {moment(valid.end)}"
+        if not found.problem:
+            return f"{state}: {problem}.", "Check that the host runs and that its disk has room."
         again = f"The host tries again at {moment(found.retry_at)}"
         if found.not_before <= self._now():
             again += ", or when you repeat 'p2pfleet project host'"
@@ -141,7 +180,10 @@ class Renewal:
             P2pfleetError: The files cannot be written. The authority is then not asked again.
         """
         before, valid, now = self.attempts(), self.validity(), self._now()
-        if valid is not None and now < valid.renew_at:
+        if valid is not None and now < valid.end:
+            with suppress(P2pfleetError):  # a full disk matters only once a renewal is due
+                self._ask(self._schedule(valid))
+        if valid is not None and now < self.due_at(valid):
             if before != Attempts():
                 self._save(Attempts())
             return
@@ -153,6 +195,46 @@ class Renewal:
         else:
             after = self._attempt(before, answer)
         self._save(after)
+
+    def _schedule(self, valid: Validity) -> Schedule:
+        with suppress(OSError, msgspec.MsgspecError):
+            stored = (self._folder / "schedule.json").read_bytes()
+            if (found := msgspec.json.decode(stored, type=Schedule)).ends == valid.end:
+                return found
+        return Schedule(valid.end)
+
+    def _id(self) -> str:
+        from p2pfleet.adapters.certificate_authority import certificate_id
+
+        with suppress(OSError):
+            return certificate_id(self.file.read_bytes())
+        return ""
+
+    def _ask(self, before: Schedule) -> None:
+        """Fetch the renewal information if that is due. The last window outlasts a failure."""
+        from p2pfleet.adapters import certificate_authority as authority
+
+        now = self._now()
+        if now < before.ask_at <= now + ASK_MAX_S or not (name := self._id()):
+            return
+        self._save(after := replace(before, ask_at=now + ASK_S, outages=0))
+        try:
+            found = authority.renewal_window(self._directory, name)
+        except authority.AuthorityError:
+            if before.outages < ASK_RETRIES:
+                ask_at = now + _pause_s(before.outages)
+                self._save(replace(before, ask_at=ask_at, outages=before.outages + 1))
+            return
+        if found is None:
+            return
+        if (window := (found.start, found.end)) != before.window:
+            after = replace(after, window=window, renew_at=random.uniform(*window))  # noqa: S311
+            if found.explanation:
+                log.warning(
+                    "the authority explains the time of renewal at %.300a", found.explanation
+                )
+        pause_s = min(max(found.retry_after_s or ASK_S, ASK_MIN_S), ASK_MAX_S)
+        self._save(replace(after, ask_at=now + pause_s))
 
     def _unresolved(self) -> P2pfleetError | None:
         try:
@@ -172,8 +254,9 @@ class Renewal:
             if not (account.exists() and authority.is_key(account.read_bytes())):
                 replace_file(account, authority.new_key())
             key = account.read_bytes()
+        replaces = self._id()
         try:
-            pem = authority.issue(self._directory, key, self.name, answer)
+            pem = authority.issue(self._directory, key, self.name, answer, replaces)
         except authority.AuthorityError as error:
             said, now = f"the authority says: {error}", self._now()
             if error.cause == "unreachable":  # it counts against no limit
@@ -195,6 +278,7 @@ class Renewal:
             problem = "the new certificate is unusable, or already old by this machine's clock"
             return replace(failed, problem=problem, remedy="Check this machine's date.")
         log.info("%s has a new certificate, until %s", self.name, moment(valid.end))
+        self._save(Schedule(valid.end, min(self._now() + ASK_S, valid.renew_at) if replaces else 0))
         return Attempts()
 
     def _failed(self, before: Attempts) -> Attempts:
@@ -204,20 +288,22 @@ class Renewal:
 
     def _remedy(self, cause: str) -> str:
         records = f"the A record of {self.name}, and any AAAA record,"
+        leads = f"{self.name} leads" if parse_host(self.name) else f"{records} lead"
         return {
             "dns": f"At your DNS provider, point {records} at this machine.",
             "validation": (
                 f"Open TCP port {HTTP_PORT} in this machine's and its provider's firewall, and "
-                f"check that {records} lead to this machine."
+                f"check that {leads} to this machine."
             ),
             "limited": "That is a rate limit, which passes by itself.",
             "unreachable": "Check that this machine can make outgoing HTTPS connections.",
         }.get(cause, "Correct that, or use another authority (--acme-directory) or --behind-proxy.")
 
-    def _save(self, attempts: Attempts) -> None:
+    def _save(self, state: Attempts | Schedule) -> None:
+        name = "attempts.json" if isinstance(state, Attempts) else "schedule.json"
         make_folder(self._folder)
         with os_errors_explained(self._folder):
-            replace_file(self._folder / "attempts.json", msgspec.json.encode(attempts))
+            replace_file(self._folder / name, msgspec.json.encode(state))
 
 
 def _pause_s(earlier: int) -> float:

@@ -94,5 +94,5 @@ class Certified:
         if request.target.startswith(b"/.well-known/acme-challenge/"):
             return self._answers.get(request.target, http.NOT_FOUND)
         path = request.target if request.target.startswith(b"/") else b"/"
-        location = f"https://{self._renewal.name}{quote(path, safe='/%?&=+@,:')}"
+        location = f"{self._page.url}{quote(path, safe='/%?&=+@,:')}"
         return http.plain(308, "This page needs https.", {"Location": location})

@@ -269,7 +269,9 @@ async def test_a_description_sends_no_request_into_the_lan(place, monkeypatch):
         assert proxy.heads == [b""]
 
 
-@pytest.mark.parametrize(("status", "requests"), [(404, 6), (200, 6), (301, 6), (503, 240)])
+@pytest.mark.parametrize(
+    ("status", "requests"), [(404, 6), (200, 6), (301, 6), (503, 240), (521, 240), (530, 240)]
+)
 def test_a_static_page_is_asked_ever_less_often(monkeypatch, status, requests):
     async def connect(*_: Any) -> Any:
         near, far = trio.testing.memory_stream_pair()

@@ -193,7 +193,7 @@ def test_a_port_that_cannot_be_opened_is_named_first(made, monkeypatch, taken, r
 
 @pytest.mark.parametrize(
     ("server", "words"),
-    [("203.0.113.7", "Point a name"), ("11.0.0.1", "Point a name"), ("2001:db8::1", "Point a name"),
+    [("203.0.113.7", "Point a name"), ("10.0.0.1", "Point a name"), ("2001:db8::1", "Point a name"),
      ("myserver", "Point a name"), ("box.local", "Point a name"), ("a.test", "Point a name"),
      ("root@a.org", "not a server's name"), ("*.a.org", "not a server's name"),
      ("", "not a server's name"), ("a.org:4741", "both"), (f"a.org/{'b' * 150}", "limit")],
@@ -203,7 +203,7 @@ def test_a_server_that_cannot_work_is_refused_with_the_remedy(invoke, home, serv
     assert (refused.exit_code, words in refused.stderr, home.exists()) == (2, True, False)
 
 
-@pytest.mark.parametrize("url", ["https://a.org/voices", "https://a.org:8443", "https://11.0.0.1"])
+@pytest.mark.parametrize("url", ["https://a.org/voices", "https://a.org:8443", "https://10.0.0.1"])
 def test_a_url_with_a_port_or_path_is_for_a_proxy(invoke, url):
     server = document(invoke(*NEW, "--server", url, "--no-visitors"))["server"]
     assert server["command"].endswith(" --behind-proxy --no-visitors")
@@ -364,3 +364,11 @@ def test_root_follows_no_link_out_of_the_services_folder(tmp_path, monkeypatch):
     host_folder.hand_over(folder)
     host_folder.drop_old_packs(folder)
     assert (given, (outside / "packs").exists()) == ([folder / "acme"], True)
+
+
+@pytest.mark.parametrize(("given", "netloc"), [("11.0.0.1",) * 2, ("2a01:4f8::1", "[2a01:4f8::1]")])
+def test_a_public_address_needs_no_proxy(invoke, given, netloc):
+    done = invoke(*NEW, "--server", given)
+    assert "six days" in done.stderr
+    assert document(host(document(done)["server"], "--accept-terms"))["proxy"] is None
+    assert (config().page.url, config().page.acme) == (f"https://{netloc}", LETS_ENCRYPT)
