@@ -301,7 +301,10 @@ MESSAGE = tagged(
         record(block=BLOCK, tabs=whole(0, 65_535), keys=many(HASH, 0, 128)), 0, 256))),
     ("host", "HostState", record(
         room_bytes=COUNT, volunteers=whole(0, 65_535),
-        jobs=many(record(job=HASH, open=whole(0, 1_000_000)), 0, 512))),
+        jobs=many(record(job=HASH, open=whole(0, 1_000_000)), 0, 512),
+        health=nullable(record(
+            disk=text(2, 4, "(ok|low|full)"), free_bytes=COUNT, quota_percent=whole(0, 100),
+            certificate_ms=COUNT, renewal=text(0, 200, f"{LINE}*"))))),
     ("places", "Places", record(
         places=whole(0, 65_535), taken=whole(0, 65_535), waiting=whole(0, 65_535),
         waiting_at_addresses=whole(0, 65_535), volunteers=whole(0, 65_535), spread=boolean,

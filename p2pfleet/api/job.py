@@ -164,6 +164,7 @@ class TrioJob:
         self._timeout = NoVolunteerTimeout(patience_s)
         self._files = files
         self._stalled = False
+        self._host_trouble: set[str] = set()
 
     async def progress(self) -> Progress:
         """Return the job's current :class:`Progress`."""
@@ -326,6 +327,10 @@ class TrioJob:
         if (trouble := view.get("disk_trouble")) and not self._stalled:
             warnings.warn(f"The job {self.id[:12]} waits: {trouble}.", JobWarning, stacklevel=2)
         self._stalled = bool(trouble)
+        for text in view.get("host_trouble", ()):
+            if text not in self._host_trouble:
+                self._host_trouble.add(text)
+                warnings.warn(text, JobWarning, stacklevel=2)
         try:
             self._timeout.check(
                 view,

@@ -18,6 +18,7 @@ from p2pfleet.core.wire.messages import (
     Blocks,
     Entrusted,
     Follow,
+    HostHealth,
     HostState,
     MachineNamed,
     NameDropped,
@@ -189,6 +190,12 @@ class DiskMeasured(_Event, frozen=True, tag="DiskMeasured"):
     """The file system of the data folder has ``free_bytes``."""
 
     free_bytes: int
+
+
+class HealthMeasured(_Event, frozen=True, tag="HealthMeasured"):
+    """This host has looked at its disk and its certificate."""
+
+    health: HostHealth
 
 
 class DiskChanged(_Event, frozen=True, tag="DiskChanged"):
@@ -891,6 +898,7 @@ Event = (
     | PlacesReceived
     | PlacesCounted
     | DiskMeasured
+    | HealthMeasured
     | TabsOfferReceived
     | StatementsReceived
     | FiguresReceived

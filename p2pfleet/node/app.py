@@ -23,7 +23,7 @@ from p2pfleet.adapters.models.cache import ModelFolders, caching_models
 from p2pfleet.adapters.store import FilePacks, SqliteStore, load_or_create_identity, lock_data_dir
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
+from p2pfleet.core.errors import DiskTrouble, ExitCode, Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.state.node.state import INCARNATION_STEP
 from p2pfleet.core.wire.messages import Manifest
@@ -75,7 +75,7 @@ class RunningNode:
         self.notices = node_service.notices
         self.peer = node_service.driver.node.me
         self.addresses = node_service.network.addresses
-        services = (node_service, self.job_service, bans, node_service.figures)
+        services = (node_service, self.job_service, bans, node_service.figures, node_service.hosts)
         self.methods = rpc_methods(
             services, self.job_service.find_job, self.job_service.config.data_dir
         )
@@ -216,6 +216,7 @@ async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> Non
 
     def notices() -> list[ProjectNotice]:
         return [
+            *services.node.hosts.notices(),
             *places.notices(),
             *page.notices(),
             *services.figures.holders.notices(),
@@ -244,6 +245,7 @@ async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> Non
     nursery.start_soon(page.run)
     nursery.start_soon(required.run)
     nursery.start_soon(places.run)
+    nursery.start_soon(services.node.hosts.run)
     nursery.start_soon(services.node.notices.run)
     if config.visitors:
         await nursery.start(services.visitors.run)
@@ -268,11 +270,10 @@ async def _restore(parts: Parts, keeper: ProjectKeeper) -> None:
     driver, told = parts.driver, parts.network.told
     wall_ms = parts.machine.clock.wall_ms()
     # Whole seconds suffice to tell starts apart, and frames reveal no more than that.
-    second_ms = wall_ms // 1000 * 1000
-    incarnation = await trio.to_thread.run_sync(store.next_incarnation, second_ms)
+    incarnation = await _next_incarnation(parts, wall_ms // 1000 * 1000)
     # Copies of a folder that shared an incarnation could sign frames that prove a fault.
     incarnation += secrets.randbelow(INCARNATION_STEP)
-    incarnation = await trio.to_thread.run_sync(store.next_incarnation, incarnation)
+    incarnation = await _next_incarnation(parts, incarnation)
     sampling_secret = secrets.token_bytes(32)
     software = f"p2pfleet/{__version__}"
     name = machine_name() if config.worker else ""
@@ -287,6 +288,17 @@ async def _restore(parts: Parts, keeper: ProjectKeeper) -> None:
         await driver.submit(event)
     await trio.to_thread.run_sync(store.compact)
     await driver.carry_out(ev.RestoreFinished())
+
+
+async def _next_incarnation(parts: Parts, least: int) -> int:
+    """A host that cannot write goes by its clock alone, as one with a new folder does."""
+    try:
+        return await trio.to_thread.run_sync(parts.folder.store.next_incarnation, least)
+    except DiskTrouble as error:
+        if parts.folder.config.page.url is None:
+            raise
+        parts.disk.report(error)
+        return least
 
 
 def _inputs(jobs: Sequence[tuple[JobId, Manifest]], packs: FilePacks) -> list[ev.InputsKnown]:

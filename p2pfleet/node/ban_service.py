@@ -70,6 +70,7 @@ class BanService:
         self._follows_owner = follows_owner
         self._bans: Bans | None = None
         self._list: VerifiedBanList | None = None
+        self._saved: VerifiedBanList | None = None
         self._changing, self._wake = trio.Lock(), trio.Event()
         driver.on_bans = lambda: self._wake.set()  # noqa: PLW0108  # the event is replaced
 
@@ -79,7 +80,7 @@ class BanService:
         if sealed := await trio.to_thread.run_sync(self._list_file.load):
             with suppress(Malformed):  # the owner or a host delivers it again
                 found = open_sealed(sealed)
-                self._list = found if isinstance(found, VerifiedBanList) else None
+                self._list = self._saved = found if isinstance(found, VerifiedBanList) else None
         await self._apply()
 
     async def run(self) -> None:
@@ -104,8 +105,9 @@ class BanService:
             if node.owner_bans != self._list:
                 self._list = node.owner_bans
                 await self._apply()
-                if self._list is not None:
-                    await trio.to_thread.run_sync(self._list_file.save, self._list.sealed)
+            if self._list is not None and self._list != self._saved:
+                await trio.to_thread.run_sync(self._list_file.save, self._list.sealed)
+                self._saved = self._list
             if self._owns and self._bans is None and self._list is not None:
                 await self._change(bans_in(self._list.bans))  # its own file is lost
             elif self._owns and self._bans is not None:

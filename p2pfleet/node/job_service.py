@@ -154,6 +154,7 @@ class JobService:
         self.counter = TaskCounter(
             self.config.data_dir, self.store, self.packs, self.outcomes, self._groups
         )
+        self.host_trouble: Callable[[], list[str]] = list
         self.before_removal: Callable[[list[JobId]], Awaitable[None]] | None = None
 
     def close(self) -> None:
@@ -309,6 +310,8 @@ class JobService:
             needed = needed if "parts" in view else [one.hex() for one in self._groups.parts(job)]
             found = outlook(self._node, {JobId(bytes.fromhex(one)) for one in needed})
             view["outlook"] = cast("OutlookView", found._asdict())
+            if trouble := self.host_trouble():
+                view["host_trouble"] = trouble
         if not await self.driver.durable_unless_stalled():
             stored = (self.store.job(member.id) for member in self._groups.group(job).members)
             if any(one and one.state == "active" for one in stored):  # its end may not be durable

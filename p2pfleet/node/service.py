@@ -43,6 +43,7 @@ from p2pfleet.node.settings import READ_AT_START
 from p2pfleet.node.telemetry_setup import heat_warning
 from p2pfleet.node.timeline import TimelineView
 from p2pfleet.node.trust import end_trust, give_trust
+from p2pfleet.node.web.host_watch import HostWatch
 from p2pfleet.node.web.places import places_view
 from p2pfleet.node.web.project_keeper import ProjectKeeper
 from p2pfleet.node.work_filter import FilterChange, WorkFilter
@@ -113,6 +114,7 @@ class NodeService:
     jobs: JobService
     keeper: ProjectKeeper
     figures: FiguresService
+    hosts: HostWatch
     started: float = field(default_factory=time.monotonic)
     build: str = field(default_factory=build_id)
 
@@ -152,6 +154,7 @@ class NodeService:
                 "refused": dict(self.network.refused),
             },
             "project": None if project is None else project.view(),
+            "hosts": self.hosts.view(),
             "host_places": places_view(node),
             "project_notices": [one for each in self.machine.nodes for one in each.notices()],
             "display_name": node.display_name,

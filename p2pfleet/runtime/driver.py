@@ -5,6 +5,9 @@ and only then acts. A body that the core asks to have signed comes back as the v
 
 Writes caused only by received messages can wait for the next transaction, as long as nothing is
 sent or shown: after a crash, it is as if those messages had not arrived.
+
+A host is the exception while its disk takes no writes. Members reach each other through it, so it
+stays connected, takes no frames, and keeps its few other writes in memory until there is room.
 """
 
 from __future__ import annotations
@@ -58,6 +61,8 @@ log = logging.getLogger(__name__)
 
 EVENTS_MAX = 256
 UNWRITTEN_MS = 1_000
+HELD_WRITES_MAX = 10_000
+"""With more unwritten effects, a host leaves the network as any other node does."""
 OUTBOX_MAX = 16_384
 """Messages that wait for one peer. A gateway signs a frame for each visitor at once."""
 OUTBOX_MAX_BYTES = 4 * 2**20
@@ -184,7 +189,7 @@ class Driver:
 
                 nursery.start_soon(watch)
                 await self.durable()
-        return not waiting.cancelled_caught
+        return not (waiting.cancelled_caught or self._disk.driver_retries)
 
     async def durable_or_raise(self, advice: str = "Then try again.") -> None:
         """Like :meth:`durable`, but raise :class:`P2pfleetError` once the store takes no writes."""
@@ -232,7 +237,7 @@ class Driver:
                 batch = await self._wait()
                 effects: list[Effect] = []
                 for event in together([event for event, _ in batch]):
-                    if not self._unlisted.discards(event):
+                    if not (self._unlisted.discards(event) or self._cannot_keep(event)):
                         effects.extend(self._step(event))
                 await self._write(effects, awaited=any(done is not None for _, done in batch))
                 for effect in effects:
@@ -253,15 +258,24 @@ class Driver:
             return
         if self._write_at is None:
             self._write_at = Millis(self._now() + UNWRITTEN_MS)
-        if awaited or self._write_at <= self._now() or not _SILENT.issuperset(map(type, effects)):
-            await self._make_durable(self._unwritten)
-            self._unwritten, self._write_at = [], None
+        urgent = awaited or not _SILENT.issuperset(map(type, effects))
+        if self._write_at <= self._now() or (urgent and not self._disk.driver_retries):
+            if await self._make_durable(self._unwritten):
+                self._unwritten, self._write_at = [], None
+            else:
+                self._write_at = Millis(self._now() + int(self._disk.every_s * 1000))
 
-    async def _make_durable(self, writes: Sequence[Write]) -> None:
+    def _cannot_keep(self, event: Event) -> bool:
+        """Whether to drop what a host could not store. Anti-entropy brings it again."""
+        if self._disk.driver_retries and isinstance(event, ev.FrameReceived | ev.SnapshotReceived):
+            return self.node.restored and event.source != self.node.me
+        return False
+
+    async def _make_durable(self, writes: Sequence[Write]) -> bool:
         """Apply one transaction, retrying for as long as the disk fails.
 
         No dependent effect is carried out before. Meanwhile the node leaves the network, so that no
-        peer waits for it.
+        peer waits for it. A host instead returns ``False`` at once.
         """
         stalled = False
         while True:
@@ -269,17 +283,21 @@ class Driver:
                 await trio.to_thread.run_sync(self._store.apply, writes)
             except DiskTrouble as error:
                 self._disk.report(error)
+                self._disk.driver_retries = True
+                if self.node.is_host and len(writes) <= HELD_WRITES_MAX:
+                    return False
                 if not stalled:
-                    stalled = self._disk.driver_retries = True
+                    stalled = True
                     self._executor.act(ef.SetPaused(True))
                     self._network.hold_off(True)
                 await trio.sleep(self._disk.every_s)
             else:
                 break
+        self._disk.driver_retries = False
         if stalled:
-            self._disk.driver_retries = False
             self._network.hold_off(False)
             self._executor.act(ef.SetPaused(self.node.still))
+        return True
 
     async def _wait(self) -> list[tuple[Event, trio.Event | None]]:
         deadline = self.node.deadline()

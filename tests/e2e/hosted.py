@@ -158,7 +158,7 @@ class Machine:
         """Return the status, the headers and the body of a response."""
         connection = HTTPConnection(name, port)
         with self.connect(name, port, tls) as connection.sock:
-            connection.request("GET", path)
+            connection.request("GET", path, headers={"User-Agent": "test"})
             response = connection.getresponse()
             return response.status, response.headers, response.read()
 

@@ -287,6 +287,9 @@ def test_the_owner_is_told_of_a_host_that_lacks_its_description(page, tmp_path) 
     owner = Watching(tmp_path, held, me=SIGNER)
 
     async def script() -> None:
+        await trio.sleep(100)
+        assert owner.said() == {}, "the owner may be offline"
+        owner.peers.append(OTHER.peer)
         for page.serves, words in (([], "does not serve"), ([older], "older description")):
             await trio.sleep(100)
             assert (list(owner.said()), words in owner.said()["host"]) == (["host"], True)

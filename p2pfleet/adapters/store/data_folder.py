@@ -132,8 +132,8 @@ def _holding(path: Path, expired: str = "", leased: bool = False) -> Iterator[No
                 if not ended:
                     _fence(path)
             pid = f"{os.getpid()}\n".encode()
-            os.ftruncate(descriptor, 0)
-            write_at(descriptor, pid + f"{machine_name()}\n".encode(), 0)
+            # In this order it needs no new block, which a full disk would refuse.
+            os.ftruncate(descriptor, write_at(descriptor, pid + f"{machine_name()}\n".encode(), 0))
             if not (path / _VERSION_FILE).exists():
                 replace_file(path / _VERSION_FILE, f"{_LABEL}{LAYOUT_VERSION}\n".encode("ascii"))
             if lease.token_of(path):

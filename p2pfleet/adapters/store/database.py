@@ -5,6 +5,7 @@ reads do not block the writer. Commits are durable (write-ahead log, ``synchrono
 
 SQLite's log has an index in a memory-mapped file, which does not work over a network file system.
 There the index is kept in this process's memory, and other processes read a copy of the database.
+The same holds for a database that was opened while its disk had no room for that file.
 """
 
 from __future__ import annotations
@@ -107,7 +108,7 @@ class Database:
                 _check_head(path, kind)
             else:
                 _create(path, kind, vfs)
-        writer = _connect(path, kind, vfs)
+        writer, vfs = _connect_first(path, kind, vfs)
         try:
             _check(writer, path, kind)
             _migrate(writer, path, kind)
@@ -219,7 +220,7 @@ def read_only(path: Path) -> sqlite3.Connection:
     if not os.path.exists(log_path(path)):
         # Unless it is immutable, even a reader leaves a log and its index beside the file.
         return sqlite3.connect(f"{_uri(path)}?mode=ro&immutable=1", uri=True)
-    if is_shared(path):
+    if is_shared(path) or not os.path.exists(f"{path}-shm"):
         return _Snapshot(path)
     return sqlite3.connect(f"{_uri(path)}?mode=ro", uri=True)
 
@@ -305,6 +306,19 @@ def _vfs_for(folder: Path) -> str:
                 raise
             return _ONE_CONNECTION  # the data folder's lease keeps other processes out
     return _ONE_PROCESS
+
+
+def _connect_first(path: Path, kind: DatabaseKind, vfs: str) -> tuple[sqlite3.Connection, str]:
+    """Return a connection and its ``vfs``, which is another one if the log's index has no room."""
+    try:
+        return _connect(path, kind, vfs), vfs
+    except DiskTrouble as error:
+        if getattr(error.__cause__, "sqlite_errorcode", 0) == sqlite3.SQLITE_IOERR_SHMSIZE:
+            with suppress(P2pfleetError, OSError):
+                connection = _connect(path, kind, _ONE_PROCESS)
+                Path(f"{path}-shm").unlink(missing_ok=True)
+                return connection, _ONE_PROCESS
+        raise
 
 
 def _connect(path: Path, kind: DatabaseKind, vfs: str) -> sqlite3.Connection:

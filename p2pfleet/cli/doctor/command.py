@@ -33,7 +33,7 @@ def doctor(output: Output, place: DataDir, gpu: bool | None) -> None:
 
     Works without a running node; with one, it checks that node too. Every project of the machine is
     checked. The sandbox is tested, and --json lists each of its properties. If the node uses the
-    GPU, that is tested and measured too.
+    GPU, that is tested and measured too. For an owner or a publisher, the hosts are checked too.
 
     Exits with 1 if there is a problem, and with 0 if there are only warnings.
     """
@@ -103,6 +103,7 @@ async def _examine(context: CheckContext, frozen: bool) -> tuple[SandboxView, li
     import trio
 
     from p2pfleet.cli.doctor import (
+        hosts,
         installation,
         local_network,
         machine,
@@ -114,6 +115,10 @@ async def _examine(context: CheckContext, frozen: bool) -> tuple[SandboxView, li
 
     answering: list[Finding] = []
     further: list[Finding] = []
+    hosted: list[Finding] = []
+
+    async def ask_hosts() -> None:
+        hosted.extend(await hosts.hosts(context))
 
     async def ask_bootstrap() -> None:
         answering.extend(await network.entry(context))
@@ -123,6 +128,7 @@ async def _examine(context: CheckContext, frozen: bool) -> tuple[SandboxView, li
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(ask_bootstrap)
+        nursery.start_soon(ask_hosts)
         if not frozen:
             nursery.start_soon(ask_further)
         # The running node's own word counts: a service may be denied what this shell is not.
@@ -148,6 +154,7 @@ async def _examine(context: CheckContext, frozen: bool) -> tuple[SandboxView, li
         *answering,
         *local_network.permission(context, answering[0]),
         network.peers(context),
+        *hosted,
         *network.project_notices(context),
         network.reachability(context),
         *(sensors.sensors(context) if context.volunteers else ()),
@@ -180,7 +187,7 @@ async def _further_projects(home: CheckContext) -> list[Finding]:
 async def _further_project(config: NodeConfig, home_runs: bool) -> list[Finding]:
     import trio
 
-    from p2pfleet.cli.doctor import installation, membership, network
+    from p2pfleet.cli.doctor import hosts, installation, membership, network
 
     status, found = await trio.to_thread.run_sync(_ask, config.data_dir)
     context = CheckContext(config.data_dir, config, status)
@@ -197,6 +204,7 @@ async def _further_project(config: NodeConfig, home_runs: bool) -> list[Finding]
         *membership.identity(context),
         *membership.admission(context),
         *await network.entry(context),
+        *await hosts.hosts(context),
         network.peers(context),
         network.reachability(context),
     ]
@@ -258,8 +266,11 @@ def _lines(found: Sequence[Finding], context: CheckContext) -> list[str]:
     problems = sum(one.level == "problem" for one in found)
     if problems:
         last = f"{problems} to fix before this machine can volunteer."
+    elif any((one.check, one.level) == ("host", "warning") for one in found):
+        last = "A host needs attention; see 'host' above."
     elif not context.volunteers:
-        last = "No problems found."
+        warned = any(one.level == "warning" for one in found)
+        last = "This node can run, but see the warnings above." if warned else "No problems found."
     elif any((one.check, one.level) == ("browser", "warning") for one in found):
         last = "This machine computes only for trusted publishers, or in paired tabs."
     else:

@@ -228,10 +228,13 @@ def peers(context: CheckContext) -> Finding:
 def project_notices(context: CheckContext) -> list[Finding]:
     """What the running node says about the pages and releases of all its projects."""
     notices = [] if context.status is None else context.status.get("project_notices", [])
-    names = {"release": "versions", "required": "versions", "places": "places"}
+    hosts = [] if context.status is None else context.status.get("hosts", [])
+    checked = {one["text"] for host in hosts for one in host["problems"]}  # by ``doctor.hosts``
+    names = {"release": "versions", "required": "versions", "places": "places", "host": "host"}
     return [
         Finding(names.get(one["kind"], "page"), "warning", one["text"], one["remedy"])
         for one in notices
+        if one["text"] not in checked
     ]
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 
+from p2pfleet.cli.jobs.waiting import warn_of_hosts
 from p2pfleet.cli.output import CommandFailed, Output, duration
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.jobs.parts.host_room import check_results_fit
@@ -55,6 +56,7 @@ class CustodyWait:
         self._output = output
         self._timeout_s = timeout_s
         self._advice = advice
+        self._warned: set[str] = set()
         self._pace = Throughput()
         self._best = self._blobs = -1
         self._sent_bytes = 0
@@ -67,6 +69,7 @@ class CustodyWait:
         """Show progress and return whether the publisher can leave. Raises UNKEPT on a timeout."""
         if is_over(job):
             return True
+        warn_of_hosts(self._output, job, self._warned)
         custody, delegate = job["custody"], job["key_delegate"]
         if custody is None:  # it has ended, but the disk does not record that yet
             return False

@@ -56,7 +56,7 @@ async def wait_for_job(
     timeout = NoVolunteerTimeout(timeout_s)
     advice += " To wait without a time limit, add --wait-for-peers."
     with JobProgress(output, noun) as progress:
-        polls, told = 0, local
+        polls, told, warned = 0, local, set[str]()
         while True:
             view = await JOB.call(link, job=job)
             state = with_retries(view)
@@ -65,6 +65,7 @@ async def wait_for_job(
             if not told and says_alone(state):
                 output.note(state["reason"])
                 told = True
+            warn_of_hosts(output, view, warned)
             progress.update(state)
             if is_over(state):
                 return view
@@ -76,6 +77,14 @@ async def wait_for_job(
                 ) from late
             polls += 1
             await trio.sleep(POLL_S / 5 if polls < EARLY_POLLS else POLL_S)
+
+
+def warn_of_hosts(output: Output, job: JobView, warned: set[str]) -> None:
+    """Print the problems of the project's hosts that are not in ``warned``, and add them."""
+    for text in job.get("host_trouble", ()):
+        if text not in warned:
+            warned.add(text)
+            output.note(f"warning: {text}")
 
 
 def outcome(job: JobView, checks: bool = True) -> list[str]:

@@ -114,6 +114,7 @@ def status(output: Output, place: DataDir) -> None:
         lines.insert(3, f"{'setting':<10}{setting}; change it with 'p2pfleet ui'")
     if described(found) != described():
         lines.insert(2, f"{'restart':<10}restart the node to use job commands of {described()}")
+    lines += [f"{'server':<10}{one['page']}: {one['summary']}" for one in found.get("hosts", [])]
     lines += [
         f"{'places':<10}{one['taken']:,} of {one['places']:,} taken at {one['page']}"
         for one in found.get("host_places", [])

@@ -41,6 +41,7 @@ from p2pfleet.node.web.certificate import (
     Renewal,
     moment,
 )
+from p2pfleet.node.web.health import HEALTH_PATH
 from p2pfleet.system import listen
 from p2pfleet.system.processes import is_root
 
@@ -350,6 +351,7 @@ def _report(
     rows = {
         "host": peer_text(this.peer),
         "link": link,
+        "health": f"{this.page}/{HEALTH_PATH} (for an uptime monitor)",
         "folder": f"{config.data_dir} (up to {config.disk_mb:,} MiB)",
         "certificate": certificate,
         "open ports": f"TCP {', '.join(map(str, ports))} (also in the provider's firewall)",
@@ -368,6 +370,7 @@ def _report(
         "peer": peer_text(this.peer),
         "page": this.page,
         "link": link,
+        "health": f"{this.page}/{HEALTH_PATH}",
         "data_dir": str(config.data_dir),
         "disk_mb": config.disk_mb,
         "visitors": config.visitors,

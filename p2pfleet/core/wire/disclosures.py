@@ -605,13 +605,14 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     Disclosure(
         key="host",
         what="if your node is a host: its free disk space, places, volunteers by version, and "
-        "jobs' progress",
+        "jobs' progress; to the owner and publishers, also the state of its certificate",
         to="connected",
         why="A publisher sees how much work fits, and volunteers skip finished jobs.",
         off="Only a project's host sends it. Only the owner and publishers get the versions.",
         publishing=True,
         fields={
-            "HostState": "room_bytes volunteers jobs",
+            "HostState": "room_bytes volunteers jobs health",
+            "HostHealth": "disk free_bytes quota_percent certificate_ms renewal",
             "HostedJob": "job open",
             "Places": "places taken waiting waiting_at_addresses volunteers spread marks "
             "versions tab_engine",

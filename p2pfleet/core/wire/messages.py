@@ -883,12 +883,23 @@ class HostedJob(Packed, frozen=True):
     open: Annotated[int, Meta(ge=0, le=MAX_UNITS)]
 
 
+class HostHealth(Packed, frozen=True):
+    """A host's disk, the end of its certificate or 0, and why its ``renewal`` fails, if it does."""
+
+    disk: Literal["ok", "low", "full"]
+    free_bytes: Counter
+    quota_percent: Annotated[int, Meta(ge=0, le=100)]
+    certificate_ms: Clock
+    renewal: Annotated[str, Meta(max_length=200, pattern=LINE)]
+
+
 class HostState(Packed, frozen=True, tag="host"):
     """From a host: its room for further blobs, its volunteers and its jobs. Since version 1.7."""
 
     room_bytes: Counter
     volunteers: Annotated[int, Meta(ge=0, le=65_535)]
     jobs: Annotated[tuple[HostedJob, ...], Meta(max_length=512)]
+    health: HostHealth | None
 
 
 class VersionCount(Packed, frozen=True):

@@ -30,6 +30,7 @@ from p2pfleet.node.notices import Notices
 from p2pfleet.node.own_machines import OwnMachines, Reporter
 from p2pfleet.node.service import NodeService
 from p2pfleet.node.tabs.visitors import Visitors
+from p2pfleet.node.web.host_watch import HostWatch
 from p2pfleet.node.web.project_keeper import ProjectKeeper
 from p2pfleet.runtime.executor.unit_run import run_unit
 from p2pfleet.runtime.job_note import SUBMITTED
@@ -76,6 +77,14 @@ async def load_services(
     await keeper.names.load()
     figures = _figures(parts, stated, jobs, keeper, visitors)
     invitation = None if admission is None else admission.invitation
+    hosts = HostWatch(
+        config.data_dir,
+        config.page,
+        driver,
+        lambda: keeper.project,
+        lambda: machine.traffic.offline,
+    )
+    jobs.host_trouble = hosts.trouble
     service = NodeService(
         notices=Notices(config.data_dir, driver.node, network, clock, invitation),
         config=config,
@@ -92,6 +101,7 @@ async def load_services(
         jobs=jobs,
         keeper=keeper,
         figures=figures,
+        hosts=hosts,
     )
     bans = BanService(
         config.data_dir, driver, keeper.names, visitors.gate, clock, config.owner_bans

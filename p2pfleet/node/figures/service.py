@@ -191,7 +191,10 @@ class FiguresService:
             with suppress(Malformed):
                 chosen.add(parse_peer(text))
         await self._recount()
-        return await self.page.view(chosen, self.visitors())
+        view, health = await self.page.view(chosen, self.visitors()), self._node.health
+        if self.driver.disk_trouble or (health and health.disk == "full"):
+            view["disk_full"] = True
+        return view
 
     @rpc
     async def withdraw_name(

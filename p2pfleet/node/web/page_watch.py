@@ -176,7 +176,9 @@ class PageWatch:
         lasts = self._since is not None and self._read_at - self._since >= NOTICE_S
         lasts = lasts and not self._settled(project)
         if self._owns(project):
-            if lasts and project.page_is_hosted:
+            # ``HostWatch`` tells whether an absent host is down, or this machine offline.
+            here = any(self._node.membership.here(p) for p, url in project.hosts if url == page)
+            if lasts and project.page_is_hosted and (here or self._served):
                 say(
                     "host",
                     f"The host at {page} "

@@ -244,6 +244,7 @@ class JobView(CoreView, total=False):
     """An active job adds ``not_for_tabs``, and the ``own_cores`` on which its publisher computes.
 
     Volunteers keep it until ``expires_ms``. ``disk_trouble`` says why this node's disk stalls it.
+    ``host_trouble`` has the problems of the project's hosts, each with its remedy.
     With ``alone``, the ``reason`` only says that no volunteer is connected.
 
     ``Outcomes.view`` sets ``batch`` and failures' names. A task that was published as several jobs
@@ -278,6 +279,7 @@ class JobView(CoreView, total=False):
     alone: bool
     not_for_tabs: str
     disk_trouble: str
+    host_trouble: list[str]
     expires_ms: int
     batch: int | None
     upload: UploadView | None

@@ -72,6 +72,23 @@ class ProjectNotice(TypedDict):
     remedy: str
 
 
+class HostProblem(TypedDict):
+    kind: str
+    text: str
+    remedy: str
+
+
+class HostStatus(HostView):
+    """A host as the owner or a publisher sees it (``docs/hosts.md``)."""
+
+    state: str
+    summary: str
+    version: str
+    free_bytes: int | None
+    certificate_until_ms: int | None
+    problems: list[HostProblem]
+
+
 class HostPlacesView(TypedDict):
     """A host's places. Machines wait because all are ``taken``, or those of their IP address."""
 
@@ -203,6 +220,7 @@ class Status(TypedDict):
     peer: str
     network: NetworkView
     project: NotRequired[ProjectView | None]
+    hosts: NotRequired[list[HostStatus]]
     host_places: NotRequired[list[HostPlacesView]]
     project_notices: NotRequired[list[ProjectNotice]]
     display_name: NotRequired[str]

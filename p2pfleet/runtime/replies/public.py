@@ -1,6 +1,6 @@
 """Replies with the figures and the names that a project's public page shows."""
 
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 import msgspec
 
@@ -79,6 +79,7 @@ class PublicView(TypedDict):
     jobs: tuple[Progress, ...]
     work: Work | None
     visitors: Tabs | None
+    disk_full: NotRequired[bool]
 
 
 class NameLeft(msgspec.Struct, frozen=True):
@@ -90,3 +91,4 @@ class NameLeft(msgspec.Struct, frozen=True):
 
 WITHDRAW_NAME = ControlMethod[NameLeft]("withdraw_name")
 PUBLIC = ControlMethod[PublicView]("public")
+HEALTH = ControlMethod[tuple[str, ...]]("health")

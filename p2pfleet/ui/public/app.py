@@ -10,14 +10,24 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import unquote, urlsplit
 
+import msgspec
 import trio
 
 from p2pfleet.adapters.browser.http import NOT_FOUND, Request, Response
+from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.node.project.source import Source
+from p2pfleet.node.web.health import HEALTH_PATH, Summary
 from p2pfleet.ports.network import PAGE_PATH
+from p2pfleet.runtime.replies.public import HEALTH
 from p2pfleet.ui.public.archive import ARCHIVE_FILE, Archive
-from p2pfleet.ui.public.content import Published, ask_node, program_of, read_published
+from p2pfleet.ui.public.content import (
+    NODE_TIMEOUT_S,
+    Published,
+    ask_node,
+    program_of,
+    read_published,
+)
 from p2pfleet.ui.public.render import POLICY, render
 from p2pfleet.ui.public.tabs import Forward, forward_peer, forward_tab
 
@@ -52,6 +62,7 @@ class Site:
         self._responses = self._prepare(self._published, ask=False)
         self._prepared_s = -math.inf
         self._refreshed: trio.Event | None = None
+        self._health, self._health_s, self._asking = NOT_FOUND, -math.inf, trio.Lock()
 
     def forwarded(self, request: Request, path: str, client: str) -> Forward | Response | None:
         """Return the request for the node, or its refusal; ``None`` if ``path`` is not for it."""
@@ -69,6 +80,10 @@ class Site:
 
     async def get(self, request: Request, path: str) -> Response:
         """Return the response for one of the page's own paths."""
+        if self._url is not None:
+            bases = "", unquote(urlsplit(self._url).path)
+            if path.removesuffix("/") in [f"{base}/{HEALTH_PATH}" for base in bases]:
+                return await self._current_health()
         age_s = time.monotonic() - self._prepared_s
         if age_s >= REFRESH_S:
             if self._refreshed is None:
@@ -79,6 +94,22 @@ class Site:
                     await self._refreshed.wait()
         plain, packed = self._responses.get(path, (NOT_FOUND, NOT_FOUND))
         return packed if "gzip" in request.header(b"accept-encoding") else plain
+
+    async def _current_health(self) -> Response:
+        """Unlike the page, it is never served stale: a monitor may ask only every few minutes."""
+        async with self._asking:
+            if time.monotonic() - self._health_s >= REFRESH_S:
+                self._health = await trio.to_thread.run_sync(self._ask_health)
+                self._health_s = time.monotonic()
+            return self._health
+
+    def _ask_health(self) -> Response:
+        try:
+            found = Summary.of(*HEALTH.call_sync(ControlClient(self._folder, NODE_TIMEOUT_S)))
+        except P2pfleetError:
+            found = Summary.of("node")
+        headers = _HEADERS | {"Cache-Control": "no-store", "Content-Type": "application/json"}
+        return Response(200 if found.ok else 503, headers, msgspec.json.encode(found) + b"\n")
 
     async def _refresh(self, refreshed: trio.Event) -> None:
         try:

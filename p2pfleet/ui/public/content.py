@@ -56,6 +56,7 @@ class Figures:
     jobs: tuple[Progress, ...]
     work: Work | None
     visitors: Tabs | None = None
+    disk_full: bool = False
 
 
 def read_published(folder: Path, known: Published | None = None) -> Published:

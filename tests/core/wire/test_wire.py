@@ -124,7 +124,7 @@ SAMPLES: tuple[Any, ...] = (
     ms.BlockTabs("203.0.113.0/24", 2, (BOB,)),
     ms.Blocks((ms.BlockTabs("2001:db8:1::/48", 2, (BOB,)),)),
     ms.Skipped(SAMPLE.job, "it is private"),
-    ms.HostState(2**33, 200, (ms.HostedJob(SAMPLE.job, 7),)),
+    ms.HostState(2**33, 200, (ms.HostedJob(SAMPLE.job, 7),), ms.HostHealth("low", 1, 2, 3, "a")),
     ms.HostedJob(SAMPLE.job, 0),
     ms.Places(256, 3, 0, 1, 200, True, BOB[-4:]),
     ms.TabsOffer(2, 2**30, 2**27, (ms.Skipped(SAMPLE.job, "it is private"),)),

@@ -364,7 +364,10 @@ const MESSAGE = either({
   ),
   statements: fields(tag('statements'), counter, listOf(SEALED, 0, 64)),
   held: fields(tag('held'), counter),
-  host: fields(tag('host'), counter, TABS, listOf(fields(hash, integer(0, 1_000_000)), 0, 512)),
+  host: fields(
+    tag('host'), counter, TABS, listOf(fields(hash, integer(0, 1_000_000)), 0, 512),
+    orNil(fields(text(2, 4, /^(ok|low|full)$/), counter, integer(0, 100), counter, text(0, 200, LINE)))
+  ),
   places: fields(tag('places'), TABS, TABS, TABS, TABS, TABS, boolean, bytes(0, 16_384),
     listOf(fields(text(0, 32), text(0, 32), TABS), 0, 64), text(0, 32)),
   progress: fields(tag('progress'), TASK_FIGURES),

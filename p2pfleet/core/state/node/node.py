@@ -404,6 +404,7 @@ _HANDLERS: dict[type, Callable[[Node, Any, Millis], list[Effect]]] = {
     ev.HostStateReceived: hosts.on_state,
     ev.PlacesReceived: places.on_report,
     ev.PlacesCounted: places.on_counted,
+    ev.HealthMeasured: hosts.on_health_measured,
     ev.DiskMeasured: hosts.on_disk_measured,
     ev.BlocksReceived: bans.on_blocks,
     ev.CancelRequested: jobs.on_cancel,

@@ -9,6 +9,7 @@ import msgspec
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
 from p2pfleet.core.rules.terms import OPEN_PARTS, PART_LABEL
 from p2pfleet.core.state.job.job import Job
+from p2pfleet.core.wire.messages import HostHealth
 
 LOOK_MS = 1_000
 IDLE_MS = 20_000
@@ -26,6 +27,7 @@ class HostReport(msgspec.Struct):
     volunteers: int
     open: dict[JobId, int]
     seen_at: Millis
+    health: HostHealth | None = None
 
 
 def by_task(jobs: Iterable[Job]) -> list[list[Job]]:

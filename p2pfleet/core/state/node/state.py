@@ -35,7 +35,7 @@ from p2pfleet.core.state.peers.roster import Roster
 from p2pfleet.core.state.publisher.credit import CreditAccounts
 from p2pfleet.core.state.volunteer.volunteer import Volunteer
 from p2pfleet.core.state.voting import decision
-from p2pfleet.core.wire.messages import Blocks, Message, PeerRecord, Proof
+from p2pfleet.core.wire.messages import Blocks, HostHealth, Message, PeerRecord, Proof
 from p2pfleet.core.wire.verified import VerifiedBanList, VerifiedSnapshot
 
 INCARNATION_STEP = 1000
@@ -55,6 +55,7 @@ class NodeState(msgspec.Struct):
         standing: The peers' reputations; ``ledger`` holds their credit.
         custody_bytes: The quota for blobs kept for others; ``model_bytes`` for their models.
         free_bytes: What the file system has left, whatever the quota.
+        health: What a host tells the owner and the publishers of itself.
         reclaim_at: When the disk space of abandoned jobs may next be reclaimed.
         frames_grown: The memory that frames have taken since the last check.
         rationed: The jobs that this check found too large; ``False`` for one without any ration.
@@ -89,6 +90,7 @@ class NodeState(msgspec.Struct):
     places: HostPlaces = msgspec.field(default_factory=HostPlaces)
     rate: FleetRate = msgspec.field(default_factory=FleetRate)
     free_bytes: int = 2**50
+    health: HostHealth | None = None
     custody_bytes: int = CUSTODY_BYTES
     model_bytes: int = MODEL_BYTES
     reclaim_at: Millis = Millis(0)
@@ -388,10 +390,15 @@ class NodeState(msgspec.Struct):
         at = Millis(wall_ms - self.wall_offset)
         return self.skew.confirmed(at, wall_ms - job.manifest.issued_ms)
 
+    @property
+    def host_quota(self) -> int:
+        """Three quarters of a host's disk quota, of which ``model_bytes`` is half."""
+        return self.model_bytes * 3 // 2
+
     def host_room(self) -> int:
-        """Return what a host has left of three quarters of its quota. ``model_bytes`` is half."""
+        """Return what a host has left of :attr:`host_quota`."""
         weights = {b.sha256: b.length for j in self.jobs.values() for b in j.options.weights}
-        return self.model_bytes * 3 // 2 - self.kept_bytes - sum(weights.values())
+        return self.host_quota - self.kept_bytes - sum(weights.values())
 
     def has_room(self, publisher: PeerId, length: int) -> bool:
         """Return whether ``length`` more bytes may be kept for a publisher.

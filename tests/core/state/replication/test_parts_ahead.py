@@ -46,7 +46,7 @@ def part(bench, number, units=10):
 def report(bench, finished=(), room=1_000 * GIB, volunteers=0, sender=HOST):
     jobs = bench.node.jobs.values()
     rows = tuple(ms.HostedJob(j.id, 0 if j.id in finished else j.manifest.units) for j in jobs)
-    return bench.tell(ev.HostStateReceived(sender, ms.HostState(room, volunteers, rows)))
+    return bench.tell(ev.HostStateReceived(sender, ms.HostState(room, volunteers, rows, None)))
 
 
 def open_all(bench, ms=1_000):

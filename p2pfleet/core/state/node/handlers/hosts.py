@@ -31,8 +31,10 @@ def tell(node: NodeState, peers: Iterable[PeerId], now: Millis) -> list[Effect]:
     node.parts.told = finished
     readers = tuple(peer for peer in peers if peer in node.membership.fleet_aware)
     room = min(node.host_room(), node.free_bytes) - sum(map(_inputs_to_come, jobs))
-    state = HostState(max(0, room), len(node.membership.candidates()), rows)
-    return [Send(readers, state)] if readers else []
+    state = max(0, room), len(node.membership.candidates()), rows
+    listed = tuple(peer for peer in readers if peer in node.consent.name_readers)
+    groups = (listed, node.health), (tuple(peer for peer in readers if peer not in listed), None)
+    return [Send(group, HostState(*state, health)) for group, health in groups if group]
 
 
 def _inputs_to_come(job: Job) -> int:
@@ -45,6 +47,8 @@ def _open_units(node: NodeState, job: Job, now: Millis) -> int:
         return max(1, units)
     if job.id in node.parts.told:
         return 0
+    if node.hindered:  # its last votes may not be on disk
+        return 1
     if job.archive is not None:  # an output that nobody delivers may be no certified one
         return int(any(not one.failures for one in job.archive.missing.values()))
     certified = (unit for unit in job.settlement.units.values() if unit.state == "certified")
@@ -60,7 +64,9 @@ def on_state(node: NodeState, event: ev.HostStateReceived, now: Millis) -> list[
     if last is None or now - last.seen_at > GAP_MS:  # it brings the work of an absence
         node.rate.samples.clear()
     units = {row.job: row.open for row in state.jobs}
-    node.parts.reports[event.peer] = HostReport(state.room_bytes, state.volunteers, units, now)
+    node.parts.reports[event.peer] = HostReport(
+        state.room_bytes, state.volunteers, units, now, state.health
+    )
     node.parts.looked = (0, 0)
     return [effect for job in list(node.jobs.values()) for effect in advance(node, job, now)]
 
@@ -68,6 +74,11 @@ def on_state(node: NodeState, event: ev.HostStateReceived, now: Millis) -> list[
 def on_disk_measured(node: NodeState, event: ev.DiskMeasured, now: Millis) -> list[Effect]:
     node.free_bytes = event.free_bytes
     return []
+
+
+def on_health_measured(node: NodeState, event: ev.HealthMeasured, now: Millis) -> list[Effect]:
+    node.health = event.health
+    return tell(node, sorted(node.consent.name_readers), now)
 
 
 def periodic(node: NodeState, now: Millis) -> list[Effect]:
