@@ -299,6 +299,7 @@ MESSAGE = tagged(
         skipped=many(record(job=HASH, reason=text(0, 200, f"{LINE}*")), 0, 64))),
     ("blocks", "Blocks", record(blocks=many(
         record(block=BLOCK, tabs=whole(0, 65_535), keys=many(HASH, 0, 128)), 0, 256))),
+    ("kept-bans", "KeptBans", record(before_ms=whole(1, 2**53 - 1), bans=SEALED)),
     ("host", "HostState", record(
         room_bytes=COUNT, volunteers=whole(0, 65_535),
         jobs=many(record(job=HASH, open=whole(0, 1_000_000)), 0, 512),

@@ -325,10 +325,14 @@ class BansChanged(_Event, frozen=True, tag="BansChanged"):
 
 
 class BanListReceived(_Event, frozen=True, tag="BanListReceived"):
-    """``source``, which may be this node, delivered the bans of the project's owner."""
+    """``source``, which may be this node, delivered the bans of the project's owner.
+
+    With ``before_ms``, they are an earlier key's, and ``source`` had them before that time.
+    """
 
     source: PeerId
     bans: VerifiedBanList
+    before_ms: int = 0
 
 
 class BlocksReceived(_Event, frozen=True, tag="BlocksReceived"):

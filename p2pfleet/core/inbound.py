@@ -59,6 +59,10 @@ def message_event(
             return ev.HostStateReceived(peer, message)
         case ms.Places():
             return ev.PlacesReceived(peer, message)
+        case ms.KeptBans(before_ms=before_ms, bans=sealed):
+            if not isinstance(bans := verify(sealed), vf.VerifiedBanList):
+                return Reject("kept bans that are no list of bans")
+            return ev.BanListReceived(peer, bans, before_ms)
         case ms.Blocks():
             return ev.BlocksReceived(peer, message)
         case ms.Spent(job=job, step=step, measured=measured):

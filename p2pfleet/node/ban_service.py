@@ -15,10 +15,12 @@ from msgspec.structs import replace
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
-from p2pfleet.core.rules.hosts import hosts_in
+from p2pfleet.core.rules.hosts import hosts_in, kept_before
+from p2pfleet.core.state.peers.succession import generation
 from p2pfleet.core.wire import messages as ms
-from p2pfleet.core.wire.verified import VerifiedBanList
+from p2pfleet.core.wire.verified import VerifiedBanList, VerifiedDescription
 from p2pfleet.node.owner.bans import (
+    OWNER_BANS_FILE,
     VISITORS_MAX,
     Bans,
     bans_file,
@@ -27,6 +29,7 @@ from p2pfleet.node.owner.bans import (
     with_ban,
     without_ban,
 )
+from p2pfleet.node.owner.kept import KeptRecords, adopted_file
 from p2pfleet.node.owner.names import Names
 from p2pfleet.node.rpc import rpc
 from p2pfleet.node.tabs.ban_gate import BanGate
@@ -71,6 +74,9 @@ class BanService:
         self._bans: Bans | None = None
         self._list: VerifiedBanList | None = None
         self._saved: VerifiedBanList | None = None
+        self._folder, self.kept = folder, KeptRecords(folder)
+        self._described: VerifiedDescription | None = None
+        self._kept_list: VerifiedBanList | None = None
         self._changing, self._wake = trio.Lock(), trio.Event()
         driver.on_bans = lambda: self._wake.set()  # noqa: PLW0108  # the event is replaced
 
@@ -86,6 +92,8 @@ class BanService:
     async def run(self) -> None:
         """Follow the owner's list and the hosts' visitors, once the node is restored."""
         node = self._driver.node
+        if self._list is not None and node.is_host:
+            await trio.to_thread.run_sync(self._begin_history, self._list)
         if self._list is not None:
             await self._driver.carry_out(ev.BanListReceived(node.me, self._list))
         while True:
@@ -106,14 +114,54 @@ class BanService:
                 self._list = node.owner_bans
                 await self._apply()
             if self._list is not None and self._list != self._saved:
+                if node.is_host:
+                    await trio.to_thread.run_sync(
+                        self.kept.record, self._list, self._clock.wall_ms()
+                    )
                 await trio.to_thread.run_sync(self._list_file.save, self._list.sealed)
                 self._saved = self._list
             if self._owns and self._bans is None and self._list is not None:
                 await self._change(bans_in(self._list.bans))  # its own file is lost
             elif self._owns and self._bans is not None:
                 await self._change(self._bans)
+            if node.consent.retired:
+                await self._follow_recovery()
         if node.is_host and node.host_blocks.get(node.me) != (blocks := self._own_blocks()):
             await self._driver.carry_out(ev.BlocksReceived(node.me, blocks))
+
+    def _begin_history(self, saved: VerifiedBanList) -> None:
+        """Release 0.5.0 kept only the last list, whose file tells when it arrived."""
+        with suppress(OSError, P2pfleetError):
+            if not self.kept.times():
+                self.kept.record(
+                    saved, (self._folder / OWNER_BANS_FILE).stat().st_mtime_ns // 10**6
+                )
+
+    async def _follow_recovery(self) -> None:
+        """As a host, apply the bans that a recovery keeps; as the owner, take them over once."""
+        node, known = self._driver.node, self._driver.node.consent.description
+        if known is not None and known != self._described and (node.is_host or self._owns):
+            before_ms, now_ms = kept_before(known.description.addresses), self._clock.wall_ms()
+            await trio.to_thread.run_sync(
+                self.kept.follow, generation(known.changes), node.consent.retired, before_ms, now_ms
+            )
+            self._kept_list, self._described = await trio.to_thread.run_sync(self.kept.bans), known
+            await self._apply()
+            if self._kept_list is not None:
+                await self._driver.carry_out(
+                    ev.BanListReceived(node.me, self._kept_list, before_ms)
+                )
+        if self._owns and node.kept_bans is not None:
+            file, listed = adopted_file(self._folder), node.kept_bans.bans
+            adopted = await trio.to_thread.run_sync(file.load)
+            if adopted is not None and adopted < listed.sequence:
+                own = {one.who: one for one in self._bans or ()}
+                bans = (*(one for one in bans_in(listed) if one.who not in own), *own.values())
+                if (extra := len(bans) - ms.BANS_MAX) > 0:
+                    log.warning("%d earlier bans exceed the limit of %d", extra, ms.BANS_MAX)
+                with trio.CancelScope(shield=True):
+                    await self._change(bans[-ms.BANS_MAX :])
+                    await trio.to_thread.run_sync(file.save, listed.sequence)
 
     @property
     def _owns(self) -> bool:
@@ -123,7 +171,7 @@ class BanService:
     @property
     def _owners(self) -> Bans:
         """The bans of the project's owner that bind this node, if that is another."""
-        node, listed = self._driver.node, self._list
+        node, listed = self._driver.node, self._list or self._kept_list
         if listed is None or listed.bans.owner == node.me:
             return ()
         return bans_in(listed.bans) if self._follows_owner or node.is_host else ()

@@ -40,6 +40,7 @@ PROJECT_FILES: Final = (
     "notified.json", "required.json",
     "admission", "bans.json", "invitations.json", "machines.json", "names.json", "node.sqlite",
     "node.sqlite-shm", "node.sqlite-wal", "packs", "pin.json", "project.json", "recording",
+    "ban-history", "bans-adopted.json", "cutoffs.json",
     "figures.sqlite", "figures.sqlite-shm", "figures.sqlite-wal", "name-told.json",
     "owner-bans.json", "project-bans.json", "public-jobs", "share.json", "submitted", "turns.json",
     "work.json", "trust.json", "invited_pages.json", "worker-names.json",

@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import json
 import os
+import re
+import shutil
+import signal
 import subprocess
 from contextlib import suppress
+from datetime import UTC, datetime
 
-import httpx
 import pytest
 
 from tests.e2e.hosted import NAME, hosted_internet, stop, wants_pebble
-from tests.e2e.hosted_locally import LocalProject, assert_right, executed
+from tests.e2e.hosted_locally import assert_right, executed
 from tests.e2e.jobs.test_through_a_host import UNITS, job_files
-from tests.e2e.local import p2pfleet, wait_until
+from tests.e2e.local import wait_until
+from tests.e2e.test_project_figures import TEXTS
+from tests.jobs.tasks.tiny import text_model
 
-pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(900), wants_pebble]
 
 
 def seen(owner):
@@ -23,83 +28,84 @@ def seen(owner):
     return [host["state"], *(one["kind"] for one in host["problems"])]
 
 
-@pytest.fixture
-def disk(tmp_path):
-    """Give the first host a file system. Yields a foreign file there, and what makes it grow."""
-    if os.geteuid():
-        pytest.skip("mounting needs root")
-    (folder := tmp_path / "host-0").mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=400m,mode=700", "x", folder], check=True)
-
-    def fill():
-        """Take every block, also those that the node has freed since the last call."""
-        with suppress(OSError), (folder / "other").open("ab", buffering=0) as file:
-            while True:
-                file.write(bytes(2**20))
-
-    yield folder / "other", fill
-    subprocess.run(["umount", "--lazy", folder], check=True)
+def fill(file):
+    """Take every free block of the file system."""
+    with suppress(OSError), file.open("ab", buffering=0) as opened:
+        while True:
+            opened.write(bytes(2**20))
 
 
-def test_a_host_with_a_full_disk_keeps_its_peers_restarts_and_recovers(tmp_path, disk):
-    (other, fill), (model, files) = disk, job_files(tmp_path)
-    with LocalProject(tmp_path) as project:
-        (host,), page = project.hosts, project.link.partition("#")[0]
-        volunteers = [project.volunteer(name) for name in ("ann", "bob")]
-        laptop = project.run(project.laptop)
+@pytest.mark.skipif(os.geteuid() != 0, reason="mounting needs root")
+def test_a_host_with_a_full_disk_keeps_its_peers_restarts_and_recovers(tmp_path):
+    """All members are behind NAT, so no job ends without the host's relay."""
+    model, files = job_files(tmp_path)
+    with hosted_internet(tmp_path) as net:
+        laptop, server = net.machine("laptop"), net.server()
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=400m", "x", server.home], check=True)
+        net.stack.callback(subprocess.run, ["umount", "--lazy", server.home], check=True)
+        (server.home / "log").symlink_to(tmp_path / "journal")
+        other, (printed, link) = server.home / "other", net.new_project(laptop)
+        node = net.host(server, printed)
+        laptop.start("run")
+
+        def volunteer(name):
+            (one := net.machine(name)).fleet("join", link, "--agree")
+            file = one.folder / "node.toml"
+            file.write_text(file.read_text().replace('based_on = "home"', 'based_on = "none"'))
+            one.start("run")
+            return one
 
         def health():
-            with suppress(httpx.HTTPError):
-                answer = httpx.get(f"{page}/health", trust_env=False, timeout=30)
-                return [answer.status_code, *answer.json()["problems"]]
+            with suppress(OSError):
+                status, _, body = laptop.get(NAME, 443, "/health")
+                return [status, *json.loads(body)["problems"]]
             return None
 
-        def text():
-            return httpx.get(page, trust_env=False, timeout=30).text
+        def warns():
+            return b"disk is full" in laptop.get(NAME, 443, "/")[2]
 
         def public():
-            return host.client.call("public", publishers=[laptop.client.call("ping")["peer"]])
+            return server.client.call("public", publishers=[laptop.client.call("ping")["peer"]])
 
         def job(name):
             before, out = sum(map(executed, volunteers)), tmp_path / f"{name}.npz"
-            options = "--name", name, "--batch", "1", "--quorum", "2", "--output", out
-            done = p2pfleet("submit", model, *files, *options, "--data-dir", project.laptop)
-            assert done.returncode == 0, done.stderr
+            options = "--name", name, "--own-cores", "0", "--wait-for-peers", "--output", out
+            said = laptop.fleet("submit", model, *files, "--batch", "1", *options).stderr
             assert_right(out, model, files)
             assert sum(map(executed, volunteers)) >= before + UNITS
-            return done.stderr
+            return said
 
-        wait_until("it is healthy", lambda: health() == [200])
-        assert "The host" not in job("before")
-        other.write_bytes(bytes(250 * 2**20))
+        volunteers = [volunteer("ann")]
+        wait_until("it is healthy", lambda: health() == [200] and seen(laptop) == ["connected"])
+        other.write_bytes(bytes(shutil.disk_usage(server.home).free - 150 * 2**20))
         wait_until("nearly full", lambda: seen(laptop) == ["connected", "disk-low"])
-        for end in (None, host.kill, host.stop):
+        fill(other)
+        volunteers.append(volunteer("bob"))
+        for end in (None, signal.SIGKILL, signal.SIGTERM):
             if end:
-                end()
-            fill()
-            if end:
-                host.start()
-            wait_until("full", lambda: seen(laptop) == ["connected", "disk-full"])
+                node.send_signal(end)
+                node.wait()
+                fill(other)
+                node = server.start("run")
             wait_until("the monitor sees it", lambda: health() == [503, "disk-full"])
-            wait_until("all are there", lambda: host.client.call("status")["peers"] == 3)
-            said = job(end.__name__ if end else "full")
-            assert said.count(f"warning: The host at {page} stores no further") == 1
+            wait_until("all are there", lambda: server.client.call("status")["peers"] == 3)
+            wait_until("full", lambda: seen(laptop) == ["connected", "disk-full"])
+            assert job(f"after {end}").count(f"warning: The host at https://{NAME} stores no") == 1
             assert (seen(laptop)[0], public()["online"]) == ("connected", 2)
-            wait_until("the page says so", lambda: "disk is full" in text())
-        volunteers.append(project.volunteer("newcomer"))
-        project.owner("project", "ban", "203.0.113.7")
+            wait_until("the page says so", warns)
+        laptop.fleet("project", "ban", "203.0.113.7")
 
         other.unlink()
         wait_until("it has recovered", lambda: health() == [200] and seen(laptop) == ["connected"])
-        wait_until("all jobs count", lambda: sum(one["counted"] for one in public()["jobs"]) == 4)
-        wait_until("the page is as before", lambda: "disk is full" not in text())
-        wait_until("the ban is saved", (host.data_dir / "owner-bans.json").exists)
+        wait_until("all jobs count", lambda: sum(one["counted"] for one in public()["jobs"]) == 3)
+        wait_until("the page is as before", lambda: not warns())
+        wait_until("the ban is saved", (server.folder / "owner-bans.json").exists)
         for one in volunteers:
             one.client.call("pause")
-        assert project.owner("submit", model, *files, "--detach")["job"]["custody"]["hosted"]
+        made = laptop.fleet("submit", model, *files, "--own-cores", "0", "--detach", "--json")
+        assert json.loads(made.stdout)["job"]["custody"]["hosted"]
 
 
-@wants_pebble
 def test_the_owner_is_told_of_a_failing_renewal_and_a_dead_host_but_not_while_offline(tmp_path):
     with hosted_internet(tmp_path, lifetime_s=100) as net:
         laptop, server = net.machine("laptop"), net.server()
@@ -123,3 +129,46 @@ def test_the_owner_is_told_of_a_failing_renewal_and_a_dead_host_but_not_while_of
         laptop.shell("ip route del default")
         wait_until("no alarm", lambda: seen(laptop) == ["unknown"])
         assert (laptop.notices(), "seems to be offline" in doctor()) == ("", True)
+
+
+def test_a_recovery_keeps_figures_and_bans_up_to_a_date(tmp_path):
+    with hosted_internet(tmp_path) as net:
+        laptop, server, new = net.machine("laptop"), net.server(), net.machine("new")
+        key, model = tmp_path / "key", text_model(tmp_path / "model")
+        printed, link = net.new_project(laptop, "--recovery-file", str(key))
+        node = net.host(server, printed)
+        lost = laptop.start("run")
+        wait_until("it is connected", lambda: seen(laptop) == ["connected"])
+
+        def shown():
+            page = new.get(NAME, 443, "/")[2].decode()
+            return set(re.findall(r"\b(\d+) texts", page))
+
+        def banned(machine):
+            return [one["block"] for one in machine.client.call("volunteers")["bans"]]
+
+        def work(texts, block, total):
+            (laptop.home / "in.txt").write_text("\n".join(texts))
+            laptop.fleet("embed", model, "in.txt", "--output", f"{total}.csv")
+            laptop.fleet("project", "ban", block)
+            wait_until("the host has both", lambda: total in shown() and banned(server) == [block])
+
+        work(TEXTS[:180], "12.0.0.0/24", "180")
+        date = datetime.now(UTC).isoformat()
+        laptop.fleet("project", "unban", "12.0.0.0/24")  # the thief
+        work(TEXTS[180:200], "13.0.0.0/24", "200")
+        stop(lost)
+
+        recover = "project", "recover", link, "--recovery-file", key
+        assert "--keep-before" in new.fleet(*recover).stderr
+        wait_until("nothing is kept", lambda: not shown() and not banned(server))
+        new.fleet(*recover, "--keep-before", date)
+        wait_until("hers are", lambda: (shown(), banned(server)) == ({"180"}, ["12.0.0.0/24"]))
+        new.start("run")
+        wait_until("she has her ban", lambda: banned(new) == ["12.0.0.0/24"])
+        new.fleet("project", "unban", "12.0.0.0/24")
+        stop(node)
+        server.start("run")
+        wait_until("the page", new.certificate)
+        wait_until("it is back", lambda: shown() == {"180"} and seen(new) == ["connected"])
+        assert banned(new) == banned(server) == []

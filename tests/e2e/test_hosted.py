@@ -208,13 +208,15 @@ def test_a_revoked_certificate_is_replaced_even_if_the_authority_refuses_to_link
         (file,) = server.folder.glob("acme/*/certificate.pem")
         plan, revoked = file.with_name("schedule.json"), file.read_bytes()
 
+        def planned(field):
+            return plan.exists() and json.loads(plan.read_text())[field]
+
         def replaced(step):
-            wait_until("a window", lambda: json.loads(plan.read_text())["window"])
+            wait_until("a window", lambda: planned("window"))
             step()
             plan.unlink()  # instead of waiting for six hours
-            wait_until(
-                "another certificate", lambda: file.read_bytes() != revoked and plan.exists()
-            )
+            wait_until("an order", lambda: planned("not_before"))
+            assert file.read_bytes() != revoked
 
         def restore():
             (tmp_path / "old.pem").write_bytes(revoked)

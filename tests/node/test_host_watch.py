@@ -29,7 +29,7 @@ from p2pfleet.ports.network import PageRoute
 from p2pfleet.ui.public import app
 from tests.adapters.browser.test_project_page import describe, page_of
 from tests.cli.project.test_join import reply, site
-from tests.core.samples import ALICE, OWNER, PAULA, record
+from tests.core.samples import ALICE, OWNER, PAULA, record, seal, unseal
 from tests.core.state.replication.test_hosts import HOST, member
 from tests.core.state.replication.test_parts_ahead import greet, states
 from tests.node.test_project_keeper import SIGNER, signed
@@ -69,7 +69,8 @@ def test_a_connected_hosts_problem_is_named(tmp_path, version, told, words):
     for me in (OWNER, PAULA, ALICE):
         bench, watch = watching(tmp_path, me)
         bench.tell(ev.PeerConnected(HOST))
-        bench.tell(ev.HelloReceived(HOST, record(HOST, software=f"p2pfleet/{version}")))
+        its = replace(record(HOST).record, software=f"p2pfleet/{version}")
+        bench.tell(ev.HelloReceived(HOST, unseal(seal(its))))
         if told:
             bench.tell(ev.HostStateReceived(HOST, HostState(0, 0, (), told)))
         named = [words in one and "https://a.example" in one for one in watch.trouble()]

@@ -5,14 +5,16 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
 
 from p2pfleet.adapters.store import FilePacks, SqliteStore
 from p2pfleet.core import events as ev
-from p2pfleet.core.effects import Execute, PeerTarget, SetPaused, Write
+from p2pfleet.core.effects import Execute, PeerTarget, SaveFrame, SetPaused, Write
 from p2pfleet.core.errors import DiskTrouble
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.ids import PeerId
@@ -23,6 +25,8 @@ from p2pfleet.runtime.crypto.signing import open_sealed
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.driver import Driver
 from tests.adapters.sandbox.guarded import guarded
+from tests.core import samples
+from tests.core.state.replication.test_hosts import hosting
 from tests.runtime.signed_bodies import NETWORK, PAULA, WALL_MS, manifest
 from tests.runtime.test_receipts import StandingClock
 from tests.runtime.workbench import JOB, bench, job_of
@@ -208,3 +212,30 @@ async def test_the_core_hears_which_jobs_fill_the_quota(tmp_path: Path) -> None:
         told = await one.next(ev.QuotaReached)
         assert (told.lost_output, dict(told.held)[b"other"]) == (True, 2**19)
     packs.close()
+
+
+@guarded()
+async def test_a_host_stays_connected_and_takes_no_frames_until_there_is_room() -> None:
+    (core, job, poll), saved, wires = hosting(), [], Mock(send=AsyncMock())
+    store, began = BadStore(SimpleNamespace(apply=saved.extend), errno.ENOSPC), trio.current_time()
+    clock = Mock(monotonic_ms=lambda: core.now + int(1000 * (trio.current_time() - began)))
+    signer = Mock(peer=core.node.me, signed=lambda body: samples.unseal(samples.seal(body)))
+    driver = Driver(
+        core.node, store=store, network=wires, executor=Orders(), signer=signer, clock=clock,
+        disk=DiskWatch(every_s=0.05),
+    )  # fmt: skip
+    frames = poll.closed({who: {0: samples.GOOD} for who in (samples.ALICE, samples.BOB)})
+    async with trio.open_nursery() as nursery:
+        await nursery.start(driver.run)
+        for frame in frames:
+            await driver.carry_out(ev.FrameReceived(frame.author, frame))
+        assert not await driver.durable_unless_stalled()
+        store.fault = None
+        await until(lambda: bool(saved))
+        assert [one.sealed for one in saved if isinstance(one, SaveFrame)] == [frames[0].sealed]
+        await driver.durable()
+        for frame in frames:
+            await driver.carry_out(ev.FrameReceived(frame.author, frame))
+        assert core.node.jobs[job].settlement.count("certified") == 1
+        wires.hold_off.assert_not_called()
+        nursery.cancel_scope.cancel()

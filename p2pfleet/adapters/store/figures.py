@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Collection, Iterable, Sequence
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -48,10 +49,20 @@ def _create_tables(connection: sqlite3.Connection) -> None:
         connection.execute(statement)
 
 
+def _add_arrival(connection: sqlite3.Connection) -> None:
+    """The stored statements have only their signers' word for their time."""
+    connection.execute("ALTER TABLE statements ADD COLUMN arrived_ms INTEGER NOT NULL DEFAULT 0")
+    connection.execute("UPDATE statements SET arrived_ms = min(sequence, ?)", (_now_ms(),))
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 10**6
+
+
 _KIND: Final = DatabaseKind(
     name="the store of the project's figures",
     application_id=0x70326604,
-    migrations=(_create_tables,),
+    migrations=(_create_tables, _add_arrival),
     if_damaged=(
         "Stop the node, and delete it together with its -wal and -shm files. Publishers count "
         "their stored jobs again, and send their figures when they connect."
@@ -71,10 +82,22 @@ class FigureStore(LazyDatabase):
     """The figures in ``data_dir``. The first write makes the file.
 
     Methods block, and raise :class:`P2pfleetError`. Sums use ``total``, which cannot overflow.
+
+    Attributes:
+        cutoffs: Returns a time for earlier keys of the project. Their statements that arrived
+            before it are added to all sums, and to the completed tasks.
     """
 
     def __init__(self, data_dir: Path) -> None:
         super().__init__(data_dir / FILE, _KIND)
+        self.cutoffs: Callable[[], Mapping[PeerId, int]] = dict
+
+    def _counting(self) -> str:
+        """Return the condition for the statements of the publishers ``{}``, and the kept ones."""
+        kept = (
+            f"publisher = x'{k.hex()}' AND arrived_ms < {t:d}" for k, t in self.cutoffs().items()
+        )
+        return f"({' OR '.join(['publisher IN ({})', *kept])})"
 
     def _rows(self, query: str, *values: Any, among: Collection[bytes] = ()) -> list[Any]:
         """Run a query, in which ``{}`` stands for the values ``among``, after the others."""
@@ -100,7 +123,7 @@ class FigureStore(LazyDatabase):
         with self._database.transaction() as connection:
             known = dict(connection.execute("SELECT publisher, held FROM publishers"))
             if publisher not in known and len(known) >= 2 * PUBLISHERS_MAX:
-                for other in known.keys() - set(listed):
+                for other in known.keys() - {*listed, *self.cutoffs()}:
                     _trim(connection, other, 0)
                     connection.execute("DELETE FROM publishers WHERE publisher = ?", (other,))
             held: int = known.get(publisher, 0)
@@ -137,7 +160,8 @@ class FigureStore(LazyDatabase):
 
     def newest(self, publishers: Collection[PeerId], state: str, most: int) -> list[WorkStatement]:
         """Return the statements on the tasks in ``state`` that started last."""
-        query = "SELECT body FROM statements WHERE state = ? AND publisher IN ({})"
+        query = "SELECT body FROM statements WHERE state = ? AND "
+        query += self._counting() if state == "completed" else "publisher IN ({})"
         query += f" ORDER BY started_ms DESC LIMIT {most:d}"
         return self._decoded(self._rows(query, state, among=publishers))
 
@@ -150,13 +174,13 @@ class FigureStore(LazyDatabase):
     def totals(self, publishers: Collection[PeerId]) -> Totals:
         """Add up the statements of ``publishers``."""
         kinds = self._rows(
-            "SELECT kind, total(settled), max(omitted) FROM statements"
-            " WHERE publisher IN ({}) GROUP BY kind",
+            "SELECT kind, total(settled), max(omitted) FROM statements"  # noqa: S608
+            f" WHERE {self._counting()} GROUP BY kind",
             among=publishers,
         )
         helpers = self._rows(
-            "SELECT count(DISTINCT peer) FROM shares"
-            " WHERE statement IN (SELECT number FROM statements WHERE publisher IN ({}))",
+            "SELECT count(DISTINCT peer) FROM shares"  # noqa: S608
+            f" WHERE statement IN (SELECT number FROM statements WHERE {self._counting()})",
             among=publishers,
         )
         amounts = {kind: int(settled) for kind, settled, _ in kinds}
@@ -165,9 +189,9 @@ class FigureStore(LazyDatabase):
     def shares(self, peer: PeerId, publishers: Collection[PeerId]) -> tuple[int, dict[str, int]]:
         """Return a peer's operations in the statements of ``publishers``, and its amounts."""
         rows = self._rows(
-            "SELECT kind, total(amount), total(work) FROM shares"
+            "SELECT kind, total(amount), total(work) FROM shares"  # noqa: S608
             " CROSS JOIN statements ON number = statement"
-            " WHERE peer = ? AND publisher IN ({}) GROUP BY kind",
+            f" WHERE peer = ? AND {self._counting()} GROUP BY kind",
             peer, among=publishers,
         )  # fmt: skip
         return int(sum(row[2] for row in rows)), {kind: int(amount) for kind, amount, _ in rows}
@@ -231,9 +255,9 @@ def _replace(connection: sqlite3.Connection, new: VerifiedStatement) -> None:
     row = (
         body.publisher, task.task, body.sequence, task.started_ms, task.state,
         known_kind(task.kind), body.settled, body.helpers > len(body.shares), sealed.signature,
-        sealed.body,
+        sealed.body, _now_ms(),
     )  # fmt: skip
-    query = "INSERT INTO statements VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
+    query = "INSERT INTO statements VALUES (NULL, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
     number = connection.execute(query, row).lastrowid
     shares = [(number, one.peer, one.amount, one.work) for one in body.shares]
     connection.executemany("INSERT INTO shares VALUES (?, ?, ?, ?)", shares)

@@ -19,6 +19,7 @@ from p2pfleet.cli.node.joining import restart_node
 from p2pfleet.cli.options import FILE, owners_folder
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.cli.project import describe
+from p2pfleet.cli.project.keep_before import note_kept, parse_date
 from p2pfleet.cli.project.reach import note_spread
 from p2pfleet.cli.project.texts import recovery_advice
 from p2pfleet.config.network_file import MAX_BOOTSTRAP, NETWORK_FILE, load_network, save_network
@@ -26,7 +27,7 @@ from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkFile
-from p2pfleet.core.rules.hosts import hosts_in
+from p2pfleet.core.rules.hosts import KEPT_PREFIX, hosts_in, kept_before
 from p2pfleet.core.state.peers.succession import appointed
 from p2pfleet.core.wire.messages import SEQUENCE_MAX, MemberEntry
 from p2pfleet.installation.build import described
@@ -150,6 +151,11 @@ def replace_key(output: Output, folder: Path, abandon_jobs: bool, key_dir: Path 
     help="Keep this host too; may be repeated. The host at LINK and those that were added from "
     "this data folder are kept anyway.",
 )  # fmt: skip
+@click.option(
+    "--keep-before", metavar="DATE",
+    help="Keep the page's figures and the bans that arrived before this local time, at which "
+    'nobody else had the key: 2026-03-14 (its start), "2026-03-14 18:30" or now (default: none).',
+)  # fmt: skip
 @describe.node_options
 @agree_option
 @owners_folder
@@ -163,6 +169,7 @@ def recover(
     added: tuple[str, ...],
     entries: tuple[str, ...],
     vouched: tuple[str, ...],
+    keep_before: str | None,
     port: int | None,
     page_port: int | None,
     no_upnp: bool,
@@ -178,10 +185,11 @@ def recover(
     """
     from p2pfleet.config.editing import set_keys
     from p2pfleet.node.owner import key_changes
+    from p2pfleet.node.owner.kept import adopted_file
     from p2pfleet.node.owner.requirement import recovered_requirement
 
     recovery, place = read_recovery(recovery_file), parse_link(link)
-    network = recovery.network
+    network, before_ms = recovery.network, parse_date(keep_before)
     if not network.id.hex().startswith(place.fingerprint):
         raise P2pfleetError(
             f"{recovery_file} is the recovery key of {recovery.texts['name']!r:.90} "
@@ -194,6 +202,7 @@ def recover(
     )
     publishers = description.publishers_after(network, (), added, ()) if added else ()
     others = description.addresses_after((), entries, ())
+    others += [f"{KEPT_PREFIX}{before_ms}"] if before_ms else []
     if not is_on(folder, network):
         description.check_unused(folder)
     running, fresh = _running(folder), not (folder / NODE_FILE).exists()
@@ -234,6 +243,7 @@ def recover(
         now_ms = time.time_ns() // 10**6
         project = key_changes.recovered(recovery, seen, old, new, now_ms, fields)
         after = key_changes.signed_again(network, project, new, members, now_ms)
+        adopted_file(folder).save(-1 if before_ms else None)
         put_project(folder, project, new.peer, after)
     # The node also dials the addresses that it no longer lists, to tell whoever is there.
     earlier = [one for project in seen for one in project.network.bootstrap]
@@ -265,6 +275,7 @@ def recover(
         "colleagues again with 'p2pfleet project update --publisher', and take the recovery key "
         "off this machine."
     )
+    note_kept(output, folder, project, before_ms)
     _finish(output, folder, folder, project, running, len(members))
 
 
@@ -376,8 +387,9 @@ def _finish(
     ):
         output.note("Members with release 0.3.0 or older must upgrade to reach the new key.")
     note_spread(output, folder, project, running)
+    kept = {"kept_before_ms": kept_before(project.description.addresses) or None}
     go_on = f"p2pfleet {'status' if running else 'run'}{folder_option(folder)}"
     output.result(
-        describe.document(folder, project) | {"restarted": restarted, "next": go_on},
+        describe.document(folder, project) | {"restarted": restarted, "next": go_on} | kept,
         [*describe.lines(project), f"{'Next':<14}{go_on}"],
     )

@@ -15,6 +15,8 @@ from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text, sha256
 from p2pfleet.core.wire.messages import PAGE
 
 HOST_PREFIX = "/p2pfleet/host/"
+KEPT_PREFIX = "/p2pfleet-kept/"
+"""Of the entry with the date of ``project recover --keep-before``."""
 HOSTS_MAX = 4
 HOST_PEERS = 256
 """The places of a server with ``BASE_MB`` of memory."""
@@ -55,8 +57,14 @@ def hosts_in(entries: tuple[str, ...]) -> tuple[Host, ...]:
 
 
 def without_hosts(entries: Iterable[str]) -> tuple[str, ...]:
-    """Return the entries that name no host."""
-    return tuple(one for one in entries if not one.startswith(HOST_PREFIX))
+    """Return the entries that name neither a host nor what hosts keep."""
+    return tuple(one for one in entries if not one.startswith((HOST_PREFIX, KEPT_PREFIX)))
+
+
+def kept_before(entries: Iterable[str]) -> int:
+    """Return the time in ms before which the records of earlier keys count; 0 if none do."""
+    found = (re.fullmatch(f"{KEPT_PREFIX}([0-9]{{1,15}})", one) for one in entries)
+    return next((int(one[1]) for one in found if one), 0)
 
 
 def places_for(memory_mb: int, cores: int, open_files: int) -> int:

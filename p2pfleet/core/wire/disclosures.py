@@ -583,7 +583,10 @@ DISCLOSURES: tuple[Disclosure, ...] = (
         why="Your bans also hold at the project's hosts, and in the jobs of its other publishers.",
         off="Nothing is sent until you use 'p2pfleet project ban'.",
         publishing=True,
-        fields={"BanList": "network owner sequence volunteers visitors blocks"},
+        fields={
+            "BanList": "network owner sequence volunteers visitors blocks",
+            "KeptBans": "before_ms bans",
+        },
     ),
     Disclosure(
         key="tabs",

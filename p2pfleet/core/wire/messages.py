@@ -876,6 +876,13 @@ class Blocks(Packed, frozen=True, tag="blocks"):
     blocks: Annotated[tuple[BlockTabs, ...], Meta(max_length=BLOCKS_MAX)]
 
 
+class KeptBans(Packed, frozen=True, tag="kept-bans"):
+    """To the owner: an earlier key's list that reached a host ``before_ms``. Since version 1.7."""
+
+    before_ms: Annotated[int, Meta(ge=1, lt=2**53)]
+    bans: Sealed
+
+
 class HostedJob(Packed, frozen=True):
     """A job's ``open`` units at a host. With 0, the host also has all certified outputs."""
 
@@ -1087,6 +1094,7 @@ Message = (
     | Named
     | NameDropped
     | MachineNamed
+    | KeptBans
     | Statements
     | StatementsHeld
     | TaskProgress

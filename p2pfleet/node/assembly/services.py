@@ -106,6 +106,7 @@ async def load_services(
     bans = BanService(
         config.data_dir, driver, keeper.names, visitors.gate, clock, config.owner_bans
     )
+    stated.cutoffs = lambda: bans.kept.cutoffs
     return Services(service, bans, visitors, figures)
 
 

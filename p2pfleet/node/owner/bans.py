@@ -22,6 +22,7 @@ from p2pfleet.core.wire.messages import BANS_MAX, BanList, Sealed
 from p2pfleet.runtime.replies.peers import ProjectBan
 
 BANS_FILE: Final = "project-bans.json"
+OWNER_BANS_FILE: Final = "owner-bans.json"
 REASON_MAX: Final = 200
 VISITORS_MAX: Final = 4096
 """The visitors' keys that all bans hold together, so that the file stays readable."""
@@ -78,7 +79,7 @@ def bans_file(folder: Path) -> JsonFile[Bans | None]:
 def owner_bans_file(folder: Path) -> JsonFile[Sealed | None]:
     """Return the last list that the project's owner signed, as the node in ``folder`` has it."""
     advice = "Delete it; the node gets the list again from the project's owner or hosts."
-    return JsonFile(folder / "owner-bans.json", None, advice, Sealed)
+    return JsonFile(folder / OWNER_BANS_FILE, None, advice, Sealed)
 
 
 def bans_in(listed: BanList) -> Bans:

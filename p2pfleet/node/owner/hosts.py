@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
-from p2pfleet.core.rules.hosts import HOSTS_MAX, Host, hosts_in
+from p2pfleet.core.rules.hosts import HOSTS_MAX, KEPT_PREFIX, Host, hosts_in
 from p2pfleet.core.rules.subnets import parse_host
 from p2pfleet.core.wire.messages import PROJECT_ADDRESSES_MAX
 from p2pfleet.node.owner.hosting import announced
@@ -196,6 +196,7 @@ def fitted(entries: Iterable[str], reserved: int = 0) -> tuple[str, ...]:
     """Return the entries that fit beside ``reserved`` others. Those of hosts are never left out."""
     found = tuple(dict.fromkeys(entries))
     hosted = entries_of(found, hosts_in(found))
+    hosted += [one for one in found if one.startswith(KEPT_PREFIX)][:1]
     others = [one for one in found if one not in hosted]
     return (*hosted, *others[: max(0, PROJECT_ADDRESSES_MAX - reserved - len(hosted))])
 

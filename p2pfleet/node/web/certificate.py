@@ -183,7 +183,7 @@ class Renewal:
         if valid is not None and now < valid.end:
             with suppress(P2pfleetError):  # a full disk matters only once a renewal is due
                 self._ask(self._schedule(valid))
-        if valid is not None and now < self.due_at(valid):
+        if valid is not None and self._now() < self.due_at(valid):
             if before != Attempts():
                 self._save(Attempts())
             return
@@ -228,7 +228,8 @@ class Renewal:
         if found is None:
             return
         if (window := (found.start, found.end)) != before.window:
-            after = replace(after, window=window, renew_at=random.uniform(*window))  # noqa: S311
+            renew_at = max(now, random.uniform(*window))  # noqa: S311
+            after = replace(after, window=window, renew_at=renew_at)
             if found.explanation:
                 log.warning(
                     "the authority explains the time of renewal at %.300a", found.explanation

@@ -26,6 +26,14 @@ from .real_tab import ENGINE
 BINARY = b"\0asm" * 100
 
 
+class OnlyOurAgent(SimpleHTTPRequestHandler):
+    """Refuses a library's default User-Agent, as a CDN may."""
+
+    def send_head(self):
+        ours = self.headers["User-Agent"].startswith("p2pfleet/")
+        return super().send_head() if ours else self.send_error(403)
+
+
 @pytest.fixture
 def archive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """A small package, pinned in the place of the real one, in a registry that npm would use."""
@@ -37,7 +45,7 @@ def archive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
         package.addfile(member, io.BytesIO(BINARY))
     monkeypatch.setattr(engine, "ARCHIVE_SHA256", hashlib.sha256(path.read_bytes()).hexdigest())
     monkeypatch.setattr(engine, "FILES", {"a.wasm": hashlib.sha256(BINARY).hexdigest()})
-    handler = partial(SimpleHTTPRequestHandler, directory=tmp_path)
+    handler = partial(OnlyOurAgent, directory=tmp_path)
     with HTTPServer(("127.0.0.1", 0), handler) as server:
         threading.Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
         use_registry(monkeypatch, f"http://127.0.0.1:{server.server_port}/npm/")

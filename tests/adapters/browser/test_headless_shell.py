@@ -11,7 +11,7 @@ import threading
 import time
 import zipfile
 from collections.abc import Iterator
-from http.server import HTTPServer, SimpleHTTPRequestHandler
+from http.server import HTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,7 @@ from p2pfleet.adapters.browser import current_chromium, headless_shell
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.ports.traffic import OverBudget, TrafficLimit
 from p2pfleet.system import browsers
+from tests.adapters.browser.test_engine import OnlyOurAgent
 
 OLD, NEW, NEWEST = "152.0.7977.54", "152.0.7977.82", "153.0.8010.37"
 TOP = "chrome-headless-shell-mac-arm64"
@@ -56,7 +57,7 @@ class Google:
 
 @pytest.fixture
 def google(monkeypatch: pytest.MonkeyPatch) -> Iterator[Google]:
-    class Handler(SimpleHTTPRequestHandler):
+    class Handler(OnlyOurAgent):
         def __init__(self, *arguments: Any) -> None:
             super().__init__(*arguments, directory=found.site)
 

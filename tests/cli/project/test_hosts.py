@@ -372,3 +372,18 @@ def test_a_public_address_needs_no_proxy(invoke, given, netloc):
     assert "six days" in done.stderr
     assert document(host(document(done)["server"], "--accept-terms"))["proxy"] is None
     assert (config().page.url, config().page.acme) == (f"https://{netloc}", LETS_ENCRYPT)
+
+
+def test_a_recoverys_date_is_checked_signed_and_outlasts_later_changes(invoke, home, made):
+    words = "project", "recover", made["link"], "--recovery-file", made["recovery_file"], "--json"
+    before = read_project(home)
+    for wrong in ("", "yesterday", "03/04/2026", "2026-02-30", "0001-01-01", "2999-01-01"):
+        assert invoke(*words, "--keep-before", wrong).exit_code == 2
+    assert read_project(home) == before
+    assert "Dropped: the old key's figures" in invoke(*words).stderr
+    done = invoke(*words, "--keep-before", "2025-01-02+02:00")
+    assert "before 2025-01-01 22:00 UTC" in done.stderr
+    assert document(invoke(*UPDATE, "--name", "Other"))
+    later = document(invoke("project", "replace-key", "--json"))
+    assert document(done)["kept_before_ms"] == later["kept_before_ms"] == 1_735_768_800_000
+    assert read_project(home).addresses == before.addresses

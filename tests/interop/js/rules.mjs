@@ -364,6 +364,7 @@ const MESSAGE = either({
   ),
   statements: fields(tag('statements'), counter, listOf(SEALED, 0, 64)),
   held: fields(tag('held'), counter),
+  'kept-bans': fields(tag('kept-bans'), integer(1, 2 ** 53 - 1), SEALED),
   host: fields(
     tag('host'), counter, TABS, listOf(fields(hash, integer(0, 1_000_000)), 0, 512),
     orNil(fields(text(2, 4, /^(ok|low|full)$/), counter, integer(0, 100), counter, text(0, 200, LINE)))

@@ -62,6 +62,7 @@ class NodeState(msgspec.Struct):
         refused: Banned peers, with the end of each ban.
         bans: The keys that are banned from its jobs; ``None`` if there never were any.
         owner_bans: The bans of the project's owner, if this node is that, a publisher or a host.
+        kept_bans: An earlier key's bans that a recovery keeps, on a host or the owner's node.
         bans_at_hosts: By host, the sequence of the last such list that it delivered.
         host_blocks: By host, where its visitors come from. Only the owner knows other hosts'.
         hindered: Why the disk takes no outputs; empty if it does.
@@ -102,6 +103,7 @@ class NodeState(msgspec.Struct):
     refused: dict[PeerId, Millis] = {}
     bans: BansChanged | None = None
     owner_bans: VerifiedBanList | None = None
+    kept_bans: VerifiedBanList | None = None
     bans_at_hosts: dict[PeerId, int] = {}
     host_blocks: dict[PeerId, Blocks] = {}
     proofs: dict[PeerId, Proof] = {}

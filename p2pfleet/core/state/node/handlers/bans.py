@@ -8,10 +8,11 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Report, ReviewBans, Send
 from p2pfleet.core.errors import Reject
 from p2pfleet.core.model.ids import Millis, PeerId
+from p2pfleet.core.rules.hosts import kept_before
 from p2pfleet.core.state.node.bans import replace_bans
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.state import NodeState
-from p2pfleet.core.wire.messages import Deliver
+from p2pfleet.core.wire.messages import Deliver, KeptBans
 
 BANNED = "its publisher has banned this node"
 
@@ -48,6 +49,8 @@ def on_list(node: NodeState, event: ev.BanListReceived, now: Millis) -> list[Eff
     offered, known = event.bans.bans, node.owner_bans
     if offered.network != node.network:
         return [Report(event.source, Reject("the bans belong to another network"))]
+    if event.before_ms:
+        return _on_kept(node, event)
     # No verdict: the sender may hold another description, with another key or other readers.
     if offered.owner != node.consent.signer or node.me not in node.consent.name_readers:
         return []
@@ -57,6 +60,24 @@ def on_list(node: NodeState, event: ev.BanListReceived, now: Millis) -> list[Eff
         return []
     node.owner_bans = event.bans
     return [ReviewBans(), *_deliver(node, node.membership.present())]
+
+
+def _on_kept(node: NodeState, event: ev.BanListReceived) -> list[Effect]:
+    """Take an earlier key's list only on a host's word that it arrived in time."""
+    consent, known = node.consent, node.kept_bans
+    if event.source not in consent.hosts or node.me not in (event.source, consent.signer):
+        return []
+    if event.before_ms != _cutoff(node) or event.bans.bans.owner not in consent.retired:
+        return []
+    if known is not None and event.bans.bans.sequence <= known.bans.sequence:
+        return []
+    node.kept_bans = event.bans
+    return [ReviewBans(), *_deliver_kept(node, node.membership.present())]
+
+
+def _cutoff(node: NodeState) -> int:
+    known = node.consent.description
+    return 0 if known is None else kept_before(known.description.addresses)
 
 
 def on_blocks(node: NodeState, event: ev.BlocksReceived, now: Millis) -> list[Effect]:
@@ -77,13 +98,22 @@ def follow_description(node: NodeState) -> list[Effect]:
     consent = node.consent
     if node.owner_bans is not None and node.owner_bans.bans.owner != consent.signer:
         node.owner_bans = None
+    node.kept_bans = None  # a host chooses it again
     node.host_blocks = {p: one for p, one in node.host_blocks.items() if p in consent.hosts}
     return [ReviewBans(), *tell(node, node.membership.present())]
 
 
 def tell(node: NodeState, peers: tuple[PeerId, ...]) -> list[Effect]:
     """Send the owner's bans and a host's address blocks to those ``peers`` that may have them."""
-    return _deliver(node, peers) + _tell_blocks(node, peers)
+    return _deliver(node, peers) + _deliver_kept(node, peers) + _tell_blocks(node, peers)
+
+
+def _deliver_kept(node: NodeState, peers: tuple[PeerId, ...]) -> list[Effect]:
+    owner, kept = node.consent.signer, node.kept_bans
+    if kept is None or owner is None or owner not in peers:
+        return []
+    message = KeptBans(_cutoff(node), kept.sealed)
+    return [Send((owner,), message)] if owner in node.membership.fleet_aware else []
 
 
 def _deliver(node: NodeState, peers: Iterable[PeerId]) -> list[Effect]:
