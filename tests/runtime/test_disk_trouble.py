@@ -232,7 +232,9 @@ async def test_a_host_stays_connected_and_takes_no_frames_until_there_is_room() 
         assert not await driver.durable_unless_stalled()
         store.fault = None
         await until(lambda: bool(saved))
-        assert [one.sealed for one in saved if isinstance(one, SaveFrame)] == [frames[0].sealed]
+        assert [one for one in saved if type(one) is SaveFrame] == [
+            SaveFrame(job, frames[0].sealed)
+        ]
         await driver.durable()
         for frame in frames:
             await driver.carry_out(ev.FrameReceived(frame.author, frame))

@@ -108,8 +108,8 @@ def host(
     which is public, and the host's secret key. The command asks for that key, or reads it from
     standard input.
 
-    Repeat the command, with or without TOKEN, after an upgrade or a failure, or to change an
-    option. Whatever is not given stays as it is.
+    Repeat the command, with or without TOKEN, after a failure or to change an option.
+    Whatever is not given stays as it is.
     """
     from p2pfleet.node.renewal import NEXT_FILE
 
