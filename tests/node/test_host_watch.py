@@ -1,4 +1,4 @@
-"""What the owner and an uptime monitor learn of a host, and when."""
+"""The owner and an uptime monitor learn of a host's trouble, without false alarms."""
 
 from __future__ import annotations
 

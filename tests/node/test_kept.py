@@ -1,4 +1,4 @@
-"""What a recovery keeps of an earlier key's figures and bans, although a thief can backdate."""
+"""A recovery keeps an earlier key's figures and bans, although a thief can backdate."""
 
 from __future__ import annotations
 

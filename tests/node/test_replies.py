@@ -19,6 +19,7 @@ from p2pfleet.node.ban_service import BanService
 from p2pfleet.node.figures.service import FiguresService
 from p2pfleet.node.job_service import JobService
 from p2pfleet.node.service import NodeService
+from p2pfleet.node.web.host_watch import HostWatch
 from p2pfleet.ports.control import ControlMethod
 from p2pfleet.runtime.replies.energy import ENERGY
 from p2pfleet.runtime.replies.node import STATUS, WORK
@@ -29,7 +30,7 @@ from tests.compat.released import DATA
 from tests.node.test_rpc import METHODS
 
 PACKAGE = Path(p2pfleet.__file__).parent
-SERVICES = (NodeService, JobService, BanService, FiguresService)
+SERVICES = (NodeService, JobService, BanService, FiguresService, HostWatch)
 REPLIES = {
     name: get_type_hints(getattr(service, name))["return"]
     for service in SERVICES

@@ -1,4 +1,4 @@
-"""What a project's earlier keys signed that still counts after a recovery.
+"""Select the records of a project's earlier keys that still count after a recovery.
 
 A thief can sign any date, so only the time of arrival counts (``protocol/succession.md``).
 """
