@@ -11,7 +11,7 @@ from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.adapters.store.database import read_only
 from tests.e2e.hosted_locally import LocalProject
 from tests.e2e.jobs.test_night import PARTS, await_line, collected, start_task
-from tests.e2e.local import wait_until
+from tests.e2e.local import p2pfleet, wait_until
 
 pytestmark = [
     pytest.mark.e2e, pytest.mark.long, pytest.mark.parametrize("old", ["0.5.0"], indirect=True),
@@ -88,3 +88,17 @@ def test_released_nodes_carry_a_requirement_and_obey_only_its_runtime(old, tmp_p
         wait_until("both have stopped", lambda: all(stopped()))
         require("--lift")
         wait_until("both go on", lambda: not any(stopped()))
+
+
+def test_the_owner_is_told_that_a_released_host_is_outdated(old, tmp_path):
+    with LocalProject(tmp_path) as project:
+        (host,) = project.hosts
+        host.stop()
+        run_released(project, old, host.data_dir)
+
+        def says(command):
+            return "is outdated" in p2pfleet(command, "--data-dir", project.laptop).stdout
+
+        wait_until("doctor says so without a node", lambda: says("doctor"))
+        project.run(project.laptop)
+        wait_until("status says so", lambda: says("status"))

@@ -16,11 +16,13 @@ import pytest
 from tests.e2e.hosted import NAME, hosted_internet, stop, wants_pebble
 from tests.e2e.hosted_locally import assert_right, executed
 from tests.e2e.jobs.test_through_a_host import UNITS, job_files
-from tests.e2e.local import wait_until
+from tests.e2e.local import own_jobs, wait_until
 from tests.e2e.test_project_figures import TEXTS
 from tests.jobs.tasks.tiny import text_model
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(900), wants_pebble]
+
+ONE_DISK = "import tempfile; tempfile._candidate_tempdir_list = lambda: ['.']"
 
 
 def seen(owner):
@@ -44,6 +46,10 @@ def test_a_host_with_a_full_disk_keeps_its_peers_restarts_and_recovers(tmp_path)
         subprocess.run(["mount", "-t", "tmpfs", "-o", "size=400m", "x", server.home], check=True)
         net.stack.callback(subprocess.run, ["umount", "--lazy", server.home], check=True)
         (server.home / "log").symlink_to(tmp_path / "journal")
+        # A small server has no temporary folder on another disk.
+        (site := tmp_path / "site").mkdir()
+        (site / "sitecustomize.py").write_text(ONE_DISK)
+        server.environment["PYTHONPATH"] = f"{site}:{os.environ.get('PYTHONPATH', '')}"
         other, (printed, link) = server.home / "other", net.new_project(laptop)
         node = net.host(server, printed)
         laptop.start("run")
@@ -94,16 +100,22 @@ def test_a_host_with_a_full_disk_keeps_its_peers_restarts_and_recovers(tmp_path)
             assert (seen(laptop)[0], public()["online"]) == ("connected", 2)
             wait_until("the page says so", warns)
         laptop.fleet("project", "ban", "203.0.113.7")
-
-        other.unlink()
-        wait_until("it has recovered", lambda: health() == [200] and seen(laptop) == ["connected"])
-        wait_until("all jobs count", lambda: sum(one["counted"] for one in public()["jobs"]) == 3)
-        wait_until("the page is as before", lambda: not warns())
-        wait_until("the ban is saved", (server.folder / "owner-bans.json").exists)
         for one in volunteers:
             one.client.call("pause")
-        made = laptop.fleet("submit", model, *files, "--own-cores", "0", "--detach", "--json")
-        assert json.loads(made.stdout)["job"]["custody"]["hosted"]
+        laptop.spawn("p2pfleet", "submit", model, *files, "--own-cores", "0", "--detach")
+        wait_until("a job is open", lambda: "stores no" in laptop.log().partition("warning:")[2])
+        (last,) = (one["id"] for one in own_jobs(laptop.client) if one["state"] == "active")
+
+        def hosted():
+            return laptop.client.call("job", job=last)["custody"]["hosted"]
+
+        assert not hosted()
+        other.unlink()
+        wait_until("it has recovered", lambda: health() == [200] and seen(laptop) == ["connected"])
+        wait_until("all jobs count", lambda: sum(one["counted"] for one in public()["jobs"]) == 4)
+        wait_until("the page is as before", lambda: not warns())
+        wait_until("the ban is saved", (server.folder / "owner-bans.json").exists)
+        wait_until("it has caught up with the open job", hosted)
 
 
 def test_the_owner_is_told_of_a_failing_renewal_and_a_dead_host_but_not_while_offline(tmp_path):

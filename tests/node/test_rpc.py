@@ -19,11 +19,15 @@ from p2pfleet.node.figures.service import FiguresService
 from p2pfleet.node.job_service import JobService
 from p2pfleet.node.rpc import rpc, rpc_methods
 from p2pfleet.node.service import NodeService
+from p2pfleet.node.web.host_watch import HostWatch
 
 JOB = JobId(b"\xab" * 32)
 # Without their fields: a request that passes the checks fails with an AttributeError.
 METHODS = rpc_methods(
-    [object.__new__(one) for one in (NodeService, JobService, BanService, FiguresService)],
+    [
+        object.__new__(one)
+        for one in (NodeService, JobService, BanService, FiguresService, HostWatch)
+    ],
     lambda _: JOB,
 )
 

@@ -48,6 +48,14 @@ Namespaces = Literal["yes", "no", "except-network", "probe"]
 """Whether a server uses namespaces of its own; ``probe``: those that this machine allows."""
 
 
+def _empty_folder() -> str:
+    """Make a temporary folder, in memory if the disk is full. Raises :class:`ServerGone`."""
+    for parent in (None, "/dev/shm"):  # noqa: S108
+        with suppress(OSError):
+            return tempfile.mkdtemp(prefix="p2pfleet-sandbox-", dir=parent)
+    raise ServerGone("no temporary folder can be made; the disk may be full")
+
+
 class ForkServer:
     """One warm process. Make it with :meth:`start`; end it with :meth:`aclose`.
 
@@ -73,9 +81,9 @@ class ForkServer:
     ) -> ForkServer:
         """A server that is warm and obeys. Raises :class:`ServerGone` if it does not become so."""
         flags = (["self_test"] if self_test else []) + (["idle"] if config.idle else [])
+        home = _empty_folder()
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         log = memory_file("p2pfleet-server-log")
-        home = tempfile.mkdtemp(prefix="p2pfleet-sandbox-")
         try:
             with suppress(PermissionError):  # the server removes the folder in any case
                 os.chmod(home, 0o500)

@@ -61,7 +61,7 @@ def probed(project: Project, host: Host, probe: Probe, online: bool) -> HostStat
     if probe.state == "unreachable":
         text = f"cannot be reached from this machine: {probe.why}"
         if not online:
-            remedy = f"If this machine is online, the host is probably down. {remedy}"
+            remedy = f"If this machine is online, the fault is probably the host's. {remedy}"
     return _view(host, probe.state, probe.state, "", [(probe.state, text, remedy)])
 
 
