@@ -207,12 +207,15 @@ async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> Non
     )
     reason = services.node.idle_reason
 
-    def apply_to_tabs() -> None:
+    def end_outdated() -> None:
+        for job in driver.node.jobs.values():
+            if not job.own and driver.node.consent.unsafe(job.manifest.publisher):
+                machine.workers.end_idle(job.manifest.publisher)
         parts.executor.visitors.apply_requirement()
         if tabs := machine.workers.tabs:
             tabs.notify()
 
-    required = RequirementWatch(config, driver.node, apply_to_tabs)
+    required = RequirementWatch(config, driver.node, end_outdated)
 
     def notices() -> list[ProjectNotice]:
         return [

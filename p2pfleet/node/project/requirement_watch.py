@@ -13,6 +13,7 @@ from p2pfleet.adapters.store import JsonFile
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.network import plain_name
+from p2pfleet.core.rules.required import Required
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.runtime.replies.node import UPGRADE, ProjectNotice
 from p2pfleet.system.desktop.notifications import notify
@@ -66,10 +67,10 @@ class RequirementWatch:
         async with trio.open_nursery() as nursery:
             if not (self._config.worker or self._config.network.parameters.testnet):
                 nursery.start_soon(self._notify)
-            applied, said = "", list[ProjectNotice]()
+            applied, said = Required(), list[ProjectNotice]()
             while True:
-                if applied != (why := self._node.consent.tabs_outdated()):
-                    applied = why
+                if applied != self._node.consent.required:
+                    applied = self._node.consent.required
                     self._on_changed()
                 before, said = said, self.notices()
                 if said and said != before:

@@ -3,9 +3,12 @@
 import os
 
 import pytest
+import trio
 
+from tests.adapters.browser.scripted_tab import onnx_compute
 from tests.e2e.hosted_locally import LocalProject, assert_right, executed
-from tests.e2e.local import affine_model, finished, inputs, p2pfleet, wait_until
+from tests.e2e.local import affine_model, document, finished, inputs, p2pfleet, wait_until
+from tests.e2e.tabs import gateway
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
@@ -52,3 +55,44 @@ def test_volunteers_stop_hear_of_it_once_and_go_on_when_it_is_lifted(tmp_path, m
         assert_right(tmp_path / "out.npz", model, files)
         told = desktop.with_suffix(".log").read_text().splitlines()
         assert ["A hole &amp; a &lt;b&gt;fix" in one for one in told] == [True] * 3
+
+
+def test_another_project_on_the_same_machine_goes_on(tmp_path):
+    (tmp_path / "other").mkdir()
+    with LocalProject(tmp_path) as project, LocalProject(tmp_path / "other") as other:
+        project.owner(*REQUIRE)
+        folder = project.join("ann", slots=1)
+        document("join", other.laptop / "project.json", "--agree", "--data-dir", folder)
+        ann, laptop = project.run(folder), other.run(other.laptop)
+        assert stopped(ann)
+        job = gateway.submit_digits(laptop, 500, quorum=1, own_cores=0)
+        assert gateway.wrong_digits(laptop, job, tmp_path / "out")[0] == 0
+        uses = ann.client.call("status")["projects"]
+        assert [one["executed"] > 0 for one in uses] == [False, True]
+
+
+def test_a_visitors_running_unit_ends_and_the_tab_computes_when_it_is_lifted(tmp_path):
+    honest, steps = onnx_compute(), []
+
+    async def compute(model, inputs):
+        if not steps:
+            steps.append("began")
+            try:
+                await trio.sleep_forever()
+            finally:
+                steps.append("ended")
+        return honest(model, inputs)
+
+    with gateway.project(tmp_path) as project, gateway.scripted_tabs(project, [compute]) as (tab,):
+        require = ("project", "require", "--data-dir", project.gateway.data_dir)
+        job = gateway.submit_digits(project.gateway, 500, quorum=1, cpu_s=3000)
+        wait_until("the tab computes", lambda: steps)
+        found = document(*require, "--onnxruntime", "1.32", "--reason", "a hole")["impact"]
+        assert (found["tabs"]["stop"], found["machines"]["go_on"]) == (1, 1)
+        wait_until("its unit has ended", lambda: "ended" in steps)
+        wait_until("it is told why", lambda: "requires onnxruntime 1.32" in tab.shown)
+        assert tab.items == 0
+        document(*require, "--lift")
+        wait_until("it computes again", lambda: tab.items)
+        project.network.ask(0, "resume")
+        assert gateway.wrong_digits(project.gateway, job, tmp_path / "out")[0] == 0

@@ -116,3 +116,7 @@ def test_a_volunteer_stops_for_its_networks_owner_and_goes_on_when_less_is_asked
             assert (done["state"], done["settled"]) == ("completed", 4)
             assert "99.0" not in reason(first)
             assert first.client.call("status")["executed"] == 4
+
+            own, key = second.data_dir / "network.toml", tmp_path / "owner"
+            document("network", "require", own, "--onnxruntime", "98.0", "--data-dir", key)
+            wait_until("a running node passes it on", lambda: "98.0" in reason(first), REACTION_S)
