@@ -21,9 +21,12 @@ from pathlib import Path
 import pytest
 
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.rules.required import Required
+from p2pfleet.installation import build
 from p2pfleet.node.project import source
 from p2pfleet.node.project.links import parse_link
 from p2pfleet.node.project.source import Source, named_source, own_origin, parse_source
+from p2pfleet.runtime.replies.public import Tabs
 from p2pfleet.ui.public import archive, server
 from p2pfleet.ui.public.archive import own_archive, pack
 from p2pfleet.ui.public.command import SYSTEMS, install_command
@@ -317,6 +320,17 @@ def test_a_closed_projects_command_only_installs(tmp_path):
     assert ["--join" in one for one in commands(page.decode()).values()] == [False] * 3
 
 
+def test_the_page_names_its_own_program_and_says_if_that_is_too_old(tmp_path):
+    def says(required, program):
+        project, figures = describe(tmp_path, required=required), Figures(0, (), None, Tabs(0, 1))
+        page = render(project, figures, 0, live=True, program=program).decode()
+        return [one in page for one in (build.described(), "program is older", "tabs get no work")]
+
+    assert says(Required("0.1.0"), own_archive()) == [True, False, False]
+    assert says(Required("99.0.0"), own_archive()) == [True, True, True]
+    assert says(Required("99.0.0"), Source("https://a.org/b.zip")) == [False, False, True]
+
+
 # ---- addresses ----
 
 
@@ -339,6 +353,19 @@ def test_a_browser_shows_the_command_for_its_system_and_address(tmp_path):
             described = commands(client.get("/").text)[system]
             assert shown == described.replace("https://example.org", url) != described
             page.wait_for_url(f"{url}/birds/index.html?from=mail#{fingerprint}")
+
+        in_view = page.inner_text("main")
+        for words in (
+            "trusting this project",
+            "background",
+            "p2pfleet upgrade",
+            "p2pfleet uninstall",
+        ):
+            assert words in in_view
+        assert not re.search("MiB|there may be more|SHA-256", in_view)
+        assert page.locator("[data-live] details").count() == 0, "an update would close them"
+        page.get_by_text("What it can compute").click()
+        assert page.locator("#abilities").is_visible()
 
         page.goto(f"{url}/#{HASH[:32]}")
         page.evaluate("location.hash = 'join'")

@@ -14,6 +14,11 @@
     };
   }
 
+  // Not every browser unfolds the target of a link.
+  document.querySelector('a[href="#abilities"]')?.addEventListener("click", () => {
+    document.getElementById("abilities").parentElement.open = true;
+  });
+
   // The address by which the visitor came works for them; the described one may not. An address on
   // loopback is the owner's own view, and one with other characters could end the shell's quotes.
   const [described, fingerprint] = document.getElementById("join").dataset.link.split("#");

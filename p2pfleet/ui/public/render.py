@@ -16,8 +16,12 @@ import segno
 from markdown_it import MarkdownIt
 from markdown_it.token import Token
 
+from p2pfleet import __version__
+from p2pfleet.adapters.browser.engine import VERSION as TAB_ENGINE
 from p2pfleet.adapters.browser.site import download_notice, size_text
 from p2pfleet.core.model.amounts import amounts_text, count_text
+from p2pfleet.core.rules.required import release_of
+from p2pfleet.installation.build import described
 from p2pfleet.node.project.document import KEYS_FILE, PROJECT_FILE, Project
 from p2pfleet.node.project.source import Source
 from p2pfleet.runtime.abilities import Setup, abilities
@@ -83,6 +87,7 @@ def render(
         system: install_command(system, program, None if closed else link, origin=not carried)
         for system in SYSTEMS
     }
+    unmet = project.required.unmet(release_of(__version__), TAB_ENGINE)
     html = _template().render(
         project=description,
         closed=closed,
@@ -93,6 +98,10 @@ def render(
         link=link,
         source=program,
         carried=carried and ARCHIVE_FILE,
+        build=described(),
+        required=project.required,
+        program_outdated=bool(unmet.release),
+        tabs_outdated=bool(unmet),
         commands=commands,
         code=_qr_code(link),
         figures=figures,
