@@ -83,7 +83,7 @@ def test_released_nodes_carry_a_requirement_and_obey_only_its_runtime(old, tmp_p
             return ["requires" in node.call("status")["reason"] for node in (released, current)]
 
         (seen,) = require("--release", "99", "--reason", "\u9f8d" * 120)["impact"]["hosts"]
-        assert (seen["release"], seen["counts"], stopped()) == ("0.5.0", False, [False, True])
+        assert (seen["release"], seen["counts"], stopped()) == ("0.5.0.dev0", False, [False, True])
         require("--onnxruntime", "99", "--reason", "a hole")
         wait_until("both have stopped", lambda: all(stopped()))
         require("--lift")
