@@ -13,7 +13,7 @@ import psutil
 
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.core.errors import P2pfleetError, usage_error
-from p2pfleet.node.data_dir import remembered_network
+from p2pfleet.node.data_dir import DEFAULT_NETWORK, remembered_network
 from p2pfleet.node.project import PROJECT_FILE, read_project
 from p2pfleet.node.projects import project_folders
 from p2pfleet.node.signals import Interruptions
@@ -31,7 +31,7 @@ class Member:
     """One node. ``record`` is its entry in the testnet, if it belongs to one.
 
     ``home`` is the data folder that ``p2pfleet run`` takes to start it. ``network`` is the id of
-    the project, and is empty in a testnet.
+    the project, and is empty without one and in a testnet.
     """
 
     key: str
@@ -109,7 +109,8 @@ class Fleet:
         for folder in dict.fromkeys([home, *project_folders(home)]):
             network, name = _described(folder, _stamps(folder))
             key = OWN if folder == home else folder.name
-            found.append(Member(key, name, self._reader(folder, network), home, None, network))
+            joined = "" if network == DEFAULT_NETWORK.id.hex() else network
+            found.append(Member(key, name, self._reader(folder, network), home, None, joined))
         return found
 
     def _reader(self, folder: Path, network: str = "") -> NodeReader:

@@ -95,6 +95,7 @@ class SystemdService:
             with os_errors_explained(self._file):
                 self._file.unlink()
             _systemctl(self._system, "daemon-reload")
+            _run("systemctl", _flag(self._system), "reset-failed", UNIT)  # or it may stay listed
         return installed
 
 

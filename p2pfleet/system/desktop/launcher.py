@@ -9,7 +9,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import platformdirs
 
@@ -80,7 +80,7 @@ def _write_shortcut(path: Path, program: Path, arguments: Sequence[str]) -> None
         from win32com.shell import shell
 
         try:
-            link = pythoncom.CoCreateInstance(
+            link: Any = pythoncom.CoCreateInstance(
                 shell.CLSID_ShellLink, None, pythoncom.CLSCTX_INPROC_SERVER, shell.IID_IShellLink
             )
             link.SetPath(str(program))

@@ -34,7 +34,8 @@ export function stateHero(status, more, reword = (text) => text) {
 export function stateCard(data) {
   const { status, works_on: [job, ...others] } = data;
   const state = stateOf(status);
-  if (state.kind !== "computing" || !job) return stateHero(status, details(data), (text) => text.replace("run 'p2pfleet resume'", "press Resume"));
+  const reword = (text) => text.replace("run 'p2pfleet resume'", "press Resume").replace("; run 'p2pfleet upgrade'", "");
+  if (state.kind !== "computing" || !job) return stateHero(status, details(data), reword);
   const publisher = [nameOf(job.publisher) ? "" : "publisher ", peerName(job.publisher)];
   return hero(
     "busy",
