@@ -22,7 +22,6 @@ import pytest
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.rules.required import Required
-from p2pfleet.installation import build
 from p2pfleet.node.project import source
 from p2pfleet.node.project.links import parse_link
 from p2pfleet.node.project.source import Source, named_source, own_origin, parse_source
@@ -324,7 +323,9 @@ def test_the_page_names_its_own_program_and_says_if_that_is_too_old(tmp_path):
     def says(required, program):
         project, figures = describe(tmp_path, required=required), Figures(0, (), None, Tabs(0, 1))
         page = render(project, figures, 0, live=True, program=program).decode()
-        return [one in page for one in (build.described(), "program is older", "tabs get no work")]
+        return [
+            one in page for one in (own_archive().build, "program is older", "tabs get no work")
+        ]
 
     assert says(Required("0.1.0"), own_archive()) == [True, False, False]
     assert says(Required("99.0.0"), own_archive()) == [True, True, True]

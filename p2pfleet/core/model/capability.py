@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Literal
 
 from msgspec import Meta
@@ -23,6 +24,22 @@ RuntimeVersion = Annotated[str, Meta(max_length=32)]
 
 Version = Annotated[str, Meta(max_length=32, pattern=r"^[0-9]{1,6}(\.[0-9]{1,6}){0,3}\Z")]
 """A required version: one to four numbers, separated by dots."""
+
+
+_NUMBERS = re.compile(r"[0-9]+(?:\.[0-9]+){0,3}")
+
+
+def version_at_least(version: str, minimum: str) -> bool:
+    """Compare the first four numbers, ignoring suffixes. An unparsable version fails."""
+    have, want = _NUMBERS.match(version), _NUMBERS.match(minimum)
+    if have is None or want is None:
+        return False
+    return _padded(have.group()) >= _padded(want.group())
+
+
+def _padded(numbers: str) -> list[int]:
+    found = [int(number) for number in numbers.split(".")]
+    return found + [0] * (4 - len(found))
 
 
 class Capability(Packed, frozen=True):

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection
 
 from p2pfleet.core.errors import ACCEPT, Ignore, Reject, Verdict
 from p2pfleet.core.model.capability import Capability
+from p2pfleet.core.model.capability import version_at_least as version_at_least  # noqa: PLC0414
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.ids import NetworkId, PeerId
 from p2pfleet.core.model.needs import ALL_CONTRIB_OPS, CLASS, CONTRIB_OPS, ENGINE_NEEDS
@@ -14,21 +14,6 @@ from p2pfleet.core.wire.messages import Requirement
 
 TRUSTED_GRADES = ("A", "B", "C")
 STRANGERS_GRADES = ("A", "B")
-
-_NUMBERS = re.compile(r"[0-9]+(?:\.[0-9]+){0,3}")
-
-
-def version_at_least(version: str, minimum: str) -> bool:
-    """Compare the first four numbers, ignoring suffixes. An unparsable version fails."""
-    have, want = _NUMBERS.match(version), _NUMBERS.match(minimum)
-    if have is None or want is None:
-        return False
-    return _padded(have.group()) >= _padded(want.group())
-
-
-def _padded(numbers: str) -> list[int]:
-    found = [int(number) for number in numbers.split(".")]
-    return found + [0] * (4 - len(found))
 
 
 def refused(capability: Capability, trusted: bool) -> str:

@@ -11,8 +11,8 @@ from functools import lru_cache
 
 import msgspec
 
+from p2pfleet.core.model.capability import version_at_least
 from p2pfleet.core.model.labels import LINE
-from p2pfleet.core.rules.consent import version_at_least
 
 RELEASE = re.compile(r"(\d{1,6})\.(\d{1,6})\.(\d{1,6})(?:(\.dev|a|b|rc)(\d{1,6}))?", re.ASCII)
 RUNTIME = re.compile(r"\d{1,6}(\.\d{1,6}){0,3}", re.ASCII)

@@ -81,7 +81,9 @@ def render(
         f"mailto:{contact}" if _MAIL.fullmatch(contact) else _URL.fullmatch(contact) and contact
     )
     closed, carried = project.parameters.closed, isinstance(program, Archive)
+    build = ""
     if isinstance(program, Archive):
+        build = described({"version": __version__, "build": program.build})
         program = Source(f"{link.partition('#')[0]}/{ARCHIVE_FILE}", program.sha256)
     commands = program and {
         system: install_command(system, program, None if closed else link, origin=not carried)
@@ -98,7 +100,7 @@ def render(
         link=link,
         source=program,
         carried=carried and ARCHIVE_FILE,
-        build=described(),
+        build=build,
         required=project.required,
         program_outdated=bool(unmet.release),
         tabs_outdated=bool(unmet),
