@@ -7,11 +7,13 @@ from contextlib import closing
 
 import pytest
 
+from p2pfleet import Client, JobWarning
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.adapters.store.database import read_only
 from tests.e2e.hosted_locally import LocalProject
 from tests.e2e.jobs.test_night import PARTS, await_line, collected, start_task
 from tests.e2e.local import p2pfleet, wait_until
+from tests.jobs.tasks.tiny import WORDS, text_model
 
 pytestmark = [
     pytest.mark.e2e, pytest.mark.long, pytest.mark.parametrize("old", ["0.5.0"], indirect=True),
@@ -102,3 +104,6 @@ def test_the_owner_is_told_that_a_released_host_is_outdated(old, tmp_path):
         wait_until("doctor says so without a node", lambda: says("doctor"))
         project.run(project.laptop)
         wait_until("status says so", lambda: says("status"))
+        with Client(data_dir=project.laptop) as client, pytest.warns(JobWarning) as caught:
+            client.embed(text_model(tmp_path / "model"), WORDS[5:])
+        assert sum("is outdated" in str(one.message) for one in caught) == 1

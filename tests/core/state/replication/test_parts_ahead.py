@@ -229,3 +229,13 @@ def test_the_rate_leaves_out_the_wait_for_a_first_result_and_the_work_of_a_sleep
         rate.sample({b"job": left // 2 - 70_000 * step}, HOUR_MS + 10_000 * step)
         assert rate.cores == 7
     assert rate.steady
+
+
+def test_a_host_that_cannot_write_calls_no_further_job_finished():
+    bench, job, poll = hosting(units=1)
+    bench.hear(*poll.closed({who: {0: GOOD} for who in (ALICE, BOB)}))
+    arrive(bench, job, bench.wait(30_000))
+    bench.tell(ev.DiskChanged("full"))
+    assert states(greet(bench, CAROL, "volunteer"), CAROL)[0].jobs[0].open == 1
+    bench.tell(ev.DiskChanged(""))
+    assert states(bench.wait(30_000), CAROL)[0].jobs[0].open == 0
