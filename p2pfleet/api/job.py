@@ -316,6 +316,7 @@ class TrioJob:
 
     async def _retries_ended(self) -> JobView:
         """Wait until the job and its retries have ended, and return its view."""
+        self._warn_of_hosts(await JOB.call(self._link, job=self.id))  # also if it ends soon
         await self._ended()
         self._timeout.restart()
         while not is_over(with_retries(view := await JOB.call(self._link, job=self.id))):
@@ -323,14 +324,17 @@ class TrioJob:
             await ENDED.call(self._link, job=latest_job(view), wait_s=LOOK_S)
         return view
 
-    def _check_volunteers(self, view: JobView) -> None:
-        if (trouble := view.get("disk_trouble")) and not self._stalled:
-            warnings.warn(f"The job {self.id[:12]} waits: {trouble}.", JobWarning, stacklevel=2)
-        self._stalled = bool(trouble)
+    def _warn_of_hosts(self, view: JobView) -> None:
         for text in view.get("host_trouble", ()):
             if text not in self._host_trouble:
                 self._host_trouble.add(text)
                 warnings.warn(text, JobWarning, stacklevel=2)
+
+    def _check_volunteers(self, view: JobView) -> None:
+        if (trouble := view.get("disk_trouble")) and not self._stalled:
+            warnings.warn(f"The job {self.id[:12]} waits: {trouble}.", JobWarning, stacklevel=2)
+        self._stalled = bool(trouble)
+        self._warn_of_hosts(view)
         try:
             self._timeout.check(
                 view,

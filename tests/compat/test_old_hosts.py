@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from p2pfleet import Client, JobWarning
+from p2pfleet import Client, JobWarning, P2pfleetError
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.adapters.store.database import read_only
 from tests.e2e.hosted_locally import LocalProject
@@ -104,6 +104,10 @@ def test_the_owner_is_told_that_a_released_host_is_outdated(old, tmp_path):
         wait_until("doctor says so without a node", lambda: says("doctor"))
         project.run(project.laptop)
         wait_until("status says so", lambda: says("status"))
-        with Client(data_dir=project.laptop) as client, pytest.warns(JobWarning) as caught:
-            client.embed(text_model(tmp_path / "model"), WORDS[5:])
+        with (
+            Client(data_dir=project.laptop, volunteer_timeout_s=1) as client,
+            pytest.warns(JobWarning) as caught,
+            pytest.raises(P2pfleetError, match="no volunteer"),
+        ):
+            client.embed(text_model(tmp_path / "model"), WORDS[5:], own_cores=0)
         assert sum("is outdated" in str(one.message) for one in caught) == 1
