@@ -72,14 +72,12 @@ def _should_replace(ours: Installation, source: str, options: argparse.Namespace
         older = f"{found}, which is newer than this copy, {described()}."
         if options.join is None and not options.page:
             raise Failure(f"{older} Nothing was changed. To replace it, add --allow-downgrade.")
-        say(f"{older} It is kept.")
-        return False
+        say(older)
+        return _keep(ours)
     visiting = bool(options.page or options.join is not None)
     if options.source or not (visiting or options.origin):
         return True
-    works = succeeds(ours.python, "-I", "-m", "p2pfleet.cli.main", "--version")
-    works = works and (ours.command.exists() or ours.batch_file.exists())
-    if change == "same" and works and visiting:
+    if change == "same" and visiting and _works(ours):
         say(f"{found} already.")
         return False
     if known.partition("#")[0] == source.partition("#")[0]:
@@ -89,11 +87,20 @@ def _should_replace(ours: Installation, source: str, options: argparse.Namespace
     question = f"Replace it with {described()} from {source}, and take later upgrades from there?"
     if _agrees(question, default=not known) if sys.stdin.isatty() else not (known and visiting):
         return True
-    if not works:
-        raise Failure(
-            f"It does not start. To repair it, run {ours.environment / 'repair.py'} with Python."
-        )
-    say("It is kept. To upgrade it: p2pfleet upgrade")
+    return _keep(ours)
+
+
+def _works(ours: Installation) -> bool:
+    has_command = ours.command.exists() or ours.batch_file.exists()
+    return has_command and succeeds(ours.python, "-I", "-m", "p2pfleet.cli.main", "--version")
+
+
+def _keep(ours: Installation) -> bool:
+    if not _works(ours):
+        repair = ours.environment / "repair.py"
+        how = f"run {repair} with Python" if repair.exists() else "install it again from its source"
+        raise Failure(f"It does not start. To repair it, {how}.")
+    say(f"It is kept.{' To upgrade it: p2pfleet upgrade' if ours.current() else ''}")
     return False
 
 

@@ -308,10 +308,12 @@ def _vacant(folder: Path) -> Iterator[None]:
     deadline = time.monotonic() + running.STOP_S
     with files.opened(folder / "lock", os.O_RDWR) as descriptor:
         while True:
-            with suppress(BlockingIOError):
+            with suppress(OSError):
                 files.try_lock(descriptor)
                 break
             if time.monotonic() > deadline:
-                raise Failure(f"The node in {folder} did not stop. Stop it, and run this again.")
+                raise Failure(
+                    f"The node in {folder} was not seen to stop. Stop it, and run this again."
+                )
             time.sleep(0.1)
         yield
