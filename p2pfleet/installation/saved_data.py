@@ -19,6 +19,7 @@ _FILES = (
     "VERSION", "*.sqlite", "*.json", "*.toml", "packs/*.sqlite", "submitted/*.json",
     "submitted/*.parts",
 )  # fmt: skip
+_RESERVE_BYTES = 16 * 2**20
 _OF_OTHER_PROCESSES = ("dashboard.json",)
 
 
@@ -41,11 +42,17 @@ def saved_bytes(folder: Path) -> int:
     return total
 
 
-def save(folder: Path) -> None:
-    """Copy the files into the subfolder ``SAVED``. Raises OSError."""
+def reserve(folder: Path) -> None:
+    """Create ``SAVED``, and hold in it the room with which the node can start on a full disk."""
     discard(folder)
     with _as_owner_in(folder) as here:
         (here / SAVED).mkdir(0o700)
+        (here / SAVED / "reserve").write_bytes(os.urandom(_RESERVE_BYTES))  # zeros may take no room
+
+
+def save(folder: Path) -> None:
+    """Copy the files into the subfolder that :func:`reserve` made. Raises OSError."""
+    with _as_owner_in(folder) as here:
         for file in _files(here):
             copy = here / SAVED / file.relative_to(here)
             copy.parent.mkdir(parents=True, exist_ok=True)

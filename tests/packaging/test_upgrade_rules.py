@@ -341,6 +341,7 @@ def test_a_database_is_restored_with_its_own_log_only(tmp_path):
     (file := tmp_path / "projects/a/node.sqlite").parent.mkdir(parents=True)
     crash_after("PRAGMA journal_mode = WAL; CREATE TABLE t AS SELECT 7")
     for _ in ("with a log", "without"):
+        saved_data.reserve(tmp_path)
         saved_data.save(tmp_path)
         crash_after("DELETE FROM t")
         saved_data.restore(tmp_path)
@@ -355,6 +356,6 @@ def test_root_saves_a_services_files_as_its_user(tmp_path):
     for one in (tmp_path, file):
         os.chown(one, 4321, 4321)
     code = "import pathlib, p2pfleet.installation.saved_data as s; "
-    code += "s.save(here := pathlib.Path.cwd()); s.restore(here)"
+    code += "s.reserve(here := pathlib.Path.cwd()); s.save(here); s.restore(here)"
     subprocess.run([sys.executable, "-c", code], cwd=tmp_path, check=True)
     assert file.stat().st_uid == 4321

@@ -75,11 +75,12 @@ def _runs_from(process: psutil.Process, ours: Installation) -> bool:
     if not words or not Path(words[0]).name.lower().startswith(("python", "p2pfleet")):
         return False
     if WINDOWS:  # an environment's python.exe only starts the real one
-        names = [process.exe()]
-        with suppress(psutil.Error):
-            starter = process.parent()
-            names += [starter.exe()] if starter and starter.cmdline()[1:] == words[1:] else []
-        return any(_is_inside(one, ours) or Path(one) == ours.command for one in names)
+        names = words[:1]
+        with suppress(psutil.Error, OSError):
+            if (starter := process.parent()) and words_of(starter)[1:] == words[1:]:
+                names += words_of(starter)[:1]
+                names.append(starter.exe())  # if it was started by a relative name
+        return any(os.path.isabs(one) and _is_inside(one, ours) for one in names)
     names = [words[0], *_open_files(process, "in-use")]
     with suppress(psutil.AccessDenied):  # macOS replaces the first word
         names.append(process.environ().get("__PYVENV_LAUNCHER__", ""))
@@ -99,7 +100,7 @@ def _open_files(process: psutil.Process, name: str) -> list[str]:
 
 def words_of(process: psutil.Process) -> list[str]:
     """Return the command line of a process; none if it has ended."""
-    with suppress(psutil.Error):
+    with suppress(psutil.Error, OSError):
         return list(process.cmdline())
     return []
 
@@ -107,7 +108,7 @@ def words_of(process: psutil.Process) -> list[str]:
 def folders_of(process: psutil.Process) -> set[Path]:
     """Return the data folders that a process has locked, or was given."""
     found = [Path(one).parent for one in _open_files(process, "lock")]
-    with suppress(psutil.Error):
+    with suppress(psutil.Error, OSError):
         given = re.search("\0--data-dir[=\0]([^\0]+)", "\0".join(words_of(process)))
         if named := given[1] if given else process.environ().get(DATA_DIR_VARIABLE):
             found.append(Path(named) if os.path.isabs(named) else Path(process.cwd(), named))

@@ -82,20 +82,32 @@ class Switch:
         journal = self._prepare(name)
         write(self._previous, journal.previous.encode())
         write(ours.journal, msgspec.json.encode(journal))
-        try:
-            with locked(ours.nodes_lock), ExitStack() as stopped:
+        problem = ""
+        with locked(ours.nodes_lock):
+            try:
+                self._save_and_switch(journal)
+            except (Failure, OSError, P2pfleetError) as error:
+                problem = f"The switch to the new version failed: {str(error).rstrip('.')}."
+            if ours.current() != name:  # the nodes start as soon as the lock is free, and need room
                 for node in journal.nodes:
-                    self._note(f"  Stopping the node in {node.folder}")
-                    self._stop(node)
-                    stopped.enter_context(_vacant(node.folder))
-                    self._note("  Saving its databases")
-                    _save(node.folder)
-                if journal.nodes:
-                    self._note("  Switching to the new version")
-                write(ours.pointer, name.encode())
-                files.sync_folder(ours.environment)
-        finally:
-            self.finish(name)
+                    saved_data.discard(node.folder)
+        self.finish(name, problem)
+
+    def _save_and_switch(self, journal: Journal) -> None:
+        with ExitStack() as stopped:
+            for node in journal.nodes:
+                saved_data.reserve(node.folder)
+                self._note(f"  Stopping the node in {node.folder}")
+                self._stop(node)
+                stopped.enter_context(_vacant(node.folder))
+                self._note("  Saving its databases")
+                saved_data.save(node.folder)
+                copies = (node.folder / saved_data.SAVED).rglob("*.sqlite*")
+                files.sync_files(node.folder, [str(one.relative_to(node.folder)) for one in copies])
+            if journal.nodes:
+                self._note("  Switching to the new version")
+            write(self._ours.pointer, journal.new.encode())
+            files.sync_folder(self._ours.environment)
 
     def _prepare(self, name: str) -> Journal:
         ours, previous = self._ours, self._ours.current()
@@ -125,13 +137,12 @@ class Switch:
         else:
             self._services[node.folder].stop()
 
-    def finish(self, name: str) -> None:
+    def finish(self, name: str, problem: str = "") -> None:
         """Complete or undo the switch to ``name``, from any step. Raises :class:`Failure`."""
         ours, journal = self._ours, self._journal()
         if journal is None or journal.new != name:
             self.clear()
             return
-        problem = ""
         if ours.current() == name:
             if not (self._going_back.exists() or (problem := self._start(journal, name))):
                 self._commit(journal)
@@ -264,6 +275,12 @@ class Switch:
                     "Stop it, as with Ctrl-C, and start it again"
                     + (" with: p2pfleet run" if command == "join" else ".")
                 )
+        ping = running.ask(folder := default_data_dir(), "ping")
+        if ping and ping["pid"] not in {one.pid for one in running.processes(self._ours)}:
+            self._note(
+                f"The node in {folder} is running p2pfleet {described(ping)} from another "
+                "installation, and was not restarted."
+            )
         # Other machines may run the release that was just replaced from a shared folder.
         if not old and (journal.previous or not is_shared(self._ours.environment)):
             delete_unnamed_version(self._ours)
@@ -290,16 +307,6 @@ def _check_room(folder: Path) -> None:
             f"The disk of {folder} has {free // 10**6} MB free, and saving the node's databases "
             f"needs {needed // 10**6} MB. Free some space and run this again."
         )
-
-
-def _save(folder: Path) -> None:
-    try:
-        saved_data.save(folder)
-        copies = (folder / saved_data.SAVED).rglob("*.sqlite*")
-        files.sync_files(folder, [str(one.relative_to(folder)) for one in copies])
-    except OSError as error:
-        saved_data.discard(folder)  # the node starts again at once, and needs the room
-        raise Failure(f"The databases in {folder} cannot be saved: {error.strerror}.") from error
 
 
 @contextmanager

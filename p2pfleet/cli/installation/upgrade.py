@@ -143,14 +143,18 @@ def _install(output: Output, ours: Installation, offer: Offer, offered: dict[str
     if offer.source.startswith("https:") and not parse_source(offer.source).is_archive:
         options.append(f"--origin={offer.source}")
     before = ours.current()
-    command = [sys.executable, "-I", "-Xutf8", str(offer.tree / "install.py"), *options]
+    command = [sys.executable, "-I", str(offer.tree / "install.py"), *options]
     with subprocess.Popen(
-        command, stdin=subprocess.DEVNULL, stdout=sys.stderr, stderr=subprocess.PIPE
+        command,
+        stdin=subprocess.DEVNULL,
+        stdout=sys.stderr,
+        stderr=subprocess.PIPE,
+        errors="replace",
     ) as installer:
         said, interrupted = None, False
         while said is None:
             try:
-                said = installer.communicate()[1].decode(errors="replace").strip()
+                said = installer.communicate()[1].strip()
             except KeyboardInterrupt:  # the installer got it too, and knows whether it can stop
                 interrupted = True
     _clean_up(output, ours, ours.current())
