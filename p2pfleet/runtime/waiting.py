@@ -173,7 +173,7 @@ def waiting_view(
     if (more := found.stopped - found.connected) > 0:
         summary += f"; at the hosts, the project's requirement stops {found.stopped:,}"
         advice = [*(advice if causes else ()), _WORDS["required"][1]]
-    if more > 0 or found.peers("required"):
+    if more > 0 or found.peers("required") or (found.stopped and found.peers("runtime")):
         summary += f"; {found.required.text} is required"
     if able < found.needed and found.peers("numeric_class"):
         summary += f"; {option('audit', 0)} accepts other classes, without an error bound"

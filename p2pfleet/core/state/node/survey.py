@@ -228,7 +228,8 @@ def _cause(node: NodeState, terms: JobNeeds, peer: PeerId, now: Millis) -> tuple
     if required and not (offer and offer.available) and record.capability.grade != "none":
         versions = release_of(record.software), record.capability.onnxruntime
         if outcome(required, *versions) in ("stop", "stop_unless_trusting"):
-            return "required" if node.consent.description else "runtime", 0
+            by_release = outcome(Required(release=required.release), *versions) == "stop"
+            return "required" if by_release else "runtime", 0
     unavailable: Cause = "unavailable" if node.consent.lists(node.me) else "unlisted"
     at, told = node.membership.tab_offers.get(peer, (now, None))
     skipped = told.skipped if told and not told.tabs and now - at <= OFFER_LIFE_MS else ()
