@@ -166,8 +166,9 @@ class Upkeep:
                 printed = out.read_text("utf-8", "replace")
                 operation.lines = err.read_text("utf-8", "replace").splitlines()[-LINES_SHOWN:]
                 # 'uninstall' prints its result, and ends this process before it ends itself.
-                with suppress(ValueError):
-                    return dict(json.loads(printed))
+                if code is not None or operation.name == "uninstall":
+                    with suppress(ValueError):
+                        return dict(json.loads(printed))
                 if code == 0 and "--json" not in arguments:
                     return {"lines": printed.splitlines()}
                 if code is not None:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NoReturn
 import click
 from click.core import ParameterSource
 
-from p2pfleet import system
+from p2pfleet import __version__, system
 from p2pfleet.cli.desktop.background import add_launcher, offer_service, start_service
 from p2pfleet.cli.node.abilities import ability_lines, confirm_gpu, confirm_trust, work_lines
 from p2pfleet.cli.node.agreement import (
@@ -61,6 +61,7 @@ from p2pfleet.core.model.choice import SHARE_MAX
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkFile, plain_name
 from p2pfleet.core.rules.consent import STRANGERS_GRADES
+from p2pfleet.core.rules.required import is_newer
 from p2pfleet.core.wire.messages import DISPLAY_NAME_MAX
 from p2pfleet.node import projects
 from p2pfleet.node.data_dir import (
@@ -317,6 +318,7 @@ def join(
         [
             f"joined    {offer.name}{' (already)' if member else ''}",
             *(["warning   this machine runs no jobs yet; see above"] if idle else []),
+            *(_outdated_lines(offer) if config.slots else []),
             *(ability_lines(able, folder) if able else []),
             *([f"GPU       off; to give it too: p2pfleet work gpu on{where}"] if unasked else []),
             f"peer id   {peer}",
@@ -341,6 +343,16 @@ def join(
         sys.stdout.flush()
         output.as_json = False  # the one document has been printed
         context.invoke(run, data_dir=home, lifetime=lifetime)
+
+
+def _outdated_lines(offer: _Offer) -> list[str]:
+    """Warn of a required release, since nobody sees what a service prints."""
+    if offer.project is None or not is_newer(offer.project.required.release, __version__):
+        return []
+    return [
+        f"warning   the project requires p2pfleet {offer.project.required.release} or newer, so "
+        "this machine runs none of its jobs until: p2pfleet upgrade"
+    ]
 
 
 def _show_workers_terms(output: Output, offer: _Offer, pool: Path, details: bool) -> NoReturn:

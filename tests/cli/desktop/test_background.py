@@ -8,6 +8,7 @@ from click.testing import CliRunner
 from p2pfleet.cli.desktop import background
 from p2pfleet.cli.main import cli
 from p2pfleet.cli.node import login_service, service
+from p2pfleet.core.rules.required import Required
 from tests.cli.conftest import document
 from tests.cli.node.test_service import TOOL
 from tests.cli.project.test_consent import project, sandbox
@@ -84,6 +85,12 @@ def test_without_a_user_manager_the_desktop_starts_the_node(join, invoke, home, 
     assert document(invoke("service", "status", "--json"))["data_dir"] == str(home)
     assert document(invoke("service", "uninstall", "--json"))["removed"]
     assert not list(user.rglob(AUTOSTART))
+
+
+def test_join_says_that_a_newer_release_is_required(join, tmp_path):
+    assert "requires" not in join("", "--agree").stdout
+    project(tmp_path, required=Required("99.0.0"))
+    assert "requires p2pfleet 99.0.0" in join("", "--agree").stdout
 
 
 def test_root_gets_a_system_unit_for_the_systems_folder(join, home, user, monkeypatch):
