@@ -1,9 +1,13 @@
 """Guards of the dashboard's actions that start the node, leave, upgrade and uninstall."""
 
 import json
+import subprocess
+import sys
+from contextlib import ExitStack, suppress
 from types import SimpleNamespace
 
 import httpx
+import psutil
 import pytest
 
 from p2pfleet.testnet.cluster import LocalNetwork
@@ -97,3 +101,31 @@ def test_a_shared_dashboard_offers_none_of_them(tmp_path, monkeypatch, how):
     with dashboard(tmp_path, monkeypatch, **options) as (served, _), logged_in(served) as client:
         assert client.get("/api/view").json()["upkeep"] is None
         assert {client.post(ROUTE, json={"params": one}).status_code for one in REQUESTS} == {403}
+
+
+UPGRADING = """
+import sys, p2pfleet.ui.upkeep as upkeep, p2pfleet.cli.main as cli
+script = '''[ $1 = ui ] && exec "$0" -m p2pfleet.cli.main "$@"; echo '{"digest": "d"}' '''
+upkeep.program = lambda: ["sh", "-c", script, sys.executable]
+cli.main()
+"""
+
+
+@pytest.mark.long
+def test_a_dashboard_in_a_terminal_keeps_its_address_over_an_upgrade(tmp_path):
+    command = [sys.executable, "-c", UPGRADING, "ui", "--no-open", "--data-dir", tmp_path]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as ui, ExitStack() as stack:
+        stack.callback(ui.terminate)
+        url = ui.stdout.readline().strip()
+        client = stack.enter_context(httpx.Client(base_url=url.partition("/?")[0], trust_env=False))
+        client.get(url)
+        client.post(ROUTE, json={"params": {"action": "upgrade"}})
+        client.post(ROUTE, json={"params": {"action": "upgrade", **shown(client, "result")}})
+
+        def upgraded():
+            with suppress(httpx.TransportError, ValueError):
+                return client.get("/api/view").json()["upkeep"]["operation"]["result"] == {}
+
+        wait_until("the next server reports the upgrade", upgraded)
+        (successor,) = psutil.Process(ui.pid).children()
+    wait_until("it ends with the command", lambda: not successor.is_running())

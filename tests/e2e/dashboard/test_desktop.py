@@ -346,7 +346,7 @@ def test_projects_come_and_go_while_the_page_is_open(desk, page, tmp_path, monke
     sign_project(folder, network, owner, 1, **about)
     apply_projects(desk.home)
     upgrade = page.get_by_text("runs p2pfleet 99.0.0")
-    expect(upgrade).to_contain_text(re.compile("^The owner of 'stars' .* To upgrade"))
+    expect(upgrade).to_contain_text(re.compile("^The owner of 'stars' .* press Upgrade"))
 
     for width, share in ((1152, 4), (360, 3)):
         page.set_viewport_size({"width": width, "height": 800})

@@ -9,7 +9,11 @@ from tests.ui.browser import MISSING, find_chromium
 from tests.ui.stand_in_program import NETWORK, OFFER, REQUESTS, calls, dashboard
 from tests.ui.test_public_program import hosted
 
-pytestmark = [pytest.mark.e2e, pytest.mark.skipif(not find_chromium(), reason=MISSING)]
+pytestmark = [
+    pytest.mark.e2e,
+    pytest.mark.long,
+    pytest.mark.skipif(not find_chromium(), reason=MISSING),
+]
 
 SEND = """async ([url, params]) => {
   const body = JSON.stringify({ params }), type = "application/json";
@@ -41,7 +45,6 @@ def test_a_stopped_node_needs_no_terminal(page, tmp_path, monkeypatch):
     ]  # fmt: skip
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("host", ["127.0.0.1", "other.test"], ids=["another port", "another site"])
 def test_another_page_in_the_same_browser_triggers_nothing(browser, tmp_path, monkeypatch, host):
     (www := tmp_path / "www").mkdir()
