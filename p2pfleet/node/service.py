@@ -222,8 +222,12 @@ class NodeService:
         node, machine = self.driver.node, self.machine
         if self.disk.reason:
             return PAUSED + self.disk.reason
-        if machine.controller.decision.action == "pause":  # the core hears of it a moment later
-            return machine.controller.decision.sentence
+        if (decision := machine.controller.decision).action == "pause":  # the core hears it later
+            # The policy's sentence says when work resumes, which it then would not.
+            outdated = (
+                node.slots and decision.reason.code != "asked" and node.consent.stopped(wholly=True)
+            )
+            return f"{outdated}; run 'p2pfleet upgrade'" if outdated else decision.sentence
         reason = idle_reason(node)
         if not node.slots or node.still or not reason or node.consent.stopped(wholly=True):
             return reason

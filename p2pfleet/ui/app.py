@@ -103,6 +103,8 @@ class Dashboard:
 
     async def _launch(self, _: Request) -> Response:
         self.used_s = time.monotonic()
+        if self._upkeep:
+            self._upkeep.forget_offer()
         return _json(self._launch_token())
 
     def _view(self, request: Request) -> Response:

@@ -102,6 +102,12 @@ class Upkeep:
         """Return what the page shows."""
         return {**self._about, "operation": self.operation}
 
+    def forget_offer(self) -> None:
+        """Drop the answer to a question from an earlier visit, which may be out of date."""
+        with self._lock:
+            if self.operation and self.operation.name in ("check", "plan") and not self.busy:
+                self.operation = None
+
     def begin(self, request: UpkeepRequest) -> None:
         """Start the request's command, and return at once. Raises :class:`P2pfleetError`."""
         with self._lock:

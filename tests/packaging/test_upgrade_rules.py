@@ -320,6 +320,7 @@ def test_uninstall_deletes_only_the_data_that_it_was_told_to(
     result = CliRunner().invoke(cli, ["uninstall", *options.split()], input=typed)
 
     assert (result.exit_code, ours.environment.exists(), folder.exists()) == (0, False, stays)
+    assert ("secret recovery key" in result.stdout) == (content == "project")
 
 
 def test_uninstall_needs_consent_and_spares_local_results(ours, tmp_path):

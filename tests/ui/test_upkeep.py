@@ -65,6 +65,13 @@ def test_data_is_deleted_only_by_an_answer_to_the_question(owner, tmp_path, dele
     assert calls(tmp_path)[1:] == [f"uninstall --yes{' --delete-data' * delete} --json"]
 
 
+def test_the_launcher_does_not_open_an_earlier_visits_offer(owner):
+    owner.ask(action="upgrade")
+    shown(owner, "result")
+    owner.post("/api/launch", json={})
+    assert owner.upkeep.operation is None
+
+
 def test_a_failed_or_crashed_command_is_no_success(owner, tmp_path):
     owner.ask(action="upgrade")
     digest = shown(owner, "result")["digest"]

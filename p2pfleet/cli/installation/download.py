@@ -74,7 +74,8 @@ def fetch(source: str, scratch: Path, *, named: bool) -> Offer:
     path = Path(os.path.abspath(os.path.expanduser(source)))
     if not (path.is_dir() or path.is_file()):
         which = "The source" if named else "This installation's source"
-        raise usage_error(f"{which}, {path}, does not exist.", _KINDS)
+        advice = f"{_KINDS} A web address begins with https:// or http://."
+        raise usage_error(f"{which}, {path}, does not exist.", advice)
     # Anybody can put something at a path in /tmp from which p2pfleet was once installed.
     foreign = None if named else files.foreign_owner(path)
     if foreign and str(foreign[1]) not in ("0", os.environ.get("SUDO_UID")):

@@ -79,6 +79,8 @@ def uninstall(output: Output, yes: bool, delete_data: bool, dry_run: bool) -> No
     for one in data:
         outcome = "deleted" if one.deleted else "partly deleted" if one in chosen else "kept"
         lines.append(f"{outcome:<9} {one.folder if one in chosen else _about(one)}")
+    for key in sorted({key for one in data for key in one.folder.parent.glob("*.recovery-key")}):
+        lines.append(f"kept      {key}, a project's secret recovery key")
     output.result(_document(ours, data, removed=True), lines)
     sys.stdout.flush()
     if waiting:

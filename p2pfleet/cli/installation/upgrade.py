@@ -29,7 +29,8 @@ from p2pfleet.node.project.source import parse_source
 
 _UNPROTECTED: Final = (
     "The source uses plain http, so anybody on the network can replace the program. Go on only on "
-    "a network that you trust, or if the digest is the one that the source's owner gives you."
+    "a network that you trust, or if the source's owner confirms the digest, which for an archive "
+    "is its SHA-256 hash."
 )
 
 
@@ -96,7 +97,10 @@ def upgrade(
         _clean_up(output, ours, "")
         if change == "same":
             kept = "" if source is None else f" Later upgrades still come from {ours.source()}"
-            lines = [f"This version is installed already.{kept}"]
+            lines = [
+                f"This version is installed already.{kept}",
+                "If a project requires a newer one, ask its owner when this source will have it.",
+            ]
         elif _is_wanted(output, offer, change, yes, bool(expect), allow_downgrade):
             _install(output, ours, offer, offered)
             document["upgraded"], lines = True, [f"p2pfleet is now {described(offered)}."]

@@ -132,10 +132,14 @@ def correct_start_advice(error: P2pfleetError, place: DataDir) -> None:
     if error.advice.startswith("Start one with: "):
         with suppress(P2pfleetError, OSError):
             home = home_of(place.folder)
-            if place.network is None and (home / LEFT).exists() and not project_folders(home):
+            if place.network is None and _has_left(home):
                 error.suggestion = "This machine has left its last project. " + NO_PROJECT
             elif words := start_command(home):
                 error.suggestion = suggest(f"Start its service with: p2pfleet {' '.join(words)}")
+
+
+def _has_left(home: Path) -> bool:
+    return os.path.exists(home / LEFT) and not project_folders(home)
 
 
 def wait_until_ready(chosen: Service) -> None:
@@ -281,6 +285,8 @@ def start(output: Output, system: bool | None) -> None:
     """Start the installed service, and wait until its node is ready."""
     chosen = _installed(system)
     folder = chosen.state()["data_dir"]
+    if folder and _has_left(Path(folder)):
+        raise usage_error("This machine has left its last project.", NO_PROJECT)
     if folder and not chosen.running() and ControlClient(Path(folder)).alive():
         raise usage_error(
             f"A node is already running in {folder}, outside the service.",
@@ -302,9 +308,10 @@ def stop(output: Output, system: bool | None) -> None:
     """
     chosen = _installed(system)
     chosen.stop()
+    until = "login to the desktop" if isinstance(chosen, LoginService) else "boot or login"
     output.result(
         chosen.state(),
-        ["service   stopped until the next boot or login, or: p2pfleet service start"],
+        [f"service   stopped until the next {until}, or: p2pfleet service start"],
     )
 
 
@@ -316,6 +323,8 @@ def status(output: Output, system: bool | None) -> None:
     state = _chosen(system).state()
     if state["installed"]:
         how = "running" if state["running"] else "not running. To start it: p2pfleet service start"
+        if not state["running"] and state["data_dir"] and _has_left(Path(state["data_dir"])):
+            how = "not running, since this machine has left its last project"
         lines = [f"service   {how}", f"log       {state['log']}"]
     else:
         lines = ["service   not installed. To install it: p2pfleet service install"]

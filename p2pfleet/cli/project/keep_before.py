@@ -29,7 +29,7 @@ def parse_date(text: str | None) -> int:
         found = int(datetime.fromisoformat(whole).timestamp() * 1000)
     if found <= 0:
         raise usage_error(
-            f"--keep-before {text[:60]!r} is not a date after 1970.",
+            f"--keep-before {text[:60]!r} cannot be read as a date.",
             f'{_UNCHANGED} Write it as 2026-03-14, "2026-03-14 18:30" or now.',
         )
     if found > now_ms:
@@ -64,5 +64,9 @@ def note_kept(output: Output, folder: Path, project: Project, before_ms: int) ->
         output.note(
             f"Kept: the old key's figures that this data folder had before {utc_text(before_ms)}, "
             f"if any. {own}; {bans}. Dropped: all others, since no host has a copy."
+        )
+    if before_ms and (days := (time.time_ns() // 10**6 - before_ms) // 86_400_000) > 1:
+        output.note(
+            f"That date is {days:,} days ago. If it is wrong, repeat this command with another."
         )
     output.note("A colleague's figures return when you list that publisher again.")

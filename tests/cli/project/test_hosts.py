@@ -383,6 +383,7 @@ def test_a_recoverys_date_is_checked_signed_and_outlasts_later_changes(invoke, h
     assert "Dropped: the old key's figures" in invoke(*words).stderr
     done = invoke(*words, "--keep-before", "2025-01-02+02:00")
     assert "before 2025-01-01 22:00 UTC" in done.stderr
+    assert "days ago" in done.stderr
     assert document(invoke(*UPDATE, "--name", "Other"))
     later = document(invoke("project", "replace-key", "--json"))
     assert document(done)["kept_before_ms"] == later["kept_before_ms"] == 1_735_768_800_000
