@@ -13,9 +13,9 @@ import pytest
 import trio
 from click.testing import CliRunner
 
-import install
 from p2pfleet.adapters.outputs import output_guard
 from p2pfleet.cli.main import cli
+from p2pfleet.installation import removal
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.testnet import kept
 from p2pfleet.testnet.kept import SAVED_DAYS, UNSAVED_DAYS, KeptFolder, Purpose, key_of
@@ -139,7 +139,7 @@ def test_remove_spares_folders_in_use_and_foreign_ones_and_asks_about_unsaved_wo
 def test_the_uninstaller_finds_the_kept_folders(variable: str, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.delenv(kept.HOME_VARIABLE)
     monkeypatch.setenv(variable, str(tmp_path))
-    assert run("m", "1").parent in install.kept_folders()
+    assert run("m", "1").parent in removal.kept_folders()
 
 
 def test_the_suite_keeps_its_folders_and_records_out_of_the_cache() -> None:

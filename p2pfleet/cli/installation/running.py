@@ -130,6 +130,9 @@ def nodes(ours: Installation) -> dict[Path, dict[str, Any]]:
     with suppress(OSError):
         folders.update(default.glob("networks/*"))
     pids, found = {one.pid for one in own}, {}
+    for folder, service in services(ours).items():  # even if its process is not visible
+        if service.running() and (ping := ask(folder, "ping")):
+            pids.add(ping["pid"])
     for folder in sorted(folders):  # a data folder comes before those of its further projects
         if (ping := ask(folder, "ping")).get("pid") in pids:
             pids.remove(ping["pid"])

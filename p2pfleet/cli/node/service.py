@@ -343,7 +343,9 @@ def _installed(system: bool | None) -> Service:
     if not chosen.state()["installed"]:
         raise usage_error(
             "No service is installed.",
-            "To install one: p2pfleet service install   A node in a terminal stops with Ctrl-C.",
+            suggest(
+                "A node in a terminal stops with Ctrl-C. For a service, run: {}", "service install"
+            ),
         )
     return chosen
 

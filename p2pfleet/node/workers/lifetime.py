@@ -166,7 +166,7 @@ def _failure(
         return P2pfleetError(f"this worker can compute nothing: {cause}.")
     # Not at once: a stored requirement may have been lifted, and results may await collection.
     if late and collected and (cause := consent.stopped(wholly=True)):
-        return P2pfleetError(f"this worker has stopped: {cause}.", suggest("Run '{}'.", "upgrade"))
+        return P2pfleetError(f"this worker has stopped: {cause}.", "Run 'p2pfleet upgrade'.")
     return None
 
 

@@ -25,6 +25,7 @@ from p2pfleet.core.model.job import Limits, PrivateTable, UnitTable
 from p2pfleet.core.model.needs import accepted_needs
 from p2pfleet.core.rules.admission import table_fault
 from p2pfleet.core.rules.audit import default_ppm
+from p2pfleet.core.rules.required import Required
 from p2pfleet.core.state.peers.reputation import ReputationTable
 from p2pfleet.core.wire.batches import encode_batch
 from p2pfleet.core.wire.codec import encode
@@ -82,7 +83,9 @@ class Publisher:
         self.node = SimpleNamespace(
             me=bytes(32), jobs={}, ended={}, clock_fault="", snapshot_for=lambda _: None,
             book=SimpleNamespace(knows=lambda _: True), membership=self.members,
-            consent=SimpleNamespace(description=None, lists=lambda _: True, hosts=()),
+            consent=SimpleNamespace(
+                description=None, lists=lambda _: True, hosts=(), required=Required()
+            ),
             standing=ReputationTable(),
             crowd=lambda: len(self.members.volunteers()), admits=bool, visits={},
             connected_hosts=tuple,
