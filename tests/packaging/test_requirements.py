@@ -175,7 +175,8 @@ def test_every_imported_package_is_declared() -> None:
                 imported.add(node.module.partition(".")[0])
     providers = dict(importlib.metadata.packages_distributions())
     # pywin32 is not installed here.
-    providers |= {one: ["pywin32"] for one in imported if re.match("(py)?win(32|types|error)", one)}
+    of_pywin32 = re.compile("(py)?win(32|types|error)|pythoncom")
+    providers |= {one: ["pywin32"] for one in imported if of_pywin32.match(one)}
 
     undeclared = {
         module

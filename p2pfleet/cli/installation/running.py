@@ -16,6 +16,7 @@ from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.node.service import Service, installed_services
 from p2pfleet.config.node_file import DATA_DIR_VARIABLE, default_data_dir
 from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.installation import relaunch
 from p2pfleet.installation.layout import WINDOWS, Installation, own_installation
 from p2pfleet.system import files
 from p2pfleet.system.desktop.launcher import remove_launcher
@@ -187,7 +188,10 @@ def stop_everything(ours: Installation, note: Callable[[str], None]) -> list[psu
         with suppress(psutil.Error):
             wait_for_end([psutil.Process(ping["pid"])], STOP_S)
     spared = callers()
-    if left := end([one for one in processes(ours) if one.pid not in spared]):
+    others = [one for one in processes(ours) if one.pid not in spared]
+    # The parent of a restarted node ends by itself, with the node's exit code.
+    wait_for_end([one for one in others if relaunch.__name__ in words_of(one)], 20)
+    if left := end(others):
         raise P2pfleetError(
             f"The process {left[0].pid} runs from {ours.environment}, and cannot be ended.",
             "End it as its user, then run this again.",
