@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from p2pfleet.adapters.sandbox.inside.generation import packer
+from p2pfleet.adapters.sandbox.inside.generation import packer, whole_choices
 from p2pfleet.adapters.sandbox.inside.generation.masks import read_masks
 from p2pfleet.adapters.sandbox.inside.generation.tree_cache import Request, TreeCache
 from p2pfleet.adapters.sandbox.inside.generation.whole_choices import ChoiceScores
@@ -151,6 +151,15 @@ def test_prompts_and_runs_share_calls_and_no_token_is_read_twice(calls, steps): 
     assert (np.sum(calls, 0).tolist(), len(calls)) == (read, 2)
 
 
+def test_no_token_of_a_spelling_is_read_twice(calls, monkeypatch):
+    """With this threshold, many spellings are skipped at first and needed later."""
+    monkeypatch.setattr(whole_choices, "NEGLIGIBLE", 0.3)
+    prompts = [[n, 7, 8] for n in range(24)]
+    assert all(Grouped(model(), GREEDY)([prompt_bundle(one, mask=CHOSEN) for one in prompts]))
+    tokens, rows = np.sum(calls, 0)
+    assert tokens - rows == 2 * len(prompts), "only a prompt's first tokens get no logits"
+
+
 @pytest.mark.parametrize(
     ("how", "memory", "decoding"),
     [
@@ -221,8 +230,13 @@ def test_a_tree_gives_each_text_its_own_logits_whatever_is_evicted():
         return random.integers(0, 2, random.integers(least, 7)).tolist()
 
     for _ in range(60):
-        requests = [Request(text(1), [tuple(text(0)) for _ in range(n)]) for n in (2, 0, 3, 1)]
-        for (start, wanted), reply in zip(requests, cache.call(requests, 16, 4, 22), strict=True):
+        requests = [
+            Request(text(1), [tuple(text(0)) for _ in range(n)], [tuple(text(0))])
+            for n in (2, 0, 3, 1)
+        ]
+        for (start, wanted, _), reply in zip(
+            requests, cache.call(requests, 16, 4, 22), strict=True
+        ):
             for path, logits in zip(wanted, reply.logits, strict=False):
                 assert logits == pytest.approx(plain.step([*start, *path])[0][-1], abs=1e-4)
                 served += 1

@@ -135,7 +135,9 @@ def test_a_tree_gives_each_text_its_own_logits_within_its_limits(most):
             Request([7] * random.choice([0, 9]) + text(1), [tuple(text(0)) for _ in range(n)])
             for n in (2, 0, 3, 1)
         ]
-        for (start, wanted), reply in zip(requests, cache.call(requests, 16, 4, 30), strict=True):
+        for (start, wanted, _), reply in zip(
+            requests, cache.call(requests, 16, 4, 30), strict=True
+        ):
             for path, logits in zip(wanted, reply.logits, strict=False):
                 assert logits == pytest.approx(plain.step([*start, *path])[0][-1], abs=1e-4)
                 served += 1

@@ -124,6 +124,10 @@ class Answer:
                 found.append(draft[:count])
         return found
 
+    def stems(self) -> list[Tokens]:
+        """Return the continuations of ``tokens`` that were read, and that later ones may extend."""
+        return self._tree.stems() if isinstance(self._tree, ChoiceScores) else []
+
     def see(self, rows: Iterable[tuple[Tokens, Array]]) -> None:
         """Take the logits of the first :meth:`wanted` continuations."""
         if isinstance(self._tree, ChoiceScores):

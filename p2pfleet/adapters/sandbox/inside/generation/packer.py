@@ -100,7 +100,9 @@ class Packer:
         served = len(answers) if self._in_time else 1
         requests = [
             Request(
-                one.prompt + one.tokens, one.wanted(rows) if at < served and self.takes(one) else ()
+                one.prompt + one.tokens,
+                one.wanted(rows) if at < served and self.takes(one) else (),
+                one.stems(),
             )
             for at, one in enumerate((*answers, *idle))
         ]

@@ -101,7 +101,10 @@ class StateTree(TreeCache):
         return [one.take(slots, 2) for one in self._buffers] + [one[[row]] for one in self._states]
 
     def call(self, requests: Sequence[Request], new: int, rows: int, total: int) -> list[Reply]:
-        """Serve the requests as :meth:`TreeCache.call` does."""
+        """Serve the requests as :meth:`TreeCache.call` does, but keep no continuations.
+
+        Each would need its own states, which take as much memory as hundreds of tokens.
+        """
         call, served = _Paths(self.size, new, total, PATHS_A_STATE * self._most), []
         texts, known = [tuple(one.text) for one in requests], {(): [ROOT], **self._saved}
         # Logits are not cached, so the last token is read again if they are wanted.
@@ -110,7 +113,7 @@ class StateTree(TreeCache):
         at: list[int] = []
         cut: Tokens = ()
         grow, advanced = True, False
-        for number, (text, (_, wanted)) in enumerate(zip(texts, requests, strict=True)):
+        for number, (text, (_, wanted, _)) in enumerate(zip(texts, requests, strict=True)):
             before, first, start = len(call.tokens), len(at), starts[number]
             slots = self._saved.get(start, [ROOT])
             others = {*starts[:number], *starts[number + 1 :]} - {(), self._prefix}

@@ -21,10 +21,14 @@ _HIDDEN = np.float32(-1e30)
 
 
 class Request(NamedTuple):
-    """A ``text`` to keep in the cache, and the continuations after which logits are ``wanted``."""
+    """A ``text`` to keep in the cache, and the continuations after which logits are ``wanted``.
+
+    The continuations ``kept`` stay in the cache if there are slots to spare.
+    """
 
     text: Sequence[int]
     wanted: Sequence[Tokens] = ()
+    kept: Sequence[Tokens] = ()
 
 
 class Reply(NamedTuple):
@@ -107,7 +111,8 @@ class TreeCache:
         """
         call, served = Call(self._slots, self.size, new, total), []
         at: list[int] = []
-        for text, wanted in requests:
+        kept: list[tuple[int | None, Tokens]] = []
+        for text, wanted, later in requests:
             before, start, grow = len(call.tokens), len(at), bool(wanted) and len(at) < rows
             stem = call.follow(ROOT, text[:-1], grow)
             for path in wanted:
@@ -116,8 +121,11 @@ class TreeCache:
                 slot = call.compute(parent, last) if grow and parent is not None else None
                 at += [] if slot is None else [slot - call.first]
                 grow = slot is not None and len(at) < rows
-            call.follow(stem, text[-1:], False)
+            end = call.follow(stem, text[-1:], False)
+            kept += ((end, path) for path in later)
             served.append((slice(start, len(at)), len(call.tokens) - before))
+        for end, path in kept:
+            call.follow(end, path, False)
         if not call.tokens:
             raise MemoryError("the first text does not fit the cache")
         logits = self._run(call, at)

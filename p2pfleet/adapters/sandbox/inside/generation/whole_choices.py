@@ -82,6 +82,10 @@ class ChoiceScores:
                 chain.append((*last, *children[last]))
         return chains
 
+    def stems(self) -> list[Tokens]:
+        """Return the nodes that have an unread child. A skipped one may be needed later."""
+        return sorted({node[:-1] for node in self._frontier})
+
     def weights(self) -> Array:
         """Return each choice's weight. The choices below a skipped node share its weight."""
         found = self._found.copy()
