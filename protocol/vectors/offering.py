@@ -22,6 +22,8 @@ NEEDS = (
     ("contrib_ops", "many_tensors"),
     ("contrib_ops", "state_ops"),
     ("in_place", "states"),
+    ("float_products",),
+    ("unfused",),
     ("a later need",),
 )
 

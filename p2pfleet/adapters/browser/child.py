@@ -172,6 +172,7 @@ class TabChild(SandboxJob):
             size=size,
             memory=min(memory + 2 * size + ENGINE_BYTES, tab.memory_bytes),
             optimization="all" if self._work.options.full_optimization else "extended",
+            needs=self.signature.needs,
             outputs=["logits"] if decoder else [output.name for output in self.signature.outputs],
             tolerances=self._tolerances() if gpu_bytes and not decoder else None,
             weights=work.options.weights_bytes,

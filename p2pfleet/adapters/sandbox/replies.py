@@ -38,7 +38,7 @@ class Spec(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 Specs = Annotated[tuple[Spec, ...], Meta(max_length=MAX_TENSORS)]
 Need = Literal[
     "all_contrib_ops", "contrib_ops", "few_logits", "in_place", "many_tensors", "masks", "masks_2",
-    "state_ops", "states",
+    "state_ops", "states", "float_products", "unfused",
 ]  # fmt: skip
 
 

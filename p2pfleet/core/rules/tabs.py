@@ -16,17 +16,21 @@ from p2pfleet.core.model.needs import (
     CONTRIB_OPS,
     DRAFTS,
     EVERY_NEED,
+    FLOAT_PRODUCTS,
     FULL_OPTIMIZATION,
     GENERATION,
     MANY_TENSORS,
     STATE_OPS,
     STATES,
+    UNFUSED,
     WEIGHTS,
 )
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.tables import needs_of
 
-ACCEPTS: Final = frozenset({BATCHES, CONTRIB_OPS, FULL_OPTIMIZATION, MANY_TENSORS})
+ACCEPTS: Final = frozenset(
+    {BATCHES, CONTRIB_OPS, FLOAT_PRODUCTS, FULL_OPTIMIZATION, MANY_TENSORS, UNFUSED}
+)
 OWN_ACCEPTS: Final = ACCEPTS | {WEIGHTS}
 """The needs that a node's own browser meets."""
 GPU_ACCEPTS: Final = EVERY_NEED - {ALL_CONTRIB_OPS, CLASS, STATE_OPS, STATES}

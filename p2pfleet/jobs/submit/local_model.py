@@ -11,6 +11,7 @@ from p2pfleet.adapters.inputs import Array, arrays_from_bundle, bundle_from_arra
 from p2pfleet.adapters.sandbox.inside.model import Model
 from p2pfleet.adapters.sandbox.inside.units import ModelError, Spec
 from p2pfleet.core.model.job import MAX_BLOB_BYTES
+from p2pfleet.jobs.submit.model.as_written import as_written
 from p2pfleet.ports.sandbox import ExecutionFault, ModelSignature, TensorSpec
 
 
@@ -22,6 +23,7 @@ class LocalModel:
     """
 
     def __init__(self, data: bytes, *, full_optimization: bool = False) -> None:
+        data = as_written(data)
         try:
             self._model = Model(lambda: data, full_optimization=full_optimization)
         except ModelError as fault:

@@ -61,6 +61,7 @@ from p2pfleet.jobs.submit.generation.timing import TRIAL_TOKENS
 from p2pfleet.jobs.submit.items import InputFiles, Items, Sample, Samples, pack_items, stored_items
 from p2pfleet.jobs.submit.keywords import check_complete
 from p2pfleet.jobs.submit.limits import MEMORY, OUTPUT, fitted, trial_cpu_ms
+from p2pfleet.jobs.submit.model.as_written import as_written
 from p2pfleet.jobs.submit.model.job_model import JobModel, Pin, keep_blob, read_job_model
 from p2pfleet.jobs.submit.model.warm_trials import WarmTrials, with_trial_time
 from p2pfleet.jobs.submit.packing import Keep, parted
@@ -640,12 +641,16 @@ async def read_signature(
         assert packs is not None
         return keep_blob(packs, blob, partial(packs.pin, holder))
 
+    def read() -> JobModel:
+        data, weights, notes = store_model(Path(model), keep)
+        return JobModel(as_written(data), weights, notes)
+
     request = SubmitRequest(model, cpu_s=limits.cpu_ms / 1000)
     for one in (MEMORY, OUTPUT):
         if (value := one.of(limits) // one.scale) != LEAST_LIMITS[one.term]:
             request = replace(request, **{one.term: value})
     try:
-        found = await trio.to_thread.run_sync(lambda: JobModel(*store_model(Path(model), keep)))
+        found = await trio.to_thread.run_sync(read)
         _check_model_size(found, request)
         options = RunOptions(full_optimization=True, weights=found.weights)
         bench = FittingBench(found, request, sandbox, most, options)

@@ -16,9 +16,10 @@ from typing import Any, Final, NamedTuple
 
 from p2pfleet.adapters.inputs import Array
 from p2pfleet.adapters.inputs.row_index import Reference
-from p2pfleet.adapters.models.cache import cached_model_files, file_sha256
+from p2pfleet.adapters.models.cache import cached, cached_model_files, file_sha256
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.durable_file import os_errors_explained
+from p2pfleet.jobs.submit.model.as_written import needs_changes
 from p2pfleet.jobs.usage import KEY_BYTES, KEY_ENTRY, WHOLE_UNIT, Found
 
 RULES: Final = 1
@@ -63,7 +64,8 @@ def input_keys(
 class ModelKey:
     """The ``digest`` of the model at ``path``, of its weights and of ``RULES``.
 
-    A model without side files is not read if the ``sha256`` of its file is given.
+    A model without side files is not hashed if the ``sha256`` of its file is given.
+    The digest differs from that of 0.5.0 only if that release may compute the model otherwise.
     """
 
     def __init__(self, path: Path, sha256: bytes = b"") -> None:
@@ -71,6 +73,8 @@ class ModelKey:
         self._state, found = self._stat(), hashlib.sha256(b"%d " % RULES)
         for file in self._files:
             found.update(sha256 or file_sha256(file))
+        if cached("arithmetic", (), lambda: needs_changes(path), [path]):
+            found.update(b"as written")
         self.digest = found.hexdigest()
 
     def _stat(self) -> list[tuple[int, int, int]]:

@@ -15,9 +15,11 @@ from p2pfleet.adapters.inputs import (
     units_from_files,
 )
 from p2pfleet.adapters.outputs.unit_file import outputs_path, read_outputs_file
+from p2pfleet.adapters.sandbox.inside.model import open_session
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.model.job import Comparison
 from p2pfleet.jobs.submit.local_model import LocalModel
+from p2pfleet.jobs.submit.model.as_written import as_written
 from p2pfleet.ports.sandbox import ModelSignature
 from p2pfleet.runtime.executor.comparison import same_answer
 
@@ -25,12 +27,12 @@ MAX_BUNDLE_BYTES = 2**30
 
 
 class ReferenceModel:
-    """A model in one onnxruntime session on the CPU, with default settings."""
+    """A model in one onnxruntime session on the CPU, with only the settings that it requires."""
 
     def __init__(self, path: Path) -> None:
         data = path.read_bytes()
         self.signature = LocalModel(data).signature
-        self._session = onnxruntime.InferenceSession(data, providers=["CPUExecutionProvider"])
+        self._session = open_session(as_written(data), onnxruntime.SessionOptions())
 
     def run(self, inputs: dict[str, Array]) -> dict[str, Array]:
         """The outputs by name."""

@@ -64,7 +64,7 @@ def work_of(model: bytes, options: RunOptions = PLAIN, **changes: Any) -> TabWor
         LIMITS, Tolerance(), FixedQuorum(1, 1), 1, 60_000, 0, 0, bytes(16),
     )  # fmt: skip
     manifest = msgspec.structs.replace(manifest, **changes)
-    return TabWork(manifest, options, ModelSignature(*specs), StoredBytes(model).read)
+    return TabWork(manifest, options, ModelSignature(*specs, loaded.needs), StoredBytes(model).read)
 
 
 async def loaded(tab: Tab, work: TabWork) -> SandboxJob:

@@ -19,7 +19,7 @@ import pytest
 from onnx import TensorProto, helper, numpy_helper
 
 from p2pfleet.adapters.sandbox.inside import numeric
-from p2pfleet.adapters.sandbox.inside.model import session_options
+from p2pfleet.adapters.sandbox.inside.model import UNSIGNED_ENTRIES, open_session, session_options
 from p2pfleet.adapters.sandbox.inside.numeric import SUITE, numeric_class, probe_results
 from p2pfleet.adapters.sandbox.inside.numeric.models import probes
 from p2pfleet.adapters.sandbox.inside.onnx_writer import node, write_model
@@ -102,7 +102,7 @@ def with_options(change: Any) -> bytes:
     def session(model: bytes) -> ort.InferenceSession:
         options = session_options()
         change(options)
-        return ort.InferenceSession(model, options, providers=["CPUExecutionProvider"])
+        return open_session(model, options, UNSIGNED_ENTRIES)
 
     return numeric_class(session)
 

@@ -8,6 +8,7 @@ interface Load {
   size: number;
   memory: number;
   optimization: "all" | "extended";
+  needs: string[];
   outputs: string[];
   tolerances: [number, number][] | null;
   weights: number;

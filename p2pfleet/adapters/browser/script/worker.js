@@ -42,8 +42,13 @@ async function open(model, provider) {
     graphOptimizationLevel: terms.optimization,
     logSeverityLevel: 3,
     extra: {
-      // As in a native child, since the job's memory limit allows for no packed copy of separate weights.
-      session: { load_model_format: "ONNX", disable_prepacking: weights && provider.name === "wasm" ? "1" : "0" },
+      session: {
+        load_model_format: "ONNX",
+        // As in a native child, since the job's memory limit allows for no packed copy of separate weights.
+        disable_prepacking: weights && provider.name === "wasm" ? "1" : "0",
+        ...(terms.needs.includes("float_products") && { qdq_matmulnbits_accuracy_level: "1" }),
+        ...(terms.needs.includes("unfused") && { disable_quant_qdq: "1" }),
+      },
       optimization: { constant_folding_max_output_size_in_bytes: "1048576" },
     },
   });

@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from functools import cache
 from typing import Any
 
+import numpy as np
 import onnxruntime as ort
 
 from .admission import Admitted, Refusal, admit, needs_of
+from .admission.arithmetic import FLOAT_PRODUCTS, UNFUSED
 from .admission.rules import BFLOAT16_REMEDY, STANDARD_REMEDY
 from .admission.weights import LOCATION
 from .bundle import ITEM_BYTES, MAX_NAME_CHARS, MAX_RANK, MAX_TENSORS
+from .onnx_writer import Array, write_model
+from .onnx_writer import node as new_node
 from .units import ModelError, Spec, UnitModel, fault_of
 
 SESSION_ENTRIES = {
-    # Without it, int8 products are wrong by up to a fifth on x86 CPUs without VNNI.
-    "session.x64quantprecision": "1",
     # On ARM, its kernels have given different results for one input from call to call.
     "mlas.disable_kleidiai": "1",
     "session.intra_op.allow_spinning": "0",
@@ -26,6 +30,13 @@ SESSION_ENTRIES = {
     "optimization.constant_folding_max_output_size_in_bytes": "1048576",
     "session.load_model_format": "ONNX",
 }
+MODE_ENTRIES = {
+    # DequantizeLinear and MatMul become MatMulNBits, which by default rounds its activations.
+    FLOAT_PRODUCTS: {"session.qdq_matmulnbits_accuracy_level": "1"},
+    UNFUSED: {"session.disable_quant_qdq": "1"},
+}
+UNSIGNED_ENTRIES = {"session.x64quantprecision": "1"}
+"""Converts int8 weights to uint8. That prevents overflow on x86, but leaves VNNI and AMX unused."""
 THREADED_ENTRIES = {
     # Waking a thread for each operator is slow, so threads spin, but only while the model runs.
     "session.intra_op.allow_spinning": "1",
@@ -46,6 +57,7 @@ _NEW_OPSET = re.compile(
     r"Opset (\d+) is under development.*?support for domain (\S*) is till opset (\d+)", re.S
 )
 _NO_KERNEL = "Could not find an implementation for"
+_CONVERTED_TWICE = "Attempt to replace the existing tensor"
 _NO_OPERATOR = re.compile(
     r"No Op registered for .{1,100}|\S{1,100} is not a registered function/op"
 )
@@ -55,7 +67,7 @@ _QUOTED_CHARS = 600
 
 
 def session_options(full_optimization: bool = False, threads: int = 1) -> ort.SessionOptions:
-    """The options that every volunteer uses: results depend on them."""
+    """The options that every volunteer uses for every model: results depend on them."""
     options = ort.SessionOptions()
     level = ort.GraphOptimizationLevel
     options.graph_optimization_level = (
@@ -82,11 +94,56 @@ def _use_weights(options: ort.SessionOptions, weights: memoryview, prepack: bool
         options.add_session_config_entry("session.disable_prepacking", "1")
 
 
-def open_session(model: bytes, options: ort.SessionOptions | None = None) -> ort.InferenceSession:
-    """A session on the CPU; whatever onnxruntime raises comes through."""
+@cache
+def products_overflow() -> bool:
+    """Test whether this processor's kernels for uint8 times int8 add pairs in 16 bits."""
+    width, step = 64, 2**14
+    row, matrix = np.full((1, width), 255, np.uint8), np.full((width, width), 127, np.int8)
+    rows = row.repeat(width, 0)
+    image = rows.reshape(1, width, 8, 8)
+    feeds: dict[str, Array] = {"row": row, "rows": rows, "image": image, "given": matrix}
+    constants: dict[str, Array] = {
+        "packed": matrix, "kernel": matrix[..., None, None], "one": np.array(1, np.float32),
+        "step": np.array(step, np.float32), "u": np.array(0, np.uint8), "s": np.array(0, np.int8),
+    }  # fmt: skip
+    # Vectors, matrices and convolutions each have kernels of their own.
+    nodes = [
+        new_node("MatMulInteger", "row given", "a"),
+        new_node("MatMulInteger", "rows packed", "b"),
+        new_node("QLinearConv", "image one u kernel one s step u", "c"),
+    ]
+    model = write_model(nodes, feeds, {"a": "int32", "b": "int32", "c": "uint8"}, constants)
+    a, b, c = open_session(model, entries={}).run(None, feeds)
+    total = width * 255 * 127
+    return bool((a != total).any() or (b != total).any() or (c != round(total / step)).any())
+
+
+def entries_of(admitted: Admitted) -> dict[str, str]:
+    """Return the session entries that depend on the model."""
+    when = admitted.conversion
+    converts = when == "always" or (when == "on overflow" and products_overflow())
+    return MODE_ENTRIES.get(admitted.mode, {}) | (UNSIGNED_ENTRIES if converts else {})
+
+
+def open_session(
+    model: bytes,
+    options: ort.SessionOptions | None = None,
+    entries: Mapping[str, str] | None = None,
+) -> ort.InferenceSession:
+    """Open a session on the CPU; whatever onnxruntime raises comes through.
+
+    ``entries`` are added to ``options``. By default they are a volunteer's for this model.
+    """
+    options = options or session_options()
+    if entries is None:
+        entries = UNSIGNED_ENTRIES
+        with suppress(Refusal):
+            entries = entries_of(admit(model, contrib_ops=True))
+    for name, value in entries.items():
+        options.add_session_config_entry(name, value)
     session = ort.InferenceSession(
         model,
-        options or session_options(),
+        options,
         providers=["CPUExecutionProvider"],
         enable_fallback=0,
     )
@@ -160,7 +217,7 @@ def _admitted_session(
     if weights:
         _use_weights(options, weights, admitted.packs)
     try:
-        return admitted, open_session(model, options)
+        return admitted, open_session(model, options, entries_of(admitted))
     except Exception as error:
         explained = _explain(str(error))
         if explained:
@@ -184,6 +241,11 @@ def _explain(error: str) -> str:
     if found := _NO_OPERATOR.search(error):
         return f"{found[0]} in {runtime}. {STANDARD_REMEDY}"
     reason = error.split(" : ", 3)[-1].strip().rstrip(".")[:_QUOTED_CHARS]
+    if _CONVERTED_TWICE in error:
+        return (
+            f"{runtime} cannot load it on this processor, probably because operators share int8 "
+            "weights or zero points. Quantise its weights to uint8."
+        )
     if "bfloat16" in error:
         return f"{reason}. {BFLOAT16_REMEDY}"
     if _NO_KERNEL in error:

@@ -20,10 +20,16 @@ from p2pfleet.jobs.submit.generation.decoder import FEW_LOGITS_ENTRY, store_deco
 from p2pfleet.jobs.submit.generation.long_texts import CONFIG_FILES, repaired, short_tokens
 from p2pfleet.jobs.submit.generation.memory import in_place_layout, with_one_cache
 from p2pfleet.jobs.submit.generation.packing import with_masks
+from p2pfleet.jobs.submit.model.as_written import as_written
 from p2pfleet.jobs.submit.request import SubmitRequest
 from p2pfleet.ports.bulk import Packs
 
 Pin = Callable[[list[Cid]], None]
+
+_AS_WRITTEN = (
+    "the model's quantised weights are multiplied as its file says. Releases up to 0.5.0 may "
+    "compute it otherwise, so their results are not reused, and their volunteers may skip the job"
+)
 
 
 class JobModel:
@@ -140,6 +146,8 @@ def read_job_model(
             onnx_paths(path),
             usable=lambda found: bool(found[1]) and are_stored(blob.cid for blob in found[1]),
         )
+        if (corrected := as_written(data)) is not data:
+            data, notes = corrected, (*notes, _AS_WRITTEN)
         unrepaired = None
         if generates:
             changed, length = repaired(data, path)

@@ -107,6 +107,7 @@ def test_a_volunteer_offers_its_limits_and_what_it_accepts() -> None:
         "batches",
         "drafts",
         "few_logits",
+        "float_products",
         "full_optimization",
         "generation",
         "in_place",
@@ -116,6 +117,7 @@ def test_a_volunteer_offers_its_limits_and_what_it_accepts() -> None:
         "masks_2",
         "prompt_batches",
         "states",
+        "unfused",
         "unit_decoding",
         "weights",
     )
@@ -126,7 +128,8 @@ def test_an_offer_to_a_release_names_only_the_15_needs_of_version_1_6(minor: int
     accepts = (*accepted_needs(True, bytes(32)), "a later need")
     offered = answer(volunteer(minor, accepts=accepts)).accepts
     assert len(offered) == 15
-    assert set(accepts) - set(offered) == {"a later need", "in_place", "state_ops", "states"}
+    later = {"a later need", "float_products", "in_place", "state_ops", "states", "unfused"}
+    assert set(accepts) - set(offered) == later
     assert answer(volunteer(accepts=accepts)).accepts == accepts
 
 

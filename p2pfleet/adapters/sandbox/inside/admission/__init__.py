@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from .arithmetic import FLOAT_PRODUCTS, UNFUSED, Conversion, conversion_of, declared_mode
 from .contrib import REVIEWED, STATE_OPERATORS
 from .onnx_graph import Reader
 from .protobuf import BadMessage, Buffer, Wire
@@ -46,6 +47,11 @@ class Admitted(NamedTuple):
     packed_bytes: int = 0
     """About how large that copy is; at most the size of the weights."""
 
+    mode: str = ""
+    """How its metadata asks onnxruntime to treat DequantizeLinear."""
+
+    conversion: Conversion = "always"
+
 
 def admit(
     model: Buffer, *, contrib_ops: bool | None, weights_bytes: int = 0, prepack: bool = False
@@ -75,11 +81,13 @@ def admit(
             bind_weights(wire, onnx_model.graph, weights_bytes)
         walk = Walk(wire, onnx_model, contrib_ops=contrib_ops)
         walk.run()
+        mode, conversion = declared_mode(onnx_model), conversion_of(wire, onnx_model)
     except BadMessage as error:
         raise Refusal(AN_ONNX_MODEL, "it", str(error)) from None
     graph = onnx_model.graph
     constants = {tensor.name for tensor in graph.initializers}
-    packs = bool(weights_bytes) and (prepack or "MatMulNBits" in walk.contrib_used)
+    has_n_bits = "MatMulNBits" in walk.contrib_used or mode == FLOAT_PRODUCTS
+    packs = bool(weights_bytes) and (prepack or has_n_bits)
     return Admitted(
         frozenset(
             value.name.decode()
@@ -90,6 +98,8 @@ def admit(
         quantises(onnx_model),
         packs,
         min(weights_bytes, packed_bytes(wire, graph, _PRODUCTS)) if packs else 0,
+        mode,
+        conversion,
     )
 
 
@@ -98,7 +108,9 @@ def needs_of(admitted: Admitted, tensors: int) -> tuple[str, ...]:
     needed = {
         "all_contrib_ops": not admitted.contrib_used <= REVIEWED,
         "contrib_ops": bool(admitted.contrib_used),
+        FLOAT_PRODUCTS: admitted.mode == FLOAT_PRODUCTS,
         "many_tensors": tensors > _RELEASED_MAX_TENSORS,
         "state_ops": bool(admitted.contrib_used & STATE_OPERATORS),
+        UNFUSED: admitted.mode == UNFUSED,
     }
     return tuple(name for name in needed if needed[name])

@@ -148,6 +148,7 @@ class OnnxModel:
     functions: list[Function]
     metadata: list[bytes]
     trained: bool
+    opset: int = 0
 
 
 class Reader:
@@ -171,7 +172,9 @@ class Reader:
                     raise BadMessage("it has two graphs")
                 graph = (a, b)
             elif key == 66:
-                model.imports.append(self._import(a, b))
+                domain, version = self._import(a, b)
+                model.imports.append(domain)
+                model.opset = model.opset if domain else version
             elif key == 114:
                 model.metadata.append(self._key_of(a, b))
             elif key == 162:
@@ -341,7 +344,7 @@ class Reader:
             elif key == 58:
                 body.nodes.append(self._node(a, b, len(body.nodes), 0))
             elif key == 74:
-                imports.append(self._import(a, b))
+                imports.append(self._import(a, b)[0])
             elif key == 90:
                 defaults.append(self._attribute(a, b, 0))
             elif key not in (50, 66, 98, 114):
@@ -361,17 +364,17 @@ class Reader:
                 raise unknown(key, "an input or output")
         return Value(name or b"", read_type(self._wire, *type_) if type_ else None)
 
-    def _import(self, start: int, stop: int) -> str:
+    def _import(self, start: int, stop: int) -> tuple[str, int]:
         domain: str | None = None
-        versions = 0
+        version: int | None = None
         for key, a, b in self._wire.fields(start, stop):
             if key == 10 and domain is None:
                 domain = self._text(a, b, "an imported domain")
-            elif key == 16 and not versions:
-                versions = 1
+            elif key == 16 and version is None:
+                version = a
             else:
                 raise unknown(key, "an import")
-        return normal(domain or "")
+        return normal(domain or ""), version or 0
 
     def _key_of(self, start: int, stop: int) -> bytes:
         name: bytes | None = None

@@ -16,10 +16,10 @@ from .onnx_tensor import Tensor
 from .scope import Scope, Site
 
 UINT8, INT8 = 2, 3
-_MAX_HOPS = 64
+MAX_HOPS = 64
 
 # Operator -> where its two sides stand, and where what tells their types besides (zero points).
-_SIDES: dict[str, tuple[tuple[int, int], tuple[int, int]]] = {
+SIDES: dict[str, tuple[tuple[int, int], tuple[int, int]]] = {
     "MatMulInteger": ((0, 2), (1, 3)),
     "QLinearMatMul": ((0, 2), (3, 5)),
     "QLinearConv": ((0, 2), (3, 5)),
@@ -28,15 +28,15 @@ _SIDES: dict[str, tuple[tuple[int, int], tuple[int, int]]] = {
     "QAttention": ((0, 6), (1, 7)),
 }
 # These make uint8 of a floating input themselves. -> (a weight, its zero point), ...
-_DYNAMIC: dict[str, tuple[tuple[int, int], ...]] = {
+DYNAMIC: dict[str, tuple[tuple[int, int], ...]] = {
     "DynamicQuantizeMatMul": ((1, 3),),
     "DynamicQuantizeLSTM": ((1, 9), (2, 11)),
 }
 _FLOATING = frozenset(("MatMul", "Gemm", "Conv", "FusedMatMul", "FusedGemm", "FusedConv"))
-PRODUCTS = frozenset((*_SIDES, *_DYNAMIC, *_FLOATING, "ConvInteger"))
+PRODUCTS = frozenset((*SIDES, *DYNAMIC, *_FLOATING, "ConvInteger"))
 
 # What hands the type of its first input on, and what onnxruntime moves a DequantizeLinear across.
-_HANDING_ON = frozenset((
+HANDING_ON = frozenset((
     "Identity", "Reshape", "Transpose", "Squeeze", "Unsqueeze", "Flatten", "Slice", "Gather",
     "Split", "Concat", "Expand", "Tile", "Pad", "MaxPool", "GatherElements", "GatherND",
     "DepthToSpace", "SpaceToDepth", "Dropout", "Relu", "Clip", "Min", "Max",
@@ -51,19 +51,19 @@ def overflows(site: Site) -> str:
     node = site.node
     if node.op in _FLOATING:
         return _dequantised_product(site)
-    if node.op in _DYNAMIC:
+    if node.op in DYNAMIC:
         if any(
-            _may_be(INT8, site, weight, zero) and not _constant(site, weight)
-            for weight, zero in _DYNAMIC[node.op]
+            may_be(INT8, site, weight, zero) and not _constant(site, weight)
+            for weight, zero in DYNAMIC[node.op]
         ):
             return _NOT_CONSTANT
         return ""
     if node.op == "ConvInteger":
-        if _may_be(INT8, site, 0, 2) and _may_be(UINT8, site, 1, 3):
+        if may_be(INT8, site, 0, 2) and may_be(UINT8, site, 1, 3):
             return "it multiplies int8 by weights of uint8, which differs between CPUs"
         return ""
-    left, right = _SIDES[node.op]
-    if _may_be(UINT8, site, *left) and _may_be(INT8, site, *right):
+    left, right = SIDES[node.op]
+    if may_be(UINT8, site, *left) and may_be(INT8, site, *right):
         return "" if _constant(site, right[0]) else _NOT_CONSTANT
     return ""
 
@@ -78,7 +78,7 @@ def _constant(site: Site, index: int) -> bool:
     return site.scope.constant_here(site.input(index))
 
 
-def _may_be(dtype: int, site: Site, index: int, zero: int) -> bool:
+def may_be(dtype: int, site: Site, index: int, zero: int) -> bool:
     """Whether an input may be of ``dtype``, by itself or by its zero point; unknown may be."""
     found = _element_type(site.scope, site.input(index))
     if found is None and site.input(zero):
@@ -97,19 +97,19 @@ def _dequantised_product(site: Site) -> str:
 
 
 def _dequantises(site: Site, dtype: int) -> bool:
-    return _may_be(dtype, site, 0, 2)
+    return may_be(dtype, site, 0, 2)
 
 
 def _dequantised(scope: Scope, name: bytes) -> Site | None:
     """The DequantizeLinear of the same graph that ``name`` comes from, if it comes from one."""
-    for _ in range(_MAX_HOPS):
+    for _ in range(MAX_HOPS):
         found = scope.maker(name)
         if found is None or found[0] is not scope or not isinstance(found[1], Node):
             return None
         site = scope.site(found[1])
         if found[1].op == "DequantizeLinear":
             return site
-        if found[1].op not in _HANDING_ON or normal(found[1].domain):
+        if found[1].op not in HANDING_ON or normal(found[1].domain):
             return None
         name = site.input(0)
     return None
@@ -117,7 +117,7 @@ def _dequantised(scope: Scope, name: bytes) -> Site | None:
 
 def _element_type(scope: Scope, name: bytes) -> int | None:
     """The type of a value, if it can be told; as ONNX numbers them."""
-    for _ in range(_MAX_HOPS):
+    for _ in range(MAX_HOPS):
         found = scope.maker(name)
         if found is None:
             return None
@@ -151,7 +151,7 @@ def _told(scope: Scope, node: Node, name: bytes) -> int | bytes | None:
     if node.op in ("Constant", "ConstantOfShape"):
         given = node.attributes.get(b"value")
         return given.tensors[0].dtype if given is not None and given.tensors else None
-    if node.op in _HANDING_ON:
+    if node.op in HANDING_ON:
         return site.input(0)
     if node.op in _LIKE_INPUT:
         return site.input(_LIKE_INPUT[node.op])

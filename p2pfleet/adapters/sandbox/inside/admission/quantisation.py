@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from .onnx_graph import Graph, Node, OnnxModel
 
-# DequantizeLinear is absent on purpose: alone it only unpacks weights, equally on every CPU.
+# DequantizeLinear is absent on purpose: alone it only unpacks weights (see ``arithmetic``).
 _OPERATORS = frozenset((
     "QuantizeLinear", "MatMulInteger", "MatMulIntegerToFloat", "ConvInteger", "QGemm", "QAttention",
     "QEmbedLayerNormalization",

@@ -13,11 +13,12 @@ import os
 import re
 import sys
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import numpy as np
 
-from ..model import open_session
+from ..model import UNSIGNED_ENTRIES, open_session
 from ..onnx_writer import Array
 from .models import probes
 
@@ -31,9 +32,11 @@ WITHOUT_KLEIDIAI = b" without KleidiAI"
 models even on processors where it changes none of the suite."""
 
 OpenSession = Callable[[bytes], Any]
+_OPEN: OpenSession = partial(open_session, entries=UNSIGNED_ENTRIES)
+"""The suite runs as in every release, so that an upgrade keeps a machine's class."""
 
 
-def numeric_class(open_session: OpenSession = open_session) -> bytes:
+def numeric_class(open_session: OpenSession = _OPEN) -> bytes:
     """SHA-256 over name, dtype, shape and little-endian bytes of every output of the suite.
 
     The same in every run and process of one machine with one version of onnxruntime. All NaNs count
@@ -49,7 +52,7 @@ def numeric_class(open_session: OpenSession = open_session) -> bytes:
     return digest.digest()
 
 
-def probe_results(open_session: OpenSession = open_session) -> Iterator[tuple[str, Array]]:
+def probe_results(open_session: OpenSession = _OPEN) -> Iterator[tuple[str, Array]]:
     """Every output of the suite in its order, named ``probe/output``."""
     for probe in probes():
         session = open_session(probe.model)

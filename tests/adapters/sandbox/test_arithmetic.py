@@ -1,0 +1,128 @@
+"""A quantised model computes what its file says, and others compute as in the releases."""
+
+from __future__ import annotations
+
+from itertools import product
+
+import numpy as np
+import onnx
+import onnxruntime as ort
+import pytest
+from onnx.reference import ReferenceEvaluator
+
+from p2pfleet.adapters.sandbox.inside import model as loading
+from p2pfleet.adapters.sandbox.inside.admission import admit
+from p2pfleet.adapters.sandbox.inside.model import Model, entries_of, open_session, session_options
+from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.model.ids import sha256
+from p2pfleet.core.wire.weights_range import trailer
+from p2pfleet.jobs.convert import quantiser
+from p2pfleet.jobs.submit.local_model import LocalModel
+from p2pfleet.jobs.submit.model.as_written import as_written, needs_changes
+from p2pfleet.jobs.tasks.row_keys import RULES, ModelKey
+from tests.jobs.convert.test_precision import tied
+
+from . import quantised_models as models
+from .quantised_models import X, forms, integer_forms, unoptimised
+
+RELEASED = {"session.x64quantprecision": "1"}
+
+
+def check(model: bytes, wanted, name: str = "", **options) -> None:
+    found = LocalModel(model, **options).run({"x": X})["y"]
+    assert np.abs(found - wanted).max() <= 1e-5 * np.abs(wanted).max(), name
+
+
+@pytest.mark.parametrize("scales", ["tensor", "rows", "columns", "blocks"])
+@pytest.mark.parametrize("dtype", models.RANGES)
+def test_every_form_computes_what_its_operators_define(dtype, scales):
+    for zero in (True, False):
+        for name, model in forms(dtype, scales, zero).items():
+            check(model, unoptimised(model), f"{name}, zero point: {zero}")
+
+
+@pytest.mark.parametrize("full", [False, True])
+def test_int8_without_a_zero_point_agrees_with_onnx_itself(full):
+    model = forms("int8", "columns", False)["MatMul"]
+    check(model, ReferenceEvaluator(model).run(None, {"x": X})[0], full_optimization=full)
+
+
+def test_float_weights_between_rounded_activations_stay_floats():
+    check(models.float_weights(), unoptimised(models.float_weights()))
+
+
+@pytest.mark.parametrize("name", integer_forms())
+def test_operators_on_int8_weights_load_and_do_not_overflow(name):
+    check(integer_forms()[name], unoptimised(integer_forms("uint8")[name]))
+    if name != "dynamic":  # it makes uint8 itself
+        signed = integer_forms(activations="signed")[name]
+        check(signed, unoptimised(signed))
+
+
+def test_an_overflow_that_cannot_be_prevented_is_refused():
+    graph = onnx.load_from_string(integer_forms()["QLinearMatMul"]).graph
+    graph.node[-1].output[0] = "inner"
+    with pytest.raises(P2pfleetError, match="QLinearMatMul"):
+        as_written(models.model(models.branch(graph.node, graph.initializer), []))
+
+
+def test_the_model_of_a_released_publisher_is_computed_as_in_that_release():
+    for name in ("MatMul", "partly rounded", "rounded", "rounded to int8", "rounded Conv"):
+        model = forms("int8", "tensor")[name]
+        now, then = Model(model.__bytes__), open_session(model, entries=RELEASED)
+        assert now.needs == ()
+        np.testing.assert_array_equal(now.session.run(None, {"x": X}), then.run(None, {"x": X}))
+
+
+def test_only_affected_models_get_a_need_and_other_keys(tmp_path):
+    every, path = forms() | integer_forms(), tmp_path / "model.onnx"
+    needs = {"MatMul": ("float_products",), "partly rounded": ("unfused",), "QLinearMatMul": ()}
+    for name in (*needs, "Conv", "transB", "rounded", "rounded twice", "MatMulInteger"):
+        path.write_bytes(model := every[name])
+        changed, released = as_written(model), sha256(b"%d " % RULES + sha256(model)).hex()
+        assert (changed != model) == (ModelKey(path).digest != released) == (name in needs), name
+        assert Model(changed.__bytes__).needs == needs.get(name, ())
+        assert as_written(changed) == changed
+
+
+@pytest.mark.parametrize("precision", ["int8", "int4"])
+def test_converted_models_are_not_affected(tmp_path, precision):
+    model, _ = tied(np.ones((400, 64), "f4"), layers=2)
+    quantiser.write_model(model, {}, quantiser.Rounding(precision), tmp_path)
+    assert b"DequantizeLinear" in (tmp_path / "model.onnx").read_bytes()
+    assert not needs_changes(tmp_path / "model.onnx")
+
+
+def test_a_marked_model_keeps_the_range_of_its_weights():
+    model, last = forms()["MatMul"], trailer(bytes(32), 1, 2)
+    assert as_written(model + last) == as_written(model) + last
+
+
+@pytest.mark.parametrize("length", [0, 1, 200])
+def test_a_malformed_model_is_left_to_the_sandbox(tmp_path, length):
+    (path := tmp_path / "model.onnx").write_bytes(cut := forms()["MatMul"][:length])
+    assert as_written(cut) == cut
+    assert not needs_changes(path)
+
+
+@pytest.mark.parametrize("dtype", ["int4", "int8"])
+def test_weights_are_not_expanded_at_load(tmp_path, dtype):
+    options, model = session_options(), as_written(forms(dtype, "blocks")["MatMul"])
+    options.optimized_model_filepath = str(tmp_path / "loaded.onnx")
+    open_session(model, options)
+    assert (tmp_path / "loaded.onnx").stat().st_size < 1.5 * len(model)
+
+
+def test_the_probe_agrees_with_an_unconverted_product():
+    signed, unsigned = (integer_forms(one)["MatMulInteger"] for one in ("int8", "uint8"))
+    (found,) = ort.InferenceSession(signed).run(None, {"x": X})
+    assert loading.products_overflow() == (found != unoptimised(unsigned)).any()
+
+
+def test_int8_stays_int8_where_it_cannot_overflow_and_results_stay_the_same(monkeypatch):
+    every = forms() | integer_forms()
+    free = "MatMulInteger", "dynamic", "QLinearConv", "rounded", "rounded twice"
+    for overflows, name in product((True, False), (*free, "rounded to int8", "MatMul")):
+        monkeypatch.setattr(loading, "products_overflow", overflows.__bool__)
+        entries = entries_of(admit(every[name], contrib_ops=None))
+        assert entries == ({} if name in free and not overflows else RELEASED), name

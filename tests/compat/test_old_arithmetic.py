@@ -1,0 +1,123 @@
+"""Quantised weights beside release 0.5.0, which let their products round the activations."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import onnx
+import pytest
+from onnx.helper import make_node as node
+
+from p2pfleet.adapters.control import client as control
+from tests.adapters.sandbox.quantised_models import WIDTH, forms, tensors, unoptimised
+from tests.compat.interrupted import environment
+from tests.compat.stored_tasks import EMBED, OUTPUT, TEXTS, read_rows, run, write_embedder
+from tests.compat.test_old_volunteers import net, released_volunteer  # noqa: F401
+from tests.e2e.local import finished, wait_until
+from tests.jobs.tasks.tiny import tokens_of, unit
+from tests.masked_cpus.package import build
+
+pytestmark = [
+    pytest.mark.e2e,
+    pytest.mark.long,
+    pytest.mark.parametrize("old", ["0.5.0"], indirect=True),
+    pytest.mark.filterwarnings("ignore:model has no modules"),
+]
+
+UNITS = 12
+ROWS = np.random.default_rng(4).standard_normal((UNITS, WIDTH), np.float32)
+TERMS = {"split": "0:1", "quorum": 2, "audit": 1.0}
+
+
+@pytest.fixture(autouse=True)
+def in_a_folder(tmp_path, monkeypatch):
+    more = "job", "jobs", "submit", "reputation"
+    monkeypatch.setattr(control, "STABLE_METHODS", (*control.STABLE_METHODS, *more))
+    monkeypatch.chdir(tmp_path)
+    for name, value in environment(tmp_path).items():
+        monkeypatch.setenv(name, value)
+
+
+def files(form: str) -> tuple[Path, list[Path]]:
+    (model := Path(f"{form}.onnx").absolute()).write_bytes(forms()[form])
+    np.savez(rows := Path("rows.npz").absolute(), x=ROWS)
+    return model, [rows]
+
+
+def records(client) -> dict[str, tuple[bool, int]]:
+    return {r["peer"]: (r["agreed"] > 0, r["contradicted"]) for r in client.call("reputation")}
+
+
+def error_of(client, job: str) -> float:
+    """Return how far the results of a job with the form MatMul are from the right ones."""
+    assert finished(client, job)["settled"] == UNITS
+    client.call("results", job=job, output=str(folder := Path(job).absolute()))
+    found = np.concatenate([np.load(one)["y"] for one in sorted(folder.glob("outputs/*.npz"))])
+    wanted = unoptimised(forms()["MatMul"], x=ROWS)
+    return np.abs(found - wanted).max() / np.abs(wanted).max()
+
+
+def test_two_classes_agree_and_a_release_takes_only_unaffected_jobs(net, old, tmp_path):  # noqa: F811
+    owner, released, current = net.owner.client, released_volunteer(net, old), net.volunteer()
+    assert finished(owner, net.submit(*files("transB"), **TERMS))["settled"] == UNITS
+    assert released.status()["executed"] == UNITS
+
+    paths = os.pathsep.join(map(str, (build("avx", tmp_path / "avx"), Path(__file__).parents[2])))
+    other = released_volunteer(net, paths)
+    classes = [one.status()["sandbox"]["numeric_class"] for one in (released, current, other)]
+    assert classes[0] == classes[1] != classes[2]
+    assert error_of(owner, net.submit(*files("MatMul"), **TERMS)) < 1e-5
+    assert [one.status()["executed"] for one in net.volunteers] == [UNITS, 2 * UNITS, UNITS]
+    assert records(owner) == {one.peer: (True, 0) for one in net.volunteers}
+
+
+def test_a_released_job_keeps_its_arithmetic_also_after_an_upgrade(net, old):  # noqa: F811
+    publisher = released_volunteer(net, old, roles=["publisher"])
+    client, both = publisher.client, (released_volunteer(net, old), net.volunteer())
+    job = net.submit(*files("MatMul"), publisher.node, **TERMS)
+    wait_until("the job is done", lambda: client.call("job", job=job)["settled"] == UNITS)
+    assert records(client) == {one.peer: (True, 0) for one in both}
+
+    for one in both:
+        one.node.stop()
+    begun = net.submit(*files("MatMul"), publisher.node, name="begun", **TERMS)
+    publisher.node.stop()
+    del publisher.node._arguments[:2]  # the release's import path
+    publisher.node.start()
+    anew = net.submit(*files("MatMul"), publisher.node, name="begun", **TERMS)
+    assert anew != begun
+    for one in both:
+        one.node._arguments += ["--bootstrap", client.call("status")["addresses"][0]]
+        one.node.start()
+    assert error_of(client, begun) > 1e-3
+    assert both[0].status()["executed"] == UNITS
+    assert records(client) == {one.peer: (True, 0) for one in both}
+
+
+@pytest.mark.parametrize(("axis", "reused"), [(0, len(TEXTS)), (1, 0)])
+def test_only_the_rows_that_a_release_has_rounded_are_computed_again(old, axis, reused):
+    write_embedder()
+    (path,) = Path("model").rglob("*.onnx")
+    model, scales = onnx.load(path), np.full(4, 0.01, np.float32)
+    codes = np.random.default_rng(5).integers(0, 256, (4, 4)).astype(np.uint8)
+    model.graph.node[1].CopyFrom(node("DequantizeLinear", ["codes", "scales"], ["w"], axis=axis))
+    model.graph.node.append(node("MatMul", ["embedding", "w"], ["last_hidden_state"]))
+    model.graph.initializer.extend(tensors(codes=codes, scales=scales))
+    onnx.save(model, path)
+    wanted = np.array([unit(tokens_of(text).mean(0) @ codes) for text in TEXTS])
+
+    def is_right() -> bool:
+        return np.abs([row["embedding"] for row in read_rows()] - wanted).max() < 1e-5
+
+    line = f"{EMBED} {OUTPUT} --local"
+    command = [sys.executable, "-m", "p2pfleet", *line.split()]
+    subprocess.run(command, env=os.environ | {"PYTHONPATH": str(old)}, check=True)
+    assert is_right() == bool(reused)
+    done = run(line)
+    assert (done["reused"], is_right()) == (reused, True)
+    assert ("results are not reused" in str(done)) != bool(reused)
+    assert run(line)["reused"] == len(TEXTS)
