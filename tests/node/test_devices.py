@@ -201,7 +201,8 @@ async def test_tabs_alone_complete_a_job_though_one_closes_and_the_node_pauses(t
         status = await volunteer.call("status")
         assert "none is ready" in status["reason"]
         assert status["sandbox"]["backend"]["name"] == "browser"
-        assert status["accepts"] == ["batches", "contrib_ops", "full_optimization", "many_tensors"]
+        released = "batches", "contrib_ops", "full_optimization", "many_tensors"
+        assert status["accepts"] == sorted((*released, "float_products", "unfused"))
         theirs = (await publisher.call("status"))["sandbox"]["numeric_class"]
         assert status["sandbox"]["numeric_class"] != theirs
 

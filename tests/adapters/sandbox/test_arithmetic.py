@@ -10,11 +10,13 @@ import onnxruntime as ort
 import pytest
 from onnx.reference import ReferenceEvaluator
 
+from p2pfleet import Client, Job
+from p2pfleet.adapters.models import reading, resolve_model, store_model
 from p2pfleet.adapters.sandbox.inside import model as loading
 from p2pfleet.adapters.sandbox.inside.admission import admit
 from p2pfleet.adapters.sandbox.inside.model import Model, entries_of, open_session, session_options
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.core.model.ids import sha256
+from p2pfleet.core.model.ids import cid_of, sha256
 from p2pfleet.core.wire.weights_range import trailer
 from p2pfleet.jobs.convert import quantiser
 from p2pfleet.jobs.submit.local_model import LocalModel
@@ -120,9 +122,52 @@ def test_the_probe_agrees_with_an_unconverted_product():
 
 
 def test_int8_stays_int8_where_it_cannot_overflow_and_results_stay_the_same(monkeypatch):
-    every = forms() | integer_forms()
+    every = forms() | integer_forms() | {"no zero": forms("int8", "tensor", False)["rounded Gemm"]}
+    fixed = "rounded to int8", "MatMul", "no zero", "shared zero"
     free = "MatMulInteger", "dynamic", "QLinearConv", "rounded", "rounded twice"
-    for overflows, name in product((True, False), (*free, "rounded to int8", "MatMul")):
+    for overflows, name in product((True, False), free + fixed):
         monkeypatch.setattr(loading, "products_overflow", overflows.__bool__)
         entries = entries_of(admit(every[name], contrib_ops=None))
         assert entries == ({} if name in free and not overflows else RELEASED), name
+
+
+@pytest.mark.parametrize("name", ["MatMul", "partly rounded", "shared weights"])
+def test_separate_weights_are_computed_alike(tmp_path, monkeypatch, name):
+    monkeypatch.setattr(reading, "MAX_FOLDED_BYTES", 0)
+    model, path = (forms() | integer_forms())[name], tmp_path / "model.onnx"
+    onnx.save(onnx.load_from_string(model), path, save_as_external_data=True)
+    blobs = []
+    graph, _, _ = store_model(path, lambda blob: blobs.append(blob) or cid_of(blob))
+    (weights,) = blobs
+    loaded = Model(as_written(graph).__bytes__, weights=memoryview(weights))
+    check(model, loaded.session.run(None, {"x": X})[0])
+
+
+@pytest.mark.long
+def test_a_weight_only_minilm_agrees_with_float32_on_volunteers(tmp_path):
+    from onnxruntime.capi._pybind_state import quantize_qdq_matmul_4bits
+
+    source = onnx.load(resolve_model("hf:Xenova/all-MiniLM-L6-v2").onnx)
+    whole = onnx.version_converter.convert_version(source, 21)
+    matrices = {one.input[1] for one in whole.graph.node if one.op_type == "MatMul"}
+    for tensor in [one for one in whole.graph.initializer if one.name in matrices]:
+        name, (rows, columns), floats = tensor.name, tensor.dims, onnx.numpy_helper.to_array(tensor)
+        codes, zeros = np.zeros(floats.size // 2, np.uint8), np.zeros(floats.size // 64, np.uint8)
+        scales = np.zeros((rows // 32, columns), np.float32)
+        quantize_qdq_matmul_4bits(codes, floats, scales, zeros, 32, columns, rows, True)
+        tensor.name, tensor.data_type, tensor.raw_data = f"{name}_q", tensor.INT4, codes.tobytes()
+        whole.graph.initializer.extend(models.tensors(**{f"{name}_s": scales}))
+        parts = [tensor.name, f"{name}_s"]
+        whole.graph.node.insert(
+            0, models.node("DequantizeLinear", parts, [name], axis=0, block_size=32)
+        )
+    onnx.save(whole, path := tmp_path / "model.onnx")
+    ids = np.random.default_rng(0).integers(1000, 30_000, (4, 24))
+    feeds = {"input_ids": ids, "attention_mask": np.ones_like(ids), "token_type_ids": 0 * ids}
+
+    with Client.local(nodes=2) as client:
+        (result,) = client.publish(Job(path, [feeds])).results()
+
+    (found,) = result.outputs.values()
+    assert needs_changes(path)
+    np.testing.assert_allclose(found, unoptimised(path.read_bytes(), **feeds), atol=1e-4)

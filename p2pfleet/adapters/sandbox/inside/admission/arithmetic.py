@@ -132,9 +132,11 @@ class Arithmetic:
             if site.node.op in _PRODUCTS
             and _dequantiser(site, 0, hops=1)
             and (right := _dequantiser(site, 1, hops=1))
+            and right.input(2)  # the conversion adds one, and only then is a Gemm fused
         }
         signed = {id(site.node) for site in self._signed}
-        return not self.mode and signed <= fused and bool(signed or self.mixed_signs)
+        is_sound = not (self.mode or self.unconverted)
+        return is_sound and signed <= fused and bool(signed or self.mixed_signs)
 
 
 def _sites(wire: Wire, graph: Graph, outer: Scope | None) -> Iterator[Site]:
