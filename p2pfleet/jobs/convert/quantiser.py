@@ -22,8 +22,11 @@ BLOCK = 32
 """At int4, this many weights of a row share a scale and a zero point."""
 CHUNK_ROWS = 32
 """Rows that are rounded together; they fit into the processor's cache."""
-TILE_WEIGHTS = 2**20
-"""An int8 matrix becomes float32 in tiles of up to this size. Larger ones halve the speed."""
+TILE_WEIGHTS = 2**18
+"""An int8 matrix becomes float32 in tiles of about this size, which suit the L2 cache."""
+MODEL_TILES, MATRIX_TILES = 12_000, 256
+"""Tiles grow where there would be more. Volunteers limit a graph's nodes, and each tile of a tied
+output layer slows the look-up of embeddings."""
 HEAD_INPUT = "p2pfleet/head_input"
 """The value that an output layer reads if it is tiled or scaled; a prepared model slices it."""
 DATA_FILE = "model.onnx.data"
@@ -39,9 +42,11 @@ _SPLIT_OPSET = 13
 _DEQUANTISE_OPSET = 10
 _ZERO = 128
 """The zero point of 8-bit weights. They are unsigned, because WebGPU cannot gather signed bytes."""
-_SPAN_MAX, _ALIASED = 3072, 512
+_SPAN_MAX, _ALIASED = {"int4": 3072, "int8": 1408}, 512
 """Products of wider inputs overflow the L2 cache. If the width is a multiple of the second number,
 the rows of the input evict each other from the L1 cache. Either costs a third of the speed."""
+_STRIP = 32
+"""The kernel for AVX-512 computes so many columns at once."""
 _INLINE_BYTES, _ALIGNMENT, _CHUNK_BYTES = 1024, 64, 2**24
 _CONTRIB = "com.microsoft"
 _AFTER_HEAD = ("Cast", "Identity", "Div", "Mul", "Tanh")
@@ -169,9 +174,9 @@ def _unpacked(packed: Array) -> Array:
     return spread.view(np.uint8)
 
 
-def spans(width: int) -> list[slice]:
+def spans(width: int, precision: str) -> list[slice]:
     """Cut a product's inputs into ranges of a fast width, each starting at an even block."""
-    count, step = -(-width // _SPAN_MAX), 2 * BLOCK  # two zero points share a byte
+    count, step = -(-width // _SPAN_MAX[precision]), 2 * BLOCK  # two zero points share a byte
     while True:
         even = -(-width // (count * step)) * step
         for size in range(even, even + 3 * step, step):
@@ -250,6 +255,8 @@ class _Writer:
             for one in graph.initializer
             if len(one.dims) == 2 and one.data_type == TensorProto.FLOAT
         }
+        tiled = sum(one.size for one in self._matrices.values()) * (rounding.precision == "int8")
+        self._tile_weights = max(TILE_WEIGHTS, tiled // MODEL_TILES)
         for node in graph.node:
             is_swap = node.op_type == "Transpose" and _given(node).get("perm", [1, 0]) == [1, 0]
             if is_swap and node.input[0] in self._matrices:
@@ -336,21 +343,23 @@ class _Writer:
         count, width = rows.shape
         rounding = self._rounding.of_product(rows.shape, self._vocabulary)
         is_whole = count == self._vocabulary or output == self._logits or self._opset < _SPLIT_OPSET
-        ranges = [slice(0, width)] if is_whole else spans(width)
+        ranges = [slice(0, width)] if is_whole else spans(width, rounding.precision)
         if rounding.precision == "int4":
             self._multiply_int4(value, rounding.parts(rows), ranges, output)
             return
         # MatMulNBits computes with 8 bits in float32 too, but at a tenth of this speed.
         if output == self._logits:
             value = self._head_input(value)
-        terms, each = [], [tiles] if tiles else self._tiles(rows, ranges)
-        for part, own in zip(self._split(value, ranges), each, strict=True):
+        each = [tiles] if tiles else self._tiles(rows, ranges)
+        parts, columns = self._split(value, ranges), []
+        for codes in zip(*(one.codes for one in each), strict=True):
             start = len(self._nodes)
-            floats = [self._floats(name) for name in own.codes]
+            floats = list(map(self._floats, codes))
             self._early.update(node.output[0] for node in self._nodes[start:])
-            products = [self._node("MatMul", [part, tile]) for tile in floats]
-            terms.append(self._node("Concat", products, axis=-1))
-        self._node("Mul", [self._sum(terms), each[0].scales], output)
+            # These few columns are summed while they are in the cache.
+            pairs = zip(parts, floats, strict=True)
+            columns.append(self._sum([self._node("MatMul", pair) for pair in pairs]))
+        self._node("Mul", [self._node("Concat", columns, axis=-1), each[0].scales], output)
 
     def _sum(self, terms: list[str], output: str = "") -> str:
         """Add in pairs, because WebGPU has no Sum. A single term keeps its name."""
@@ -398,12 +407,12 @@ class _Writer:
     def _tiles(self, rows: Array, ranges: list[slice]) -> list[_Tiles]:
         codes, scales = Rounding("int8").parts(rows)
         found, stored = [], self._tensor(scales)
+        count, widest = codes[:, ranges[0]].shape
+        size = _STRIP * max(1, round(self._tile_weights / widest / _STRIP))
+        size = max(size, _STRIP * -(-count // (_STRIP * MATRIX_TILES)))
         for span in ranges:
-            count, width = codes[:, span].shape
-            tiles = -(-count // max(16, TILE_WEIGHTS // width // 16 * 16))
-            size = -(-count // (16 * tiles)) * 16
             names = [self._tensor(codes[at : at + size, span].T) for at in range(0, count, size)]
-            found.append(_Tiles(names, stored, width, size))
+            found.append(_Tiles(names, stored, codes[:, span].shape[1], size))
         return found
 
     def _look_up_in_tiles(self, tiles: _Tiles, tokens: str, output: str) -> None:

@@ -17,6 +17,7 @@ from click.testing import CliRunner
 from onnx import TensorProto, helper, numpy_helper
 
 from p2pfleet import Client, JobWarning, P2pfleetError
+from p2pfleet.adapters.sandbox.inside.admission.onnx_graph import MAX_NODES
 from p2pfleet.adapters.sandbox.inside.generation.names import LOGITS_FROM
 from p2pfleet.adapters.sandbox.inside.generation.sampling import sketch
 from p2pfleet.adapters.sandbox.inside.model import session_options
@@ -201,7 +202,7 @@ def test_the_loss_is_not_measured_on_the_calibration_text():
 
 
 def test_onnxruntime_holds_one_int8_tile_in_float32_at_a_time(tmp_path):
-    model, _ = tied(np.ones((4000, 640), "f4"), layers=3)
+    model, _ = tied(np.ones((700, 1024), "f4"), layers=3)
     quantiser.write_model(model, {}, quantiser.Rounding("int8"), tmp_path)
     options = session_options()
     options.enable_profiling, options.profile_file_prefix = True, str(tmp_path / "profile")
@@ -211,8 +212,17 @@ def test_onnxruntime_holds_one_int8_tile_in_float32_at_a_time(tmp_path):
     ran = [one["args"] for one in events if one["cat"] == "Node"]
     casts = [at for at, one in enumerate(ran) if one["op_name"] == "DequantizeLinear"]
     # The first three expand embeddings. A fused product would round its activations.
-    assert [ran[at + 1]["op_name"] for at in casts[3:]] == ["MatMul"] * 6
-    assert max(int(ran[at]["output_size"]) for at in casts) <= 4 * 2**20
+    assert [ran[at + 1]["op_name"] for at in casts[3:]] == ["MatMul"] * (3 + 3 * 6)
+    assert max(int(ran[at]["output_size"]) for at in casts) <= 2**20
+
+
+def test_tiles_grow_so_that_a_large_model_stays_within_the_limit_of_nodes(tmp_path, monkeypatch):
+    """The model and the limit are scaled down by 100."""
+    monkeypatch.setattr(quantiser, "TILE_WEIGHTS", 1)
+    monkeypatch.setattr(quantiser, "MODEL_TILES", quantiser.MODEL_TILES // 100)
+    model, _ = tied(np.ones((700, 1024), "f4"), layers=8)
+    quantiser.write_model(model, {}, quantiser.Rounding("int8"), tmp_path)
+    assert MAX_NODES / 200 < len(model.graph.node) < MAX_NODES / 100
 
 
 @pytest.mark.parametrize("precision", ROUNDED)
@@ -419,17 +429,18 @@ def test_generate_answers_with_drafts_and_reports_the_loss(model, precision):
     assert json.loads(Path("in-answers.jsonl").read_bytes())["answer"] == answer
 
 
-def test_products_are_cut_into_widths_that_suit_the_caches():
+@pytest.mark.parametrize(("precision", "most"), [("int4", 3200), ("int8", 1536)])
+def test_products_are_cut_into_widths_that_suit_the_caches(precision, most):
     for width in range(32, 30_000, 32):
-        sizes = [one.stop - one.start for one in quantiser.spans(width)]
+        sizes = [one.stop - one.start for one in quantiser.spans(width, precision)]
         assert sum(sizes) == width
-        assert all(size % 512 and size <= 3200 for size in sizes)
+        assert all(size % 512 and size <= most for size in sizes)
 
 
 @pytest.mark.parametrize("precision", ROUNDED)
 @pytest.mark.parametrize("width", [512, 672])
 def test_a_cut_product_has_the_same_values_and_credit(tmp_path, monkeypatch, precision, width):
-    monkeypatch.setattr(quantiser, "_SPAN_MAX", 256)
+    monkeypatch.setitem(quantiser._SPAN_MAX, precision, 256)
     model, arrays = tied(np.random.default_rng(0).normal(size=(900, width)).astype("f4"), layers=1)
     work = count(model.SerializeToString(), shapes := {"input_ids": (900,)})
     quantiser.write_model(model, {}, rounding := quantiser.Rounding(precision), tmp_path)
