@@ -37,7 +37,8 @@ PLAIN = [prompt_bundle(PROMPTS[at], length) for at, length in ((1, 2), (0, 5), (
 
 
 class Rig:
-    def __init__(self, tab, admit, blobs, log):
+    def __init__(self, tab, admit, blobs, log, sandbox):
+        self.sandbox = sandbox
         self.tab, self.admit, self.blobs, self.log = tab, admit, blobs, log
 
     async def work(self, model, options, limits=LIMITS):
@@ -46,10 +47,10 @@ class Rig:
         stored = StoredBytes(model, tuple(self.blobs[one.cid] for one in options.weights))
         return await self.admit(manifest, options, (), stored)
 
-    async def decoders(self, path, limits=LIMITS, **changes):
-        """Return the decoder at ``path`` on the GPU, and a native one."""
+    async def decoders(self, path, limits=LIMITS, masks=False, **changes):
+        """Return the decoder at ``path`` on the GPU, and a native one. Masks bring a tree."""
         model, weights, _ = store_decoder(path, self.blobs.keep)
-        model = masked.with_masks(model, masked.encoded(2))
+        model = masked.with_masks(model, masked.encoded(2)) if masks else model
         model = with_one_cache(model, weights)
         work = await self.work(model, RunOptions(decoding=SAMPLED, weights=weights), limits)
         joined = b"".join(self.blobs[one.cid] for one in weights)
@@ -67,7 +68,8 @@ async def rig(blobs, changes=None):
     ):
         page, log = await browser.start_tab(f"{there.url}#gpu=force", changes), []
         await browser.call(page.on, "console", lambda message: log.append(message.text))
-        yield Rig(await there.tabs.receive(), admission(executors.strangers, own=True), blobs, log)
+        sandbox = executors.strangers
+        yield Rig(await there.tabs.receive(), admission(sandbox, own=True), blobs, log, sandbox)
 
 
 async def together(child, inputs):
@@ -96,12 +98,13 @@ async def test_an_int4_model_with_separate_weights_gives_the_native_answers(
 ):
     monkeypatch.setattr(reading, "MAX_FOLDED_DECODER_BYTES", 0)
     async with rig(store, VERBOSE) as there:
-        child, native = await there.decoders(int4(tmp_path))
+        child, native = await there.decoders(int4(tmp_path), masks=True)
         assert len(store) > 1
         inputs = [
             *PLAIN,
             *(prompt_bundle(PROMPTS[1], mask=m) for m in (masked.JSON, masked.CHOSEN)),
         ]
+        inputs += [prompt_bundle(PROMPTS[at], 12) for at in (0, 1)]  # these leave the tree
         right = draft_of(native([PLAIN[1]])[0])
         inputs += [with_draft(PLAIN[1], one, SAMPLED.gap_ppm) for one in (right, right[:4] * 5)]
         assert same(await together(child, inputs), native(inputs))

@@ -50,5 +50,6 @@ if __name__ == "__main__":
         UnconfinedSandbox.start = UnconfinedSandbox.start_in = None
     site.SCRIPT = Path(sys.argv.pop(1))
     machine.SandboxConfig = partial(machine.SandboxConfig, nice=0, idle=False)
+    gpu_probe.WITH_TREE = (False,)  # the shaders take long to compile; test_tree.py has both
     ChildJob.advance = advance
     main()

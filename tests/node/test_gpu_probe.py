@@ -14,6 +14,7 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from p2pfleet.adapters.sandbox import open_executors
+from p2pfleet.adapters.sandbox.inside.generation.names import BIAS, POSITIONS
 from p2pfleet.adapters.sandbox.reader import ModelReader
 from p2pfleet.cli.main import cli
 from p2pfleet.config.devices import DevicesConfig
@@ -65,6 +66,16 @@ def attending(**attributes):
     return change
 
 
+def ignoring(name):
+    def change(data):
+        model = onnx.load_from_string(data)
+        for node in model.graph.node:
+            node.input[:] = ["" if one == name else one for one in node.input]
+        return model.SerializeToString()
+
+    return change
+
+
 @guarded()
 async def test_only_a_real_adapter_that_gives_the_native_values_passes(monkeypatch):
     monkeypatch.delenv(SOFTWARE_VARIABLE, raising=False)
@@ -73,6 +84,8 @@ async def test_only_a_real_adapter_that_gives_the_native_values_passes(monkeypat
             ({}, "it gave the known values"),
             ({"change": attending(local_window_size=256)}, "it computes wrongly"),
             ({"change": attending(softcap=100.0)}, "it computes wrongly"),
+            ({"change": ignoring(POSITIONS)}, "it computes wrongly"),
+            ({"change": ignoring(BIAS)}, "it computes wrongly"),
             ({"adapter": GpuAdapter("swiftshader", software=True)}, "it is a software adapter"),
             ({"adapter": GpuAdapter("", software=False)}, "the browser finds no GPU"),
         ):

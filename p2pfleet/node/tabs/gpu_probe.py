@@ -41,6 +41,8 @@ KNOWN: Final = (
     -1.502735, 0.0, -3.785877, -0.667878,
 )  # fmt: skip
 """The answers' sketches, as onnxruntime computes them on a processor."""
+WITH_TREE: Final = (False, True)
+"""The model is loaded without and with tree attention, since the two have different shaders."""
 TOLERANCE: Final = 2e-4
 """A fifth of a job's tolerance, since a real model has more layers."""
 WRONG: Final = "it computes wrongly"
@@ -68,10 +70,7 @@ async def probe(tab: Tab, sandbox: Sandbox) -> ProbeView:
         problem = "it is a software adapter, which is far slower than the processor"
     else:
         try:
-            async with _loaded(tab, sandbox, ProbeModel().data, name) as child:
-                found = await sketches(child)
-            same_size = len(found) == len(KNOWN)
-            error = float(np.abs(np.subtract(found, KNOWN)).max()) if same_size else math.inf
+            error = await _largest_error(tab, sandbox, name)
             if error <= TOLERANCE:
                 verdict = f"it gave the known values, within {error:.0e}"
                 return {"adapter": name, "passed": True, "verdict": verdict}
@@ -83,6 +82,17 @@ async def probe(tab: Tab, sandbox: Sandbox) -> ProbeView:
                 raise
             problem = f"the test did not finish: {fault.reason}"
     return {"adapter": name, "passed": False, "verdict": problem}
+
+
+async def _largest_error(tab: Tab, sandbox: Sandbox, adapter: str) -> float:
+    errors = []
+    for tree in WITH_TREE:
+        async with _loaded(tab, sandbox, ProbeModel(tree=tree).data, adapter) as child:
+            found = await sketches(child)
+        if len(found) != len(KNOWN):
+            return math.inf
+        errors.append(np.subtract(found, KNOWN))
+    return float(np.abs(errors).max())
 
 
 async def sketches(child: SandboxJob) -> Sequence[float]:

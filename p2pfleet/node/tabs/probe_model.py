@@ -9,10 +9,19 @@ import numpy as np
 from p2pfleet.adapters.models.editor import GRAPH_INPUT, GRAPH_OUTPUT, metadata
 from p2pfleet.adapters.sandbox.inside import onnx_writer as writer
 from p2pfleet.adapters.sandbox.inside.admission.protobuf import delimited, integer
-from p2pfleet.adapters.sandbox.inside.generation.names import GROUPING, PAST, PRESENT, SHARED
+from p2pfleet.adapters.sandbox.inside.generation.names import (
+    BIAS,
+    GROUPING,
+    LOGITS_AT,
+    PAST,
+    POSITIONS,
+    PRESENT,
+    SHARED,
+    TREE_TOKENS,
+)
 from p2pfleet.adapters.sandbox.inside.probe_values import floats, integers
 
-VOCABULARY, POSITIONS, BLOCK = 64, 512, 32
+VOCABULARY, CONTEXT, BLOCK = 64, 512, 32
 HEAD_SIZES: Final = (128, 64)
 """One layer has each. A GPU's attention depends on the size, and most models have one of these."""
 _FLOAT, _INT32 = 1, 6
@@ -21,14 +30,17 @@ _FLOAT, _INT32 = 1, 6
 class ProbeModel:
     """A decoder of ``width`` with the same pseudo-random weights on every machine.
 
+    With ``tree``, it computes the same function and has the inputs of tree attention.
+
     Attributes:
         data: The ONNX file.
         weights: The number of weights in its int4 products.
     """
 
-    def __init__(self, width: int = 64) -> None:
+    def __init__(self, width: int = 64, tree: bool = False) -> None:
         self._fields: list[bytes] = []
         self._width, self.weights = width, 0
+        self._tree_inputs = (POSITIONS, BIAS) if tree else ()
         for name in ("input_ids", "attention_mask"):
             self._declare(GRAPH_INPUT, name, "int64", None, None)
         self._declare(GRAPH_OUTPUT, "logits", "float32", None, None, VOCABULARY)
@@ -46,13 +58,19 @@ class ProbeModel:
         scale = self._constant(np.array(width**-0.5 / 32, np.float32))
         head = self._op("DequantizeLinear", codes, scale, self._constant(np.array(128, np.uint8)))
         head = self._op("Neg", head)  # or it would be fused into a product that rounds
-        self._fields.append(
-            writer.node_field(writer.Node("MatMul", (self._norm(x), head), ("logits",), {}))
-        )
+        x = self._norm(x)
+        if tree:  # after all weights, whose seeds count the fields
+            self._declare(GRAPH_INPUT, POSITIONS, "int64", None, None)
+            self._declare(GRAPH_INPUT, BIAS, "float32", 1, 1, None, None)
+            self._declare(GRAPH_INPUT, LOGITS_AT, "int64", None)
+            x = self._op("Gather", x, LOGITS_AT, axis=1)
+        self._fields.append(writer.node_field(writer.Node("MatMul", (x, head), ("logits",), {})))
         opsets = integer(2, writer.OPSET), delimited(1, "com.microsoft") + integer(2, 1)
         graph = writer.graph_field(b"".join(self._fields) + delimited(2, "probe"))
         imports = b"".join(delimited(8, each) for each in opsets)
         self.data = integer(1, 9) + graph + imports + metadata(GROUPING, SHARED)
+        if tree:
+            self.data += metadata(TREE_TOKENS, str(CONTEXT))
 
     def _attention(self, x: str, layer: int, size: int) -> str:
         width, heads = self._width, max(2, self._width // size)
@@ -65,10 +83,10 @@ class ProbeModel:
         # The converter packs queries, keys and values into one product where it can.
         sizes = [2 * heads] if layer else [heads, heads // 2, heads // 2]
         given = [*(self._product(x, width, count * size) for count in sizes), "", ""][:3]
-        tables = [self._constant(floats(seed, POSITIONS, size // 2)) for seed in (2, 3)]
+        tables = [self._constant(floats(seed, CONTEXT, size // 2)) for seed in (2, 3)]
         node = writer.Node(
             "com.microsoft.GroupQueryAttention",
-            (*given, *past, *self._lengths, *tables),
+            (*given, *past, *self._lengths, *tables, *self._tree_inputs),
             (f"attended{layer}", *present),
             {"num_heads": heads, "kv_num_heads": heads // 2, "do_rotary": 1, "scale": 0.25},
         )

@@ -15,15 +15,19 @@ function buffer(/** @type {number} */ number) {
 
 /** Create, copy and free buffers. */
 export function apply(/** @type {Script["operations"]} */ operations) {
-  for (const [kind, ...given] of operations) {
+  /** @type {GPUCommandEncoder | null} Consecutive copies are submitted together. */
+  let encoder = null;
+  for (const [at, [kind, ...given]] of operations.entries()) {
     if (kind === "new") {
       const size = Math.ceil(given[1] / ALIGNMENT) * ALIGNMENT;
       buffers.set(given[0], device.createBuffer({ size, usage: COPY_SRC | COPY_DST | STORAGE }));
     } else if (kind === "copy") {
       const [count, size, target, to, toStride, source, from, fromStride] = given;
-      const encoder = device.createCommandEncoder();
+      encoder ??= device.createCommandEncoder();
       for (let i = 0; i < count; i++) encoder.copyBufferToBuffer(buffer(source), from + i * fromStride, buffer(target), to + i * toStride, size);
+      if (operations[at + 1]?.[0] === "copy") continue;
       device.queue.submit([encoder.finish()]);
+      encoder = null;
     } else {
       buffer(given[0]).destroy();
       buffers.delete(given[0]);

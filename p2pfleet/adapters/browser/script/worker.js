@@ -72,7 +72,10 @@ async function decode(/** @type {Tensor[]} */ [first, ...inputs]) {
   /** @type {Script} */
   const { patches, on_cpu, operations, past, present } = JSON.parse(new TextDecoder().decode(first.data));
   if (unopened) {
-    for (const [offset, bytes] of patches) unopened.set(bytes, offset);
+    for (const [offset, bytes] of patches) {
+      if (offset === unopened.length) unopened = new Uint8Array(unopened.buffer.transfer(offset + bytes.length));
+      unopened.set(bytes, offset);
+    }
     await open(unopened, { name: "webgpu", forceCpuNodeNames: on_cpu });
     return null;
   }

@@ -22,9 +22,18 @@ class Place(NamedTuple):
 
 
 class Engine(Protocol):
-    """Runs a decoder. Of its cache's tensors the loop uses only ``shape``, ``dtype``, ``take``."""
+    """Runs a decoder. Of its cache's tensors the loop uses only ``shape``, ``dtype``, ``take``.
+
+    Attributes:
+        spare_slots: The room that a tree's cache gets beyond its need. If there is any, evicted
+            slots stay in place until the cache is full, since :meth:`compact` is expensive.
+    """
 
     layout: Layout
+    spare_slots: int
+
+    def call_limits(self, tokens: int, rows: int) -> tuple[int, int]:
+        """Lower the new tokens and the rows of logits of a call to what the engine can take."""
 
     def clock_ns(self) -> int:
         """Read the clock by which units are charged."""
@@ -40,3 +49,9 @@ class Engine(Protocol):
 
     def copy(self, target: Place, source: Place, count: int, axis: int) -> None:
         """Copy ``count`` positions, which lie along ``axis``; with axis 0, a state's whole row."""
+
+    def compact(self, tensor: Any, kept: Array, width: int) -> Any:
+        """Return a tensor of ``width`` positions that begins with those ``kept``, which ascend.
+
+        ``tensor`` has the shape ``[1, heads, positions, size]``, and may be overwritten.
+        """

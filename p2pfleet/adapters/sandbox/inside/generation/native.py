@@ -39,8 +39,13 @@ def load(model: memoryview, terms: ChildLimits, weights: memoryview | None = Non
 class NativeEngine:
     """Implements ``Engine`` with a cache of numpy arrays."""
 
+    spare_slots = 0
+
     def __init__(self, model: Model, layout: Layout) -> None:
         self.layout, self._model = layout, model
+
+    def call_limits(self, tokens: int, rows: int) -> tuple[int, int]:
+        return tokens, rows
 
     def clock_ns(self) -> int:
         return self._model.clock_ns()
@@ -80,3 +85,11 @@ class NativeEngine:
             for tensor, row, at in (target, source)
         )
         into[...] = taken
+
+    def compact(self, tensor: Array, kept: Array, width: int) -> Array:
+        if tensor.shape[2] == width:
+            target, unmoved = tensor, int((kept == np.arange(len(kept))).sum())
+        else:
+            target, unmoved = np.zeros((*tensor.shape[:2], width, tensor.shape[3]), tensor.dtype), 0
+        target[:, :, unmoved : len(kept)] = tensor.take(kept[unmoved:], 2)
+        return target

@@ -7,7 +7,7 @@ code of ``admission``, and never gets its weights.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import TypeVar
 
@@ -23,14 +23,19 @@ from .caches import new_cache
 from .decoder import Decoder, Graph
 from .layout import Array, Layout
 from .loop import Reader
-from .names import FEW_LOGITS, TREE_TOKENS
+from .names import FEW_LOGITS
 from .remote_engine import RemoteEngine
-from .remote_graph import DEFAULTS, find_patches, processor_nodes, read_metadata
+from .remote_graph import DEFAULTS, find_patches, optional_inputs, processor_nodes, read_metadata
 from .sampling import sketch
+from .tree_cache import Request, TreeCache
 
 TRIAL_TOKENS = 40
 """From 32 tokens in a call, the engine computes attention with another kernel."""
 TRIAL_LOGITS = 4
+TRIAL_BRANCHES = (12, 4, 1, 0)
+"""The tokens beside the text in each call of a tree. The engine has a kernel for each such call."""
+TRIAL_SLOTS = TRIAL_TOKENS + sum(TRIAL_BRANCHES)
+"""One too few for the root, the text and the branches, so that the last call compacts the cache."""
 TOLERANCE = 1e-3
 """That of a job's sketches."""
 COMPILING_S = 5.0
@@ -49,13 +54,15 @@ def load_remote(
         raise ModelError(*found)
     inputs, outputs = ([Spec(*one) for one in specs] for specs in found[:2])
     try:
-        metadata = dict(read_metadata(Wire(model)))
-        optional, patches = find_patches(Wire(model))
+        # Every row of logits has to cross a socket.
+        metadata = dict(read_metadata(Wire(model))) | {FEW_LOGITS: "1"}
+        optional = optional_inputs(Wire(model))
+        layout = Layout(inputs, outputs, lambda: output_shapes(model), metadata, optional)
+        if layout.tree_tokens < TRIAL_SLOTS:  # too small to be tried, or to be useful
+            layout.tree_tokens = 0
+        patches = find_patches(Wire(model), tree=bool(layout.tree_tokens))
     except BadMessage as error:
         raise ModelError("model", str(error)) from None
-    # The GPU's attention takes no positions, and every row of logits has to cross a socket.
-    metadata |= {TREE_TOKENS: "", FEW_LOGITS: "1"}
-    layout = Layout(inputs, outputs, lambda: output_shapes(model), metadata, optional)
     if any(one.empty.dtype != np.float32 for one in layout.caches):
         raise ModelError("model", "its KV cache is not in float32")
     if layout.needs_states:
@@ -75,7 +82,7 @@ def _try(engine: RemoteEngine, terms: ChildLimits) -> None:
     """Refuse a GPU whose kernels disagree on this model, or that is too slow for the job.
 
     The node's probe cannot have every shape of model. Here one pass over a text must give the same
-    logits as a step of two rows that hold different beginnings of it.
+    logits as a step of two rows that hold different beginnings of it, and as a tree.
     """
     layout, reader = engine.layout, Reader(engine, few_logits=True)
 
@@ -94,11 +101,10 @@ def _try(engine: RemoteEngine, terms: ChildLimits) -> None:
     places = (-TRIAL_LOGITS, -1) if layout.grouping else (-1,)
     logits, pass_s = _timed(engine, partial(read, text))
     stepped, step_s = _timed(engine, step)
-    for at, (row,) in zip(places, stepped, strict=True):
-        best = int(row.argmax())
-        apart = float(np.abs(sketch(row, best) - sketch(logits[at], best)).max())
-        if not (apart <= TOLERANCE and row.any()):
-            raise ModelError("model", f"the GPU computes wrongly: its logits differ by {apart:.2g}")
+    reader.clear()
+    _compare((row for (row,) in stepped), (logits[at] for at in places), "its logits")
+    if layout.tree_tokens:
+        _compare(_in_tree(engine, text), logits, "with tree attention, its logits")
     assert terms.decoding is not None
     steps = min(ANSWER_TOKENS, terms.decoding[0])
     needed_s = terms.remote_tokens * pass_s / len(text) + steps * step_s
@@ -108,6 +114,26 @@ def _try(engine: RemoteEngine, terms: ChildLimits) -> None:
             f"the GPU is too slow: a prompt would take about {needed_s:,.1f} s, and the limit is "
             f"{terms.cpu_ms / 1000:g} s",
         )
+
+
+def _in_tree(engine: RemoteEngine, text: list[int]) -> Iterator[Array]:
+    """Yield the last logits of ``text``, each from its own call with tree attention.
+
+    Branches interrupt the text in the cache, so the logits depend on both positions and bias.
+    """
+    cache = TreeCache(engine)
+    for length, count in enumerate(TRIAL_BRANCHES, len(text) + 1 - TRIAL_LOGITS):
+        branch = [Request(text[:count] * 2, [()])] if count else []
+        requests = [*branch, Request(text[:length], [()])]
+        yield from cache.call(requests, TRIAL_SLOTS, len(requests), TRIAL_SLOTS)[-1].logits
+
+
+def _compare(found: Iterable[Array], expected: Iterable[Array], what: str) -> None:
+    for row, other in zip(found, expected, strict=True):
+        best = int(row.argmax())
+        apart = float(np.abs(sketch(row, best) - sketch(other, best)).max())
+        if not (apart <= TOLERANCE and row.any()):
+            raise ModelError("model", f"the GPU computes wrongly: {what} differ by {apart:.2g}")
 
 
 def _timed(engine: RemoteEngine, call: Callable[[], _T]) -> tuple[_T, float]:

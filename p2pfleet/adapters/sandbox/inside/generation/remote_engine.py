@@ -20,7 +20,12 @@ from ..bundle import BadBundle, read_bundle
 from ..units import ModelError, Result, Spec
 from .engine import Place, Step
 from .layout import Array, Layout
+from .loop import CHUNK_TOKENS, FEW_LOGITS_ROWS
+from .names import BIAS, POSITIONS
+from .remote_graph import TABLE_ROWS
 
+LOGITS_BYTES = 2**25
+"""A call with tree attention asks for no more, unless ``FEW_LOGITS_ROWS`` are larger."""
 _FLOAT = np.dtype(np.float32)
 
 
@@ -36,11 +41,14 @@ class RemoteTensor:
     def __del__(self) -> None:
         self._engine.pending.append(["free", self.number])
 
-    def take(self, first: Array, axis: int) -> RemoteTensor:
-        """Return a copy of the ``first`` positions of the only row."""
-        shape = *self.shape[:axis], len(first), *self.shape[axis + 1 :]
+    def take(self, positions: Array, axis: int, width: int = 0) -> RemoteTensor:
+        """Return a copy of some ``positions`` of the only row, padded to ``width``."""
+        shape = *self.shape[:axis], width or len(positions), *self.shape[axis + 1 :]
         taken = self._engine.zeros(shape, _FLOAT)
-        self._engine.copy(Place(taken, 0), Place(self, 0), len(first), axis)
+        gaps = (np.flatnonzero(np.diff(positions) != 1) + 1).tolist()
+        for start, stop in itertools.pairwise([0, *gaps, len(positions)]):
+            source = Place(self, 0, int(positions[start]))
+            self._engine.copy(Place(taken, 0, start), source, stop - start, axis)
         return taken
 
 
@@ -56,6 +64,8 @@ class RemoteEngine:
         vocabulary: The width of the logits; 1 before the first call.
     """
 
+    spare_slots = 2 * CHUNK_TOKENS
+
     def __init__(
         self, call: Callable[[Result], memoryview], layout: Layout, defaults: Mapping[str, Array]
     ) -> None:
@@ -65,8 +75,12 @@ class RemoteEngine:
         self._numbers = itertools.count(1)
 
     def open(self, patches: Sequence[tuple[int, bytes]], on_cpu: Sequence[str]) -> None:
-        """Load the model with its bytes at these offsets overwritten, and some nodes ``on_cpu``."""
+        """Load the model with these bytes written at their offsets, and some nodes ``on_cpu``."""
         self._send({"patches": [(at, list(data)) for at, data in patches], "on_cpu": on_cpu}, {})
+
+    def call_limits(self, tokens: int, rows: int) -> tuple[int, int]:
+        most = max(FEW_LOGITS_ROWS, LOGITS_BYTES // (self.vocabulary * _FLOAT.itemsize))
+        return min(tokens, CHUNK_TOKENS), min(rows, most)
 
     def clock_ns(self) -> int:
         return time.perf_counter_ns()
@@ -100,6 +114,9 @@ class RemoteEngine:
             operation += tensor.number, row * heads * stride + position * size, stride
         self.pending.append(operation)
 
+    def compact(self, tensor: RemoteTensor, kept: Array, width: int) -> RemoteTensor:
+        return tensor.take(kept, 2, width)
+
     def _logits(
         self, past: Sequence[Any], present: Sequence[Any], rows: int, feeds: dict[str, Array]
     ) -> Array:
@@ -107,6 +124,11 @@ class RemoteEngine:
         # A processor fails on such a token. A GPU would read another one, and give an answer.
         if not 0 <= tokens.min() <= tokens.max() < self.vocabulary:
             raise IndexError("a token is not in the model's vocabulary")
+        if layout.tree_tokens:
+            table_rows = np.arange(feeds[BIAS].shape[3], dtype=np.int32)
+            if rows == 1:  # in a group, each token's position is its index in the cache
+                table_rows[-tokens.size :] = feeds[POSITIONS][0]
+            feeds = feeds | {TABLE_ROWS: table_rows}
 
         def bound(names: Sequence[str], tensors: Sequence[Any]) -> list[Any]:
             return [

@@ -6,17 +6,23 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from .. import onnx_writer as writer
 from ..admission.onnx_graph import Node, Reader
-from ..admission.protobuf import Wire, head
+from ..admission.protobuf import Wire, delimited, head
 from ..units import ModelError
 from .layout import Array
 from .names import BIAS, LOGITS_FROM, LONG, POSITIONS
 
 DEFAULTS: dict[str, Array] = {LOGITS_FROM: np.zeros(1, np.int64), LONG: np.array(False)}
-_GRAPH, _METADATA = 58, 114
+TABLE_ROWS = "p2pfleet.table_rows"
+"""An input that the patches add: for each slot of the cache, its row of the rotary tables."""
+_ORIGIN, _BY_SLOT = "p2pfleet/table_origin", "p2pfleet/by_slot/"
+_TABLES = slice(7, 9)
+"""The inputs of GroupQueryAttention that take the cosines and the sines."""
+_GRAPH, _METADATA, _GRAPH_INPUT = 58, 114, 90
 _NODE, _INITIALIZER, _INPUT, _OPERATOR, _TENSOR_NAME, _KEY, _VALUE = 10, 42, 10, 34, 66, 10, 18
-_NOT_IN_GRAPHS, _NOT_IN_NODES = 3, 15
-"""Field numbers that ONNX does not use there, so that the engine skips such a field."""
+_NOT_IN_GRAPHS = 3
+"""A field number that ONNX does not use there, so that the engine skips such a field."""
 
 _TESTED = frozenset((
     b"do_rotary", b"kv_num_heads", b"local_window_size", b"num_heads", b"rotary_interleaved",
@@ -34,34 +40,75 @@ def read_metadata(wire: Wire) -> Iterator[tuple[str, str]]:
             yield parts.get(_KEY, ""), parts.get(_VALUE, "")
 
 
-def find_patches(wire: Wire) -> tuple[list[str], list[tuple[int, bytes]]]:
-    """Return the inputs that have a default, and the bytes to overwrite for onnxruntime-web.
+def optional_inputs(wire: Wire) -> dict[str, int]:
+    """Return the inputs that have a default, each with the offset of that field."""
+    return {
+        name: begin
+        for begin, start, stop in _graph_fields(wire, _INITIALIZER)
+        for name in _texts(wire, start, stop, _TENSOR_NAME)
+        if name in DEFAULTS
+    }
 
-    It cannot feed an input that has a default, so that is removed. So are the inputs of tree
-    attention, which change nothing for a single text.
+
+def find_patches(wire: Wire, tree: bool) -> list[tuple[int, bytes]]:
+    """Return the bytes to write for onnxruntime-web, by offset. The last ones extend the file.
+
+    The engine cannot feed an input that has a default, so the default is removed.
+
+    Its attention ignores the positions, and rotates each token by its index in the cache. For a
+    ``tree``, it therefore gets rotary tables with a row for each slot, which suits every kind of
+    rotary embedding. Otherwise it needs no bias either.
     """
-    optional: list[str] = []
-    patches: list[tuple[int, bytes]] = []
+    removed, added = list(optional_inputs(wire).values()), []
+    tables: set[str] = set()
+    for begin, start, stop in _graph_fields(wire, _NODE):
+        if _texts(wire, start, stop, _OPERATOR) != ["GroupQueryAttention"]:
+            continue
+        if POSITIONS not in (inputs := _texts(wire, start, stop, _INPUT)):
+            continue
+        if tree:
+            tables.update(filter(None, inputs[_TABLES]))
+            inputs[_TABLES] = (name and _BY_SLOT + name for name in inputs[_TABLES])
+        unused = (POSITIONS,) if tree else (POSITIONS, BIAS)
+        parts = [delimited(_INPUT >> 3, "" if name in unused else name) for name in inputs]
+        fields = wire.fields(start, stop)
+        parts += (delimited(key >> 3, wire.copy(a, b)) for key, a, b in fields if key != _INPUT)
+        removed.append(begin)
+        added.append(delimited(_NODE >> 3, b"".join(parts)))
+    if tree:
+        added += _tables_by_slot(sorted(tables))
+    # The high bit stays, since a key may be written with more bytes than it needs.
+    patches = [(at, bytes([wire.data[at] & 0x80 | head(_NOT_IN_GRAPHS, 0)[0]])) for at in removed]
+    if added:  # protobuf merges a second graph into the first, and the engine sorts the nodes
+        patches.append((len(wire.data), writer.graph_field(b"".join(added))))
+    return patches
+
+
+def _tables_by_slot(tables: list[str]) -> Iterator[bytes]:
+    yield delimited(_GRAPH_INPUT >> 3, writer.value_info(TABLE_ROWS, "int32", [None]))
+    yield writer.initializer(_ORIGIN, np.zeros(2, np.int64))
+    for table in tables:
+        rows, shape = f"p2pfleet/rows/{table}", f"p2pfleet/shape/{table}"
+        # A GPU gathers beyond a table without an error. Attention refuses one that is too short.
+        for op, inputs, output in (
+            ("Gather", (table, TABLE_ROWS), rows),
+            ("Shape", (table,), shape),
+            ("Slice", (rows, _ORIGIN, shape), _BY_SLOT + table),
+        ):
+            yield writer.node_field(writer.Node(op, inputs, (output,), {}))
+
+
+def _graph_fields(wire: Wire, wanted: int) -> Iterator[tuple[int, int, int]]:
+    """Yield the offset, and the span of the content, of the graph's fields with this key."""
     begin, end = next((a, b) for key, a, b in wire.fields(0, len(wire.data)) if key == _GRAPH)
     for key, start, stop in wire.fields(begin, end):
-        if key == _INITIALIZER:
-            for name in _short_texts(wire, start, stop, _TENSOR_NAME).keys() & DEFAULTS.keys():
-                optional.append(name)
-                patches.append((begin, head(_NOT_IN_GRAPHS, 0)[:1]))
-        elif key == _NODE and "GroupQueryAttention" in _short_texts(wire, start, stop, _OPERATOR):
-            patches += (
-                (at - 1, b"\0" + head(_NOT_IN_NODES, len(name) - 2))  # leaves an empty name
-                for name, at in _short_texts(wire, start, stop, _INPUT).items()
-                if name in (POSITIONS, BIAS)
-            )
+        if key == wanted:
+            yield begin, start, stop
         begin = stop
-    return optional, patches
 
 
-def _short_texts(wire: Wire, start: int, stop: int, wanted: int) -> dict[str, int]:
-    """Return the offset of each short text that a message has under the key ``wanted``."""
-    fields = wire.fields(start, stop)
-    return {wire.text(a, b, "a name"): a for key, a, b in fields if key == wanted and b - a < 32}
+def _texts(wire: Wire, start: int, stop: int, wanted: int) -> list[str]:
+    return [wire.text(a, b, "a name") for key, a, b in wire.fields(start, stop) if key == wanted]
 
 
 def processor_nodes(wire: Wire) -> list[str]:

@@ -40,7 +40,7 @@ class _Paths(Call):
     def keep(self, slots: Sequence[int]) -> bool:
         """Keep the cached path ``slots``, which begins at the root, if it fits."""
         more = {slot: parent for parent, slot in pairwise(slots) if slot not in self.parents}
-        if fits := len(self.parents) + len(more) <= self._total_max:
+        if fits := len(self.parents) + len(more) <= self.total:
             self.parents |= more
         return fits
 

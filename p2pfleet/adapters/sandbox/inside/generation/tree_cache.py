@@ -11,12 +11,15 @@ from typing import NamedTuple
 
 import numpy as np
 
+from .caches import width_for
 from .choices import Tokens
 from .engine import Engine
 from .sampling import Array
 
 ROOT = 0
 """An empty slot that nothing attends to. Without a past, onnxruntime ignores the positions."""
+EXCESS_SLOTS = 512
+"""Buffers are reused until they are wider than needed by more than this."""
 _HIDDEN = np.float32(-1e30)
 
 
@@ -42,7 +45,7 @@ class Call:
     """Chooses the cached slots that stay, and the new ones, which are numbered from ``first``."""
 
     def __init__(self, slots: dict[tuple[int, int], int], first: int, new: int, total: int) -> None:
-        self.slots, self.first, self._new_max, self._total_max = slots, first, new, total
+        self.slots, self.first, self._new_max, self.total = slots, first, new, total
         self.parents = {ROOT: ROOT}
         self.tokens: list[int] = []
 
@@ -55,7 +58,7 @@ class Call:
             if slot is None:
                 slot = self._add(parent, token) if grow else None
             elif slot not in self.parents:
-                if len(self.parents) >= self._total_max:
+                if len(self.parents) >= self.total:
                     return None
                 self.parents[slot] = parent
         return slot
@@ -66,7 +69,7 @@ class Call:
         return slot if slot >= self.first else self._add(parent, token)
 
     def _add(self, parent: int, token: int) -> int | None:
-        if len(self.tokens) >= self._new_max or len(self.parents) >= self._total_max:
+        if len(self.tokens) >= self._new_max or len(self.parents) >= self.total:
             return None
         slot = self.first + len(self.tokens)
         self.slots.setdefault((parent, token), slot)
@@ -76,7 +79,7 @@ class Call:
 
 
 class TreeCache:
-    """The cache of the last call's texts, in numpy arrays. Clear it after an exception."""
+    """The cache of the last call's texts, in the engine's tensors. Clear it after an exception."""
 
     def __init__(self, engine: Engine) -> None:
         self.engine = engine
@@ -99,7 +102,7 @@ class TreeCache:
             if (path[-1], token) not in self._slots:
                 break
             path.append(self._slots[path[-1], token])
-        return [one.take(path[1:], 2) for one in self._buffers] if path[1:] else []
+        return [one.take(np.array(path[1:]), 2) for one in self._buffers] if path[1:] else []
 
     def call(self, requests: Sequence[Request], new: int, rows: int, total: int) -> list[Reply]:
         """Serve the requests in order as far as the limits allow, and forget all other texts.
@@ -109,6 +112,7 @@ class TreeCache:
             rows: The most rows of logits.
             total: The most slots.
         """
+        new, rows = self.engine.call_limits(new, rows)
         call, served = Call(self._slots, self.size, new, total), []
         at: list[int] = []
         kept: list[tuple[int | None, Tokens]] = []
@@ -132,28 +136,41 @@ class TreeCache:
         return [Reply(list(logits[own]), count) for own, count in served]
 
     def _run(self, call: Call, at: list[int]) -> Array:
-        order = sorted(call.parents)  # a parent comes before its children, and new slots last
-        moved, kept = {slot: n for n, slot in enumerate(order)}, order[: -len(call.tokens)]
+        order = self._make_room(call)
+        moved = {slot: n for n, slot in enumerate(order)}
         self.size = len(order)
         self._slots = {
             (moved[parent], token): moved[slot]
             for (parent, token), slot in self._slots.items()
-            if slot in moved
+            if slot in call.parents
         }
-        visible = _ancestors([moved[call.parents[slot]] for slot in order], len(kept))
+        parents = [moved[call.parents.get(slot, ROOT)] for slot in order]
+        visible = _ancestors(parents, self.size - len(call.tokens))
         bias = np.where(visible, np.float32(0), _HIDDEN)
-        layout = self.engine.layout
-        feeds = layout.tree_feeds(call.tokens, visible.sum(1) - 1, bias, at or [0])
-        old, self._buffers = self._buffers, []
-        for one in filter(lambda one: one.axis, layout.caches):
-            _, heads, _, size = one.empty.shape
-            self._buffers.append(buffer := np.zeros((1, heads, self.size, size), one.empty.dtype))
-            if old:
-                buffer[:, :, : len(kept)] = old.pop(0).take(kept, 2)
+        feeds = self.engine.layout.tree_feeds(call.tokens, visible.sum(1) - 1, bias, at or [0])
         logits: Array = self._logits(feeds)[0]
         if logits.ndim != 2 or len(logits) != max(1, len(at)):
             raise ValueError("the model does not return the wanted logits")
         return logits
+
+    def _make_room(self, call: Call) -> Sequence[int]:
+        """Prepare the buffers for ``call``, and return its slots in the order that they hold."""
+        engine, buffers, end = self.engine, self._buffers, call.first + len(call.tokens)
+        order = sorted(call.parents)  # a parent comes before its children, and new slots last
+        width = min(call.total, width_for(len(order) + engine.spare_slots))
+        if not buffers:
+            empties = (one.empty for one in engine.layout.caches if one.axis)
+            buffers += (engine.zeros([n or width for n in one.shape], one.dtype) for one in empties)
+            return order
+        present = buffers[0].shape[2]
+        if present <= min(call.total, width + EXCESS_SLOTS):
+            if engine.spare_slots and end <= present:
+                return range(end)
+            width = max(width, present)
+        kept = np.array(order[: -len(call.tokens)])
+        for at in range(len(buffers)):  # one by one, so that the cache never exists twice
+            buffers[at] = engine.compact(buffers[at], kept, width)
+        return order
 
     def _logits(self, feeds: dict[str, Array]) -> Array:
         return self.engine.in_place(self._buffers, 1)(feeds)
