@@ -11,7 +11,7 @@ from p2pfleet.adapters.sandbox.inside.generation.tree_cache import Request, Tree
 from p2pfleet.adapters.sandbox.inside.units import ModelError
 from p2pfleet.core.wire.generation import prompt_bundle
 from p2pfleet.node.tabs import gpu_probe
-from tests.adapters.browser.gateway import fault_of
+from tests.adapters.browser.gateway import fault_of, until_ready
 from tests.adapters.sandbox.guarded import guarded
 from tests.generation import masked, tiny
 from tests.generation.masked import CHOSEN, JSON
@@ -79,6 +79,17 @@ def test_a_gpu_that_compacts_the_cache_wrongly_is_refused():
         FakeTab(model(), GREEDY, fault)
 
 
+def test_compiling_shaders_does_not_count_as_slowness(monkeypatch):
+    """The time limit is used up by the first call of each shape, and then by every call."""
+    shapes, every_call = set(), []
+    monkeypatch.setattr(
+        remote_engine.RemoteEngine, "clock_ns", lambda _: 10**15 * (len(shapes) + len(every_call))
+    )
+    FakeTab(model(), GREEDY, lambda feeds, _: shapes.add(feeds["input_ids"].shape))
+    with pytest.raises(ModelError, match="too slow"):
+        FakeTab(model(), GREEDY, lambda feeds, _: every_call.append(feeds))
+
+
 def test_a_model_with_states_is_refused():
     with pytest.raises(ModelError, match="with states"):
         FakeTab(model(states="builder"), GREEDY)
@@ -135,6 +146,7 @@ async def test_webgpu_gives_the_native_answers(store, tmp_path, kind):
 async def test_webgpu_passes_the_whole_probe(store, monkeypatch):
     monkeypatch.setenv(gpu_probe.SOFTWARE_VARIABLE, "1")
     async with rig(store) as there:
+        await until_ready(there.tab)
         found = await gpu_probe.probe(there.tab, there.sandbox)
         print(found)
         assert found["passed"]

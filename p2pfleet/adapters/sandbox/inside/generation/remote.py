@@ -38,8 +38,6 @@ TRIAL_SLOTS = TRIAL_TOKENS + sum(TRIAL_BRANCHES)
 """One too few for the root, the text and the branches, so that the last call compacts the cache."""
 TOLERANCE = 1e-3
 """That of a job's sketches."""
-COMPILING_S = 5.0
-"""A shorter first call may mostly have compiled shaders, so it is timed again."""
 ANSWER_TOKENS = 64
 
 _T = TypeVar("_T")
@@ -99,21 +97,23 @@ def _try(engine: RemoteEngine, terms: ChildLimits) -> None:
     read([0])  # tells the vocabulary
     text = (integers(1, min(TRIAL_TOKENS, layout.short_tokens), 31) % engine.vocabulary).tolist()
     places = (-TRIAL_LOGITS, -1) if layout.grouping else (-1,)
-    logits, pass_s = _timed(engine, partial(read, text))
-    stepped, step_s = _timed(engine, step)
-    reader.clear()
-    _compare((row for (row,) in stepped), (logits[at] for at in places), "its logits")
-    if layout.tree_tokens:
-        _compare(_in_tree(engine, text), logits, "with tree attention, its logits")
     assert terms.decoding is not None
-    steps = min(ANSWER_TOKENS, terms.decoding[0])
-    needed_s = terms.remote_tokens * pass_s / len(text) + steps * step_s
-    if needed_s > terms.cpu_ms / 1000:
+    steps, limit_s = min(ANSWER_TOKENS, terms.decoding[0]), terms.cpu_ms / 1000
+    for _ in range(2):  # the first calls may mostly have compiled shaders
+        logits, pass_s = _timed(engine, partial(read, text))
+        stepped, step_s = _timed(engine, step)
+        _compare((row for (row,) in stepped), (logits[at] for at in places), "its logits")
+        if (needed_s := terms.remote_tokens * pass_s / len(text) + steps * step_s) <= limit_s:
+            break
+    else:
         raise ModelError(
             "model",
             f"the GPU is too slow: a prompt would take about {needed_s:,.1f} s, and the limit is "
-            f"{terms.cpu_ms / 1000:g} s",
+            f"{limit_s:g} s",
         )
+    reader.clear()
+    if layout.tree_tokens:
+        _compare(_in_tree(engine, text), logits, "with tree attention, its logits")
 
 
 def _in_tree(engine: RemoteEngine, text: list[int]) -> Iterator[Array]:
@@ -137,9 +137,5 @@ def _compare(found: Iterable[Array], expected: Iterable[Array], what: str) -> No
 
 
 def _timed(engine: RemoteEngine, call: Callable[[], _T]) -> tuple[_T, float]:
-    for _ in range(2):
-        began_ns = engine.clock_ns()
-        result = call()
-        if (seconds := (engine.clock_ns() - began_ns) / 1e9) > COMPILING_S:
-            break
-    return result, seconds
+    began_ns = engine.clock_ns()
+    return call(), (engine.clock_ns() - began_ns) / 1e9
