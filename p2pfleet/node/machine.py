@@ -381,6 +381,8 @@ class Machine:
         config = self.config
         total = config.units_memory_mb * 2**20 if config.total_memory_mb else None
         self.workers.resize(config.slots, total, config.memory_mb * 2**20)
+        if config.browser_mb and total and (tabs := self.workers.tabs):
+            tabs.budget = lambda: jobs_bytes(self.config)
 
 
 @asynccontextmanager

@@ -21,6 +21,8 @@ class TabWork(msgspec.Struct, frozen=True):
         start_loop: For generation, starts the child that runs the decoding loop.
         gpu_bytes: What it may take on the GPU; ``None`` for as much as the tab offers a job.
         adapter: If not empty, it may use only the GPU of this name.
+        gpu_only_bytes: If not 0, the tab has no copy on the processor, and the loaded model takes
+            at most this memory. The caller checks the results.
     """
 
     manifest: Manifest
@@ -31,6 +33,7 @@ class TabWork(msgspec.Struct, frozen=True):
     start_loop: Callable[[Limits, RemoteModel], Awaitable[SandboxJob]] | None = None
     gpu_bytes: int | None = None
     adapter: str = ""
+    gpu_only_bytes: int = 0
 
     @property
     def footprint(self) -> int:
@@ -94,6 +97,11 @@ class Tab(Protocol):
     @property
     def gpu(self) -> bool:
         """Whether it uses its GPU for the current job."""
+        ...
+
+    @property
+    def gpu_refusal(self) -> str:
+        """Why it has ended the current job's copy on the GPU, if it has."""
         ...
 
     async def changed(self) -> None:

@@ -42,11 +42,12 @@ def changed_script(folder, changes):
     return copy
 
 
-def volunteer(net, system="windows", script=SCRIPT, **keys):
+def volunteer(net, system="windows", script=SCRIPT, forced=True, **keys):
     """Start ``volunteer.py`` with one slot."""
     needs_tabs()
     ordinary = small._node
-    variables = f"PYTHONPATH={CACHE.parent}", f"XDG_CACHE_HOME={CACHE}", f"{SOFTWARE_VARIABLE}=1"
+    variables = f"PYTHONPATH={CACHE.parent}", f"XDG_CACHE_HOME={CACHE}"
+    variables += (f"{SOFTWARE_VARIABLE}={forced:d}",)
     program = ["env", *variables, sys.executable, "-m", "tests.gpu.volunteer", system, str(script)]
 
     def node(*arguments, **more):

@@ -59,7 +59,7 @@ class TabChild(SandboxJob):
     running after ``FREEZE_S`` is abandoned and later repeated."""
 
     def __init__(self, tab: Connection, work: TabWork) -> None:
-        self.gpu = False
+        self.gpu, self.gpu_refusal = False, ""
         self._tab, self._work = tab, work
         self._scope: trio.CancelScope | None = None
         self._thawed = trio.Event()
@@ -162,8 +162,9 @@ class TabChild(SandboxJob):
         if memory > tab.memory_bytes:
             raise _unsuited(f"it needs {_mb(memory)}; the tab has {_mb(tab.memory_bytes)}")
         gpu_bytes = tab.memory_bytes if work.gpu_bytes is None else work.gpu_bytes
-        if decoder := work.options.decoding is not None:
-            memory, gpu_bytes = decoder_memory(work)
+        decoder = work.options.decoding is not None
+        if gpu_only := decoder or work.gpu_only_bytes > 0:
+            memory, gpu_bytes = divided_memory(work)
         reply, _ = await self._ask(
             LOAD_S,
             "load",
@@ -174,9 +175,10 @@ class TabChild(SandboxJob):
             optimization="all" if self._work.options.full_optimization else "extended",
             needs=self.signature.needs,
             outputs=["logits"] if decoder else [output.name for output in self.signature.outputs],
-            tolerances=self._tolerances() if gpu_bytes and not decoder else None,
+            tolerances=self._tolerances() if gpu_bytes and not gpu_only else None,
             weights=work.options.weights_bytes,
             decoder=decoder,
+            gpu_only=gpu_only,
             gpu_memory=gpu_bytes,
             adapter=work.adapter,
         )
@@ -231,7 +233,7 @@ class TabChild(SandboxJob):
         # onnxruntime does not enforce the declared shapes of outputs.
         if not all(_fits(output, self.signature.outputs, shapes=False) for output in outputs):
             raise _unsuited("the tab gave a malformed output")
-        self.gpu = reply.gpu and self._loaded
+        self.gpu, self.gpu_refusal = reply.gpu and self._loaded, printable(reply.gpu_refusal)
         count, claimed_us = len(outputs), max(1, sum(reply.us))
         self._items = max(1, min(int(count * CALL_S * 1e6 / claimed_us), CALL_ITEMS_MAX))
         share, wall_ms = min(1, wall_us / claimed_us), math.ceil(wall_us / 1000 / count)
@@ -253,9 +255,9 @@ class TabChild(SandboxJob):
         raise ExecutionFault("wall", f"it took longer than {wall_s:.0f} s in the tab")
 
 
-def decoder_memory(work: TabWork) -> tuple[int, int]:
-    """Divide a decoder's memory between the engine, beside its copies of the model, and the GPU."""
-    total = work.footprint - 2 * work.manifest.model_bytes
+def divided_memory(work: TabWork) -> tuple[int, int]:
+    """Divide a job's memory between the engine, beside its copies of the model, and the GPU."""
+    total = (work.gpu_only_bytes or work.footprint) - 2 * work.manifest.model_bytes
     engine = min(total // 4, BESIDE_WEIGHTS_BYTES)
     return engine, total - engine
 

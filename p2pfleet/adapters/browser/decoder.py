@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from p2pfleet.adapters.browser.child import TabChild, decoder_memory
+from p2pfleet.adapters.browser.child import TabChild, divided_memory
 from p2pfleet.core.wire.generation import TOKEN_BYTES
 from p2pfleet.ports.sandbox import (
     Execution,
@@ -42,7 +42,7 @@ class TabDecoder(SandboxJob):
         work, manifest = self._work, self._work.manifest
         assert work.start_loop is not None
         weights = work.options.weights_bytes
-        memory = weights + int(LOOP_SHARE * (decoder_memory(work)[1] - weights))
+        memory = weights + int(LOOP_SHARE * (divided_memory(work)[1] - weights))
         tokens = manifest.total_bytes // (work.options.items or manifest.units) // TOKEN_BYTES
         with self._guarded(loading=True):
             self._loop = await work.start_loop(

@@ -60,6 +60,7 @@ class Done(Reply, frozen=True):
     sizes: Numbers
     us: Numbers
     gpu: bool = False
+    gpu_refusal: Annotated[str, Meta(max_length=200)] = ""
 
 
 class Failed(Reply, frozen=True):

@@ -62,6 +62,10 @@ class BrowserTab:
     def gpu(self) -> bool:
         return self._child is not None and self._child.gpu
 
+    @property
+    def gpu_refusal(self) -> str:
+        return "" if self._child is None else self._child.gpu_refusal
+
     async def changed(self) -> None:
         await self._changed.wait()
 

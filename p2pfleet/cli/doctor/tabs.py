@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from p2pfleet.cli.doctor.finding import CheckContext, Finding, Level
-from p2pfleet.cli.node.control import device_text
+from p2pfleet.cli.node.control import device_text, gpu_work_text
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import P2pfleetError, suggest
 from p2pfleet.core.rules.consent import version_at_least
@@ -108,6 +108,8 @@ def _gpu(context: CheckContext, running: BrowserView | None) -> list[Finding]:
 
     if running is not None:
         seen = f"{device_text(running)}; confinement: {BROWSER.confinement}"
+        if work := running.get("gpu_work"):
+            seen += f"; its work: {gpu_work_text(work)}"
         return [
             Finding("GPU", "warning" if running["problem"] else "ok", running["problem"] or seen)
         ]

@@ -19,7 +19,13 @@ from p2pfleet.node.data_dir import DataDir
 from p2pfleet.runtime.replies.energy import FINISH, PAUSE, RESUME
 from p2pfleet.runtime.replies.node import MEASURING, MORE_DISK, STATUS, Grants, WorkedJob
 from p2pfleet.runtime.replies.peers import BANS, PEERS
-from p2pfleet.runtime.replies.sandbox import BrowserView, DeviceView, ProbeView, SandboxView
+from p2pfleet.runtime.replies.sandbox import (
+    BrowserView,
+    DeviceView,
+    GpuWork,
+    ProbeView,
+    SandboxView,
+)
 
 NEEDS_NODE = exit_codes(ExitCode.NO_NODE)
 
@@ -94,6 +100,8 @@ def status(output: Output, place: DataDir) -> None:
         browser, able = tabs["gpu"] or tabs["browser"], found.get("abilities")
         if browser and able and able["gpu"]["on"]:
             lines.append(f"{'GPU':<10}{probe_text(browser.get('probe'))}")
+            if work := browser.get("gpu_work"):
+                lines.append(f"{'GPU work':<10}{gpu_work_text(work)}")
     helped = found.get("projects", [])  # a running node of an older release has none
     for use in helped:
         if len(helped) > 1:
@@ -160,6 +168,19 @@ def device_text(device: DeviceView | BrowserView) -> str:
         return f"last seen {duration(time.time() - seen_ms / 1000)} ago"
     state = "starting" if device["state"] == "away" else device["state"]
     return f"{state}, skips a job: {device['skips']}" if device["skips"] else state
+
+
+def gpu_work_text(work: GpuWork) -> str:
+    """Give the GPU's share of the work, or say why it has none."""
+    from p2pfleet.jobs.results.row_text import counted
+
+    if not work["units"]:
+        return f"none: {work['reason']}"
+    text = (
+        f"{100 * work['share']:.3g} % since the start: "
+        f"{work['units']:,} of {counted(work['all_units'], 'unit')}"
+    )
+    return f"{text}; {work['reason']}" if work["reason"] else text
 
 
 def probe_text(probe: ProbeView | None) -> str:

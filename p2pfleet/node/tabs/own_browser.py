@@ -33,7 +33,7 @@ from p2pfleet.ports.sandbox import ExecutionFault, Sandbox
 from p2pfleet.ports.tabs import Tab, Unsuited
 from p2pfleet.ports.traffic import UNLIMITED, TrafficLimit
 from p2pfleet.runtime.executor.tab_slots import BrowserDemand, TabSlot
-from p2pfleet.runtime.replies.sandbox import BrowserView, ProbeView, TabView
+from p2pfleet.runtime.replies.sandbox import BrowserView, GpuWork, ProbeView, TabView
 from p2pfleet.system.browsers import BROWSERS, INSTALL_ADVICE, installation, shell_platform
 from p2pfleet.system.nurseries import background
 
@@ -62,10 +62,11 @@ def tab_count(config: NodeConfig) -> int:
 
 
 def jobs_bytes(config: NodeConfig) -> int:
-    """Return the memory for the jobs in all the tabs together."""
+    """Return the memory for the jobs in all the tabs together, with what native children lend."""
     if config.in_browser:
         return max(0, config.units_memory_mb - BROWSER_MB - TAB_MB * tab_count(config)) * 2**20
-    return max(0, config.browser_mb - BROWSER_MB) * 2**20
+    lent_mb = config.units_memory_mb if config.browser_mb and config.total_memory_mb else 0
+    return max(0, config.browser_mb - BROWSER_MB + lent_mb) * 2**20
 
 
 def browser_obstacle(config: NodeConfig) -> P2pfleetError | None:
@@ -167,10 +168,28 @@ class OwnBrowser:
         return {
             **(views[0] if views else absent),
             "probe": self.probe,
+            "gpu_work": self._gpu_work() if self._demand.tries_gpu else None,
             "tabs": len(views),
             "units": self._units + sum(slot.executed for slot in self._slots.values()),
             "problem": self.problem,
         }
+
+    def _gpu_work(self) -> GpuWork:
+        demand, total = self._demand, self._tabs.slots.all_units
+        units, skipped = demand.gpu_units, next(reversed(demand.declined.values()), "")
+        reason = None
+        if self.problem:
+            reason = "its browser cannot run"
+        elif not self.generates:
+            reason = "it did not pass the test" if self.probe else "it has not been tested yet"
+        elif skipped or demand.gpu_note:
+            reason = (
+                f"{'for a job' if skipped else 'for the last job'}, {skipped or demand.gpu_note}"
+            )
+        elif not units:
+            reason = "it is starting on a job" if self._busy() else "no job has had units for it"
+        share = units / max(1, total)
+        return {"units": units, "all_units": total, "share": share, "reason": reason}
 
     def resize(self) -> None:
         """Apply the owner's new limits: try skipped jobs again, and change the number of tabs."""

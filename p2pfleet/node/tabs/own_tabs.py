@@ -42,7 +42,8 @@ class OwnTabs:
 
     def view(self, slot: TabSlot) -> TabView:
         """Describe a connected tab for JSON."""
-        state = "ready" if slot.working_on is None else "computing"
+        waits = slot.local and not slot.held_bytes  # for memory
+        state = "ready" if slot.working_on is None or waits else "computing"
         if self.slots.paused or not slot.tab.ready:
             state = "paused"
         job = slot.working_on if state == "computing" else None

@@ -66,6 +66,7 @@ class Slots:
 
     Attributes:
         memory_bytes: The most that several occupied slots may be charged together.
+        lent_bytes: The part of that which they have to leave to the GPU.
         charges: Those of the occupied slots.
     """
 
@@ -75,6 +76,7 @@ class Slots:
         self.fair_share = fair_share
         self.count = count
         self.memory_bytes: int | None = None
+        self.lent_bytes, self._strict = 0, False
         self.charges: list[Charge] = []
         self._warm = warm
         self._free: Fraction | int = count
@@ -84,8 +86,13 @@ class Slots:
 
     @property
     def contended(self) -> bool:
-        """Whether a unit waits for a slot."""
-        return bool(self._waiting)
+        """Whether a unit waits for a slot, or the GPU for the memory of one."""
+        return bool(self._waiting) or (self.lent_bytes > 0 and not self._fit(self.charges))
+
+    def lend(self, lent_bytes: int, strict: bool) -> None:
+        """Keep some memory free. Unless ``strict``, a single unit still runs if it needs that."""
+        self.lent_bytes, self._strict = lent_bytes, strict and lent_bytes > 0
+        self._grant()
 
     def add(self, count: int) -> None:
         """Change the number of slots by ``count``. Occupied ones go when they are freed."""
@@ -152,10 +159,12 @@ class Slots:
             waiter.granted.set()
 
     def _has_room(self, waiter: _Waiter) -> bool:
-        if self.memory_bytes is None or not self.charges:
-            return waiter.size <= self._free
-        needed = charged_bytes([*self.charges, waiter.charge])
-        return waiter.size <= self._free and needed <= self.memory_bytes
+        return waiter.size <= self._free and self._fit([*self.charges, waiter.charge])
+
+    def _fit(self, charges: list[Charge]) -> bool:
+        if self.memory_bytes is None or len(charges) <= (0 if self._strict else 1):
+            return True
+        return charged_bytes(charges) <= self.memory_bytes - self.lent_bytes
 
     def _vacate(self, waiter: _Waiter) -> None:
         self._free += waiter.size

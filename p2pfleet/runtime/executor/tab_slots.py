@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext
+from functools import partial
 
 import trio
 from msgspec.structs import replace
@@ -37,6 +38,9 @@ class TabSlot:
         spare_bytes: The memory that the other tabs leave beside its next job.
         paired_here: Whether it is a paired tab in the owner's own browser on this machine.
         held_bytes: The most memory that its loaded job may take.
+        wanted_bytes: The memory that native children have to leave to its job on the GPU.
+        on_wanted: Called when that changes, and when the job has loaded.
+        loading: Whether that job waits for its memory or is being loaded.
         executed: The units whose output it has supplied; of a batch, each item.
         working_on: The name of the job whose turn it is.
         declined: Why it gets no more units of an open job.
@@ -57,7 +61,9 @@ class TabSlot:
         self.probe, self.spare_bytes = probe, 0
         self.tab, self.memory_bytes, self.traffic = tab, memory_bytes, traffic
         self.tries_gpu, self.paired_here = tries_gpu, paired_here
-        self.executed = self.held_bytes = 0
+        self.executed = self.held_bytes = self.wanted_bytes = 0
+        self.on_wanted: Callable[[], None] = lambda: None
+        self.loading = False
         self.working_on: str | None = None
         self.declined: dict[JobId, str] = {}
         self.models: set[Cid] = set()
@@ -93,6 +99,11 @@ class TabSlot:
         """Whether it has the job's model loaded."""
         return job in self._warm
 
+    def want(self, wanted_bytes: int, loading: bool = False) -> None:
+        """Ask the native children to leave this much memory."""
+        self.wanted_bytes, self.loading = wanted_bytes, loading
+        self.on_wanted()
+
     def adopt(self, job: JobId, work: TabWork) -> None:
         """Hand separate weights on to the next part of a task, since they take long to load."""
         if self._warm and work.options.weights and self._loaded == _identity(work):
@@ -125,9 +136,11 @@ class TabSlot:
             try:
                 yield
             except BaseException:
-                self.end(job if self._warm else None)
+                self.end(job)
                 raise
             finally:
+                if not self._warm:
+                    self.end()
                 self.working_on = None
 
     async def child(self, job: JobId, work: TabWork) -> SandboxJob:
@@ -136,11 +149,11 @@ class TabSlot:
         Raises:
             ExecutionFault: As :meth:`Tab.start`.
             OverBudget: The model does not fit into today's traffic.
-            Unsuited: The job generates text, and the GPU is refused.
+            Unsuited: The job would run only on the GPU, and that is refused.
         """
         if job in self._warm:
             return self._warm[job]
-        self.end()
+        self.unload()
         if work.manifest.model not in self.models:
             self.transfer(work.manifest.model_bytes + work.options.weights_bytes)
             self.models.add(work.manifest.model)
@@ -152,25 +165,26 @@ class TabSlot:
         self._loaded = _identity(work)
         with self.computing():
             await child.load()
+        if work.gpu_only_bytes and self.holds(job):  # the tab has freed its copy of the weights
+            self.held_bytes = work.gpu_only_bytes
+            self.want(self.held_bytes)
         self.load_s = trio.current_time() - began
         return child
 
     async def _reserve(self, work: TabWork) -> TabWork:
         """Reserve a job's memory, and let it use this machine's GPU if that passes its probe.
 
-        Other models than decoders are on the GPU as a second copy, which needs spare memory.
+        A model that is also on the processor needs spare memory for its second copy.
         """
-        generates, second = work.options.decoding is not None, 0
-        size = work.manifest.model_bytes + work.options.weights_bytes
-        tolerant = isinstance(work.manifest.comparison, Tolerance)
-        if self.probe and tolerant and not generates and self.spare_bytes > 2 * size:
+        gpu_only, second = _gpu_only(work), 0
+        if self.probe and 0 < _second_bytes(work) < self.spare_bytes:
             second = min(self.spare_bytes, work.footprint)
-        self.held_bytes = work.footprint + second
+        self.held_bytes = _loading_bytes(work) + second
         try:
-            if self.probe and (generates or second):
+            if self.probe and (gpu_only or second):
                 return replace(work, gpu_bytes=second, adapter=await self.probe())
         except Unsuited:
-            if generates:
+            if gpu_only:
                 raise
             self.held_bytes = min(self.held_bytes, work.footprint)
         return replace(work, gpu_bytes=0) if self.local else work
@@ -180,18 +194,38 @@ class TabSlot:
         self.traffic.check(length)
         self.traffic.count(length)
 
+    def unload(self) -> None:
+        """Kill the child, if there is one."""
+        if self._warm:
+            self.end()
+
     def end(self, job: JobId | None = None) -> None:
         """Kill the child of ``job``, or of any job and then also free reserved memory."""
-        if job is None:
+        if job is None or job in self._warm:
+            while self._warm:
+                self._warm.popitem()[1].kill()
             self.held_bytes = 0
-        for owner in [owner for owner in self._warm if job in (None, owner)]:
-            self.held_bytes = 0
-            self._warm.pop(owner).kill()
+            self.want(0)
+
+
+def _gpu_only(work: TabWork) -> bool:
+    return work.gpu_only_bytes > 0 or work.options.decoding is not None
+
+
+def _loading_bytes(work: TabWork) -> int:
+    return max(work.footprint, work.gpu_only_bytes)
+
+
+def _second_bytes(work: TabWork) -> int:
+    """Return what loading a second copy onto the GPU takes; 0 if the job gets none."""
+    if _gpu_only(work) or not isinstance(work.manifest.comparison, Tolerance):
+        return 0
+    return 2 * (work.manifest.model_bytes + work.options.weights_bytes)
 
 
 def _identity(work: TabWork) -> object:
     terms, options = work.manifest, replace(work.options, batch=0, items=0)
-    return terms.publisher, terms.model, terms.limits, terms.comparison, options
+    return terms.publisher, terms.model, terms.limits, terms.comparison, options, _gpu_only(work)
 
 
 class BrowserDemand:
@@ -203,6 +237,8 @@ class BrowserDemand:
             since. A job may then claim a unit for it, which is how it learns of new work.
         failed: Whether it cannot run.
         gpu_refusal: Why its GPU is not used, if that has failed the last probe.
+        gpu_units: The units that its GPU has computed; of a batch, each item.
+        gpu_note: Why the last job was not on the GPU; empty if that has computed since.
         waiting: The jobs that claim nothing for it until it runs.
         declined: Why it is not started for a job.
         asked_at: When a job last had units for it.
@@ -212,7 +248,8 @@ class BrowserDemand:
     def __init__(self, tries_gpu: bool) -> None:
         self.tries_gpu = tries_gpu
         self.standby = self.failed = False
-        self.gpu_refusal = ""
+        self.gpu_refusal = self.gpu_note = ""
+        self.gpu_units = 0
         self.waiting: set[JobId] = set()
         self.declined: dict[JobId, str] = {}
         self.asked_at = -math.inf
@@ -232,6 +269,10 @@ class TabSlots:
         only: Whether other publishers' units run nowhere else, unless ``exempt`` says so.
         budget: The memory that the tabs on this machine share with the native children, if they do.
         native_bytes: What those children may take now.
+        limit_native: Keeps those children within some bytes, or lifts that limit. With ``True``,
+            it holds for a single child too.
+        child_bytes: For each open job, the memory of one native child while it has units.
+        all_units: The units that native children and tabs have computed; of a batch, each item.
         browser: The demand for this machine's own browser, if it has one.
         watchers: Called after every change of the tabs, their readiness or the pause.
     """
@@ -245,6 +286,9 @@ class TabSlots:
     ) -> None:
         self.admit, self.only, self._exempt, self.budget = admit, only, exempt, budget
         self.native_bytes: Callable[[], int] = lambda: 0
+        self.limit_native: Callable[[int | None, bool], None] = lambda most_bytes, strict: None
+        self.child_bytes: dict[JobId, Callable[[], int]] = {}
+        self.all_units = 0
         self.paused = False
         self.present: list[TabSlot] = []
         self.browser: BrowserDemand | None = None
@@ -258,22 +302,43 @@ class TabSlots:
         """Return how many tabs on this machine can hold a job at once."""
         return len(self.present) if self.budget is None else self.budget() // work.footprint
 
+    def room_beside(self, slot: TabSlot, child_bytes: int | None = None) -> int:
+        """Return a local tab's memory beside one native child, by default of any job with units."""
+        assert slot.memory_bytes is not None
+        if child_bytes is None:
+            child_bytes = max((one() for one in self.child_bytes.values()), default=0)
+        return slot.memory_bytes() - (0 if self.budget is None else child_bytes)
+
     def make_room(self, slot: TabSlot, job: JobId, work: TabWork) -> bool:
         """Return whether a tab may load a job now, after unloading other idle jobs for it.
 
-        A decoder also displaces busy ones. It waits for only one tab, so they would not give way.
+        A job for the GPU also displaces busy ones. It waits for only one tab, so they would not
+        give way. Native children finish their units first.
         """
         slot.adopt(job, work)
         if slot.memory_bytes is None or slot.holds(job):
             return True
-        slot.end()
+        slot.unload()
+        needed = _loading_bytes(work)
+        if work.gpu_only_bytes:
+            slot.on_wanted = partial(self._limit_native, slot)
+            slot.want(needed, loading=True)
         room = slot.memory_bytes() - self.native_bytes()
-        urgent = work.options.decoding is not None and work.footprint <= room
+        usable = slot.probe and not (self.browser and self.browser.gpu_refusal)
+        if usable and 0 < _second_bytes(work) < room - needed:
+            self.shed(min(room, 2 * needed), lambda one: one.working_on is None or one.holds(job))
+        urgent = _gpu_only(work) and needed <= room
         fits = self.shed(
-            work.footprint, lambda one: (urgent or one.working_on is None) and not one.holds(job)
+            needed, lambda one: (urgent or one.working_on is None) and not one.holds(job)
         )
-        slot.spare_bytes = slot.memory_bytes() - self._taken_bytes() - work.footprint
+        slot.spare_bytes = slot.memory_bytes() - self._taken_bytes() - needed
         return fits
+
+    def _limit_native(self, slot: TabSlot) -> None:
+        if self.budget is None or not slot.wanted_bytes:
+            self.limit_native(None, False)
+        else:
+            self.limit_native(self.budget() - slot.wanted_bytes, slot.loading)
 
     def _taken_bytes(self) -> int:
         native = 0 if self.budget is None else self.native_bytes()
@@ -283,7 +348,8 @@ class TabSlots:
         """Unload tabs on this machine until ``more`` bytes fit; return whether they do."""
         if self.budget is None:
             return True
-        local = [one for one in self.present if one.local]
+        local = [one for one in self.present if one.local and one.held_bytes]
+        local.sort(key=lambda one: one.tries_gpu)
         free = self.budget() - self._taken_bytes() - more
         for one in filter(may, local):
             if free < 0:

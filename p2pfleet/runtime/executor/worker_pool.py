@@ -127,7 +127,7 @@ class WorkerPool:
         self.resident = resident
         self.tabs = tabs
         if tabs is not None:
-            tabs.native_bytes = self._native_bytes
+            tabs.native_bytes, tabs.limit_native = self._native_bytes, self._leave_to_gpu
         self._memory_bytes = memory_bytes
         self._running: list[Charge] = []
         self._unfit: deque[Family] = deque(maxlen=64)  # their children could not load in a family
@@ -187,6 +187,19 @@ class WorkerPool:
         if self._memory_bytes is None:
             return self.slots
         return min(self.slots, slots_that_fit(self._memory_bytes, limits.memory_bytes, sharing))
+
+    def slots_beside_gpu(self, limits: Limits, sharing: Sharing) -> int:
+        """Return :meth:`slots_for` within the memory that the GPU leaves now."""
+        if self._memory_bytes is None:
+            return self.slots
+        left = self._memory_bytes - self._slots.lent_bytes
+        return min(self.slots, slots_that_fit(left, limits.memory_bytes, sharing))
+
+    def _leave_to_gpu(self, most_bytes: int | None, strict: bool) -> None:
+        lent = 0 if most_bytes is None else max(0, (self._memory_bytes or 0) - most_bytes)
+        self._slots.lend(lent, strict)
+        if lent:
+            self._evict()
 
     def with_spare_memory(self, limits: Limits, sharing: Sharing = UNSHARED) -> Limits:
         """Return ``limits`` with the memory that a child can have without idling another slot.
@@ -396,7 +409,7 @@ class WorkerPool:
         charges = self._slots.charges
         while self._idle and self._memory_bytes is not None:
             few = len(self._idle) + len(charges) <= 2 * self.slots
-            if few and self._with_idle(charges) <= self._memory_bytes:
+            if few and self._with_idle(charges) <= self._memory_bytes - self._slots.lent_bytes:
                 return
             self._idle.pop(0).child.kill()
 

@@ -42,7 +42,20 @@ class ProbeView(TypedDict):
     verdict: str
 
 
+class GpuWork(TypedDict):
+    """The GPU's part of the units that a machine has computed for others since its start.
+
+    ``share`` is between 0 and 1. ``reason`` says why it has none, or why it did not get a job.
+    """
+
+    units: int
+    all_units: int
+    share: float
+    reason: str | None
+
+
 class BrowserView(TabView):
+    gpu_work: NotRequired[GpuWork | None]
     probe: NotRequired[ProbeView | None]
     tabs: int
     units: int

@@ -1,6 +1,7 @@
 // Show the work that this machine can do, and the two choices that widen it: the GPU and trust.
 
 import { h } from "./dom.js";
+import { count, number, rounded, sentence } from "./format.js";
 import { place } from "./limits.js";
 import { badge, foreign, glyph, note, notice, wideCard } from "./parts.js";
 import { act, link, toast } from "./session.js";
@@ -25,10 +26,14 @@ export function abilitiesCard({ projects }) {
   return wideCard("What this machine can do", known.map(section));
 }
 
+function share({ units, all_units: all, share }) {
+  return units ? `It has done ${rounded(100 * share)} % of the work since the start: ${number(units)} of ${count(all, "unit")}.` : "It has done no work since the start.";
+}
+
 export function gpuCard({ status }) {
   if (!status.abilities) return null;
   const { on, risk } = status.abilities.gpu;
-  const { probe, problem } = status.devices.gpu ?? status.devices.browser ?? {};
+  const { probe, problem, gpu_work: work } = status.devices.gpu ?? status.devices.browser ?? {};
   const change = async () => {
     const saved = (on || confirm(`Use the GPU? ${risk}`)) && (await act("configure", { gpu: !on }));
     if (saved) toast(["Saved.", ...saved.warnings].join(" "), { stays: saved.warnings.length > 0 });
@@ -43,6 +48,7 @@ export function gpuCard({ status }) {
     "GPU",
     note("A GPU that passes a test can compute too, and generate text. ", risk, " A change restarts the node."),
     h("p", state()),
+    on && work && h("p", share(work), " ", work.reason && foreign(sentence(work.reason))),
     h("div.buttons", { "data-key": String(on) }, h("button", { onclick: change }, on ? "Turn the GPU off" : "Turn the GPU on")),
   );
   return place(card, status, "gpu");

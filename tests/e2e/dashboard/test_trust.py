@@ -49,6 +49,8 @@ async def test_trust_is_given_and_ended(tmp_path, leave_linux, monkeypatch) -> N
             check_layout(page, "abilities")
             page.get_by_role("link", name="Trust the project").click()
             expect(page.get_by_role("region", name="GPU")).to_contain_text(MARKUP)
+            expect(page.get_by_role("region", name="GPU")).to_contain_text("75 % of the work")
+            expect(page.get_by_role("region", name="GPU")).to_contain_text("It did not pass")
             check_layout(page, "trust")
             card = page.get_by_role("region", name="Trust")
             press(page, "Trust these publishers")
@@ -64,5 +66,6 @@ async def test_trust_is_given_and_ended(tmp_path, leave_linux, monkeypatch) -> N
     theirs = replace(config(folder, devices=DevicesConfig(gpu=True)), network=owner.network)
     async with open_node(theirs) as node:
         node.machine.browser.probe = {"adapter": MARKUP, "passed": False, "verdict": "it errs"}
+        node.machine.tabs.slots.all_units, node.machine.tabs.slots.browser.gpu_units = 4, 3
         await trio.to_thread.run_sync(use)
     assert not load_config(None, data_dir=folder).devices.gpu

@@ -41,7 +41,7 @@ class FakeTab(FakeSandbox):
     """A tab whose children echo their inputs."""
 
     memory_bytes = download_bytes = 2**30
-    ready, gpu = True, False
+    ready, gpu, gpu_refusal = True, False, ""
 
     def start(self, work: TabWork) -> FakeChild:
         self.started.append(FakeChild(self, b""))
@@ -110,7 +110,7 @@ async def rig(
 
 @pytest.fixture(autouse=True)
 def _short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("LOOK_S", "IDLE_S", "TURN_S", "TRIAL_S", "TRIAL_GAP_S"):
+    for name in ("LOOK_S", "IDLE_S", "TURN_S"):
         monkeypatch.setattr(tab_runner, name, 0.01)
     monkeypatch.setattr(buffer, "LINGER_MS", 10)
     monkeypatch.setattr(calls, "CALL_MS", 1)  # a native call takes one unit
@@ -313,27 +313,6 @@ async def test_only_a_browser_on_this_machine_is_metered(packs, local: bool) -> 
         await run_with(there, FakeTab(), memory_bytes=(lambda: 2**30) if local else None)
         await there.completes()
         assert bool(meter.runs) == local
-
-
-@pytest.mark.parametrize("gpu", [False, True])
-@guarded()
-async def test_this_machines_browser_is_a_further_slot_only_with_its_gpu(packs, gpu: bool):
-    async with rig(packs) as there:
-        tab, beside = FakeTab(unit_s=0.001), []
-        tab.units_a_call = 1
-
-        def called() -> None:
-            tab.gpu = gpu and bool(beside)  # its trial outlasts the first call
-            beside.append(bool(there.pool._busy))
-
-        tab.on_call = called
-        slot = await run_with(there, tab, memory_bytes=lambda: 2**30)
-        while not (any(beside) or slot.declined):
-            await there.order()
-            await trio.sleep(0.01)
-        assert any(beside) == gpu
-        assert not any(beside[:2])
-        assert slot.declined == ({} if gpu else {JOB: tab_runner.NO_GPU})
 
 
 class Spent(TrafficLimit):

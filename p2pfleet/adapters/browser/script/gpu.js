@@ -8,6 +8,7 @@ const FORCED = new URLSearchParams(location.hash.slice(1)).get("gpu") === "force
 const GAP_ITEMS = 16;
 const CHECK_SHARE = 0.1;
 const SLOWER_MAX = 3;
+const WRONG = "it gave a wrong result";
 
 let erred = false;
 
@@ -15,6 +16,8 @@ let erred = false;
 export const mayTry = (/** @type {Load} */ job) => !erred && !!job.tolerances && !!navigator.gpu;
 
 export class Gpu {
+  /** Why the job has no copy on the GPU any more. */
+  refusal = erred ? WRONG : "";
   /** @type {Engine | null} */ #engine;
   /** @type {"untried" | "trying" | "used" | "dropped"} */ #state = "untried";
   #gap = 1;
@@ -112,7 +115,7 @@ export class Gpu {
     const { outputs, us } = await this.#cpu.run([input], limit);
     if (!agree(outputs[0], output, this.#job.tolerances ?? [])) {
       erred = true;
-      this.#drop("it gave a wrong result");
+      this.#drop(WRONG);
     }
     this.#cpuUs = us[0];
     this.#slower = gpuUs < us[0] || FORCED ? 0 : this.#slower + 1;
@@ -122,7 +125,10 @@ export class Gpu {
 
   /** @param {string} reason */
   #drop(reason) {
-    if (this.#state !== "dropped") view.gpuNote(`The GPU is not used: ${reason.slice(0, 200)}.`);
+    if (this.#state !== "dropped") {
+      this.refusal = reason.replace(/[^ -~]/g, " ").slice(0, 200);
+      view.gpuNote(`The GPU is not used: ${this.refusal}.`);
+    }
     this.end();
   }
 }

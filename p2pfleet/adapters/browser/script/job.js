@@ -1,4 +1,4 @@
-// One job in this tab: its model, on the processor and perhaps on the GPU. A decoder is only on the GPU.
+// One job in this tab: its model, on the processor and perhaps on the GPU, or only on the GPU.
 import { join, resizable } from "./bundle.js";
 import * as cache from "./cache.js";
 import { Engine } from "./engine.js";
@@ -39,6 +39,7 @@ export class Job {
       if (sent) throw new Error("the model does not have its hash, or the browser has no room for it");
       return false;
     }
+    if (this.terms.gpu_only) return true;
     cache.keep(this.terms.model, model, !!sent);
     this.#gpu = new Gpu(this.terms, model, this.#engine, this.#second);
     return true;
@@ -54,7 +55,7 @@ export class Job {
       if (!(await this.load())) throw new Error("the model cannot be read again");
     }
     const fromGpu = await this.#gpu?.run(inputs, limit);
-    return { ...(fromGpu ?? (await this.#engine.run(inputs, limit))), gpu: !!fromGpu || this.terms.decoder, threads: this.#threads };
+    return { ...(fromGpu ?? (await this.#engine.run(inputs, limit))), gpu: !!fromGpu || this.terms.gpu_only, gpu_refusal: this.#gpu?.refusal, threads: this.#threads };
   }
 
   end() {
@@ -77,7 +78,7 @@ export class Job {
    */
   async #loadEngine(model) {
     try {
-      return await this.#engine.load(this.terms.decoder ? "webgpu" : "wasm", this.terms, model, this.#threads);
+      return await this.#engine.load(this.terms.gpu_only ? "webgpu" : "wasm", this.terms, model, this.#threads);
     } catch (error) {
       if (this.#ended || this.#threads === 1) throw error;
       useOneCore();

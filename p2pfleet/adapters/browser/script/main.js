@@ -151,10 +151,10 @@ class Session {
           const all = join(payload);
           let at = 0;
           const inputs = order.sizes.map((size) => all.subarray(at, (at += size)));
-          const { outputs, us, gpu, threads } = await job.run(inputs, order.limit);
+          const { outputs, us, gpu, gpu_refusal, threads } = await job.run(inputs, order.limit);
           view.contributed(us, gpu, threads);
           view.problem("");
-          return [{ type: "done", sizes: outputs.map((output) => output.length), us, gpu }, join(outputs)];
+          return [{ type: "done", sizes: outputs.map((output) => output.length), us, gpu, gpu_refusal }, join(outputs)];
         });
     }
     this.#render();

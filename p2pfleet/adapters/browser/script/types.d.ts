@@ -13,6 +13,7 @@ interface Load {
   tolerances: [number, number][] | null;
   weights: number;
   decoder: boolean;
+  gpu_only: boolean;
   gpu_memory: number;
   adapter: string;
 }

@@ -71,9 +71,19 @@ class NativeCalls:
         self._turns: dict[trio.Lock, SandboxJob] = {}  # of the running groups
 
     @property
+    def usable(self) -> int:
+        """How many of the slots have memory beside the GPU's job."""
+        return min(self.slots, self._pool.slots_beside_gpu(self._charged, self._sharing))
+
+    @property
+    def child_bytes(self) -> int:
+        """The memory that one child takes."""
+        return self._charged.memory_bytes - self._sharing.packed_bytes if self.slots else 0
+
+    @property
     def idle(self) -> bool:
         """Whether a slot has nothing to do."""
-        return self._calls < self.slots and not self._pool.contended
+        return self._calls < self.usable and not self._pool.contended
 
     def share(self, cores: int, left_ms: int) -> None:
         """Run background units on ``cores`` cores, in a job that has ``left_ms`` of work left."""
@@ -88,7 +98,7 @@ class NativeCalls:
         """Start calls for the ready units."""
         queue, drafts = self._queue, self._job.drafts is not None
         # A group that waited for a slot would hold its first unit until another group ends.
-        calls = self.slots if self._groups or not self.slots else self.width
+        calls = self.usable + (0 if self._groups or not self.slots else 1)
         # Where a publisher's groups hold every slot, its audits join them.
         joins = drafts and self._background_calls >= self.slots and not queue.suspects
         while self._calls < calls and not joins and queue.offers(queue.background):
@@ -138,7 +148,7 @@ class NativeCalls:
 
         Waiting for a slot would take as long as a whole group, and empty all the others too.
         """
-        if not new and self._turns and len(self._turns) >= self.slots:
+        if not new and self._turns and len(self._turns) >= self.usable:
             turn = min(self._turns, key=lambda one: one.statistics().tasks_waiting)
             async with turn:
                 if turn in self._turns:
@@ -193,7 +203,7 @@ class NativeCalls:
         async with self.child(cores=cores) as child:
             self._turns[turn := trio.Lock()] = child
             try:
-                await run_group(self._job, self._queue, step, child, cores or self.slots, turn)
+                await run_group(self._job, self._queue, step, child, cores or self.usable, turn)
             finally:
                 del self._turns[turn]
                 with trio.CancelScope(shield=True):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from typing import Final, Protocol, TypeVar
@@ -32,6 +33,24 @@ FETCH_UNITS: Final = 512
 GONE: Final = "a stored blob of the job is gone; it will be fetched again"
 
 
+@dataclass
+class Pace:
+    """The items that one kind of slot has computed, and the time that they took."""
+
+    items: int = 0
+    total_ms: int = 0
+
+    @property
+    def item_ms(self) -> float:
+        """The mean time of an item."""
+        return self.total_ms / self.items
+
+    def add(self, items: int, wall_ms: int) -> None:
+        """Count one unit."""
+        self.items += items
+        self.total_ms += wall_ms
+
+
 class Step:
     """The units that one task fetches or runs; ``executing`` once a child has them.
 
@@ -39,9 +58,9 @@ class Step:
     and leave a ``group`` while it runs, so withdrawing one does not stop the child.
     """
 
-    def __init__(self, group: bool = False, executing: bool = False) -> None:
+    def __init__(self, group: bool = False, executing: bool = False, in_tab: bool = False) -> None:
         self.units: dict[int, bool] = {}
-        self.group, self.executing = group, executing
+        self.group, self.executing, self.in_tab = group, executing, in_tab
         self.threads = 1  # of its child
         self.scope = trio.CancelScope()
 
@@ -67,6 +86,7 @@ class UnitQueue:
         need_new_child: Units that ran out of memory in a used child.
         native_only: Units that failed at another consumer than the native calls.
         background: Units of a publisher's own share. All others go before them.
+        native_pace: Of the units that native children have finished.
     """
 
     def __init__(self, job: OpenedJob) -> None:
@@ -77,6 +97,7 @@ class UnitQueue:
         self.need_new_child: set[int] = set()
         self.native_only: set[int] = set()
         self.background: set[int] = set()
+        self.native_pace = Pace()
         self._job = job
         self._wanted: dict[int, tuple[PeerId, ...]] = {}
         self._ahead_bytes = 0
@@ -153,6 +174,11 @@ class UnitQueue:
             output = await trio.to_thread.run_sync(encrypted_within, cipher, output, job.manifest)
         if unit in step.units:
             self._forget(unit)
+            items = len(job.options.items_of(unit))
+            if not step.in_tab:
+                self.native_pace.add(items, execution.wall_ms)
+            if tabs := job.context.children.tabs:
+                tabs.all_units += items
             # This duration decides how many units are claimed at once, so it includes the time
             # for which the CPU share kept the child frozen.
             wall_ms = execution.wall_ms * 100 // job.context.children.governor.percent

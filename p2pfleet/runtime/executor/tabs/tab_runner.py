@@ -3,7 +3,7 @@
 A tab takes ready units from the job's queue only after it has loaded the model. Whatever goes
 wrong there, they return to the queue: only a native child can fail a unit. A tab's results carry
 this node's key and numeric class, so a sample of them is also computed natively, unless the job
-may run only in tabs.
+may run only in tabs. Beside native slots, this machine's browser computes only on its GPU.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from functools import partial
 from typing import Final
 
 import trio
+from msgspec.structs import replace
 
 from p2pfleet.core.events import Event, JobUnavailable, SlotsChanged, UnitFaulted, UnitUnavailable
 from p2pfleet.core.model.decoding import GROUP_UNITS
@@ -29,8 +30,9 @@ from p2pfleet.ports.traffic import OverBudget
 from p2pfleet.runtime.executor.batches import run_units
 from p2pfleet.runtime.executor.pipeline import JobPipeline
 from p2pfleet.runtime.executor.pipeline.groups import GroupControl, run_group
-from p2pfleet.runtime.executor.pipeline.queue import Step
+from p2pfleet.runtime.executor.pipeline.queue import Pace, Step
 from p2pfleet.runtime.executor.tab_slots import BrowserDemand, TabSlot, TabSlots
+from p2pfleet.runtime.executor.tabs.gpu_terms import memory_within, too_large, too_slow
 from p2pfleet.runtime.executor.tabs.tab_admission import ModelGone, PackedModel, admitted
 from p2pfleet.runtime.executor.tabs.tab_check import spot_check
 
@@ -52,9 +54,11 @@ SHRINK: Final = 8
 """After a fault, a GPU decodes so many times fewer prompts together, in case it lacked memory."""
 REGROW_UNITS: Final = 64
 CHECK_EVERY: Final = 64
-TRIAL_S: Final = 20.0
-TRIAL_GAP_S: Final = 2.0
-NO_GPU: Final = "the GPU is not used for it: the browser found none that is right and fast"
+AWAITED_CHECKS: Final = 3
+"""The GPU goes on during later checks, in each of which it could compute dozens of units."""
+WAITS: Final = "it waits for memory that native slots use"
+NO_ROOM: Final = "total_memory_mb leaves no room for a second copy of the model on the GPU"
+TRYING: Final = "the browser has not finished comparing it with the processor"
 EXACT: Final = "it is compared exactly, so the GPU is not used"
 
 Outdated = Callable[[], str]
@@ -72,7 +76,7 @@ class _Use:
     faults: int = 0
     prompts: int = GROUP_UNITS
     since_fault: int = 0
-    trial_s: float = 0.0
+    pace: Pace = field(default_factory=Pace)
     unit_s: float = math.inf
     woken: trio.Event = field(default_factory=trio.Event)
 
@@ -87,6 +91,7 @@ class TabRunner:
         self._generates = self._job.options.decoding is not None
         self._uses: dict[TabSlot, _Use] = {}
         self._changed = trio.Event()
+        self._checks = trio.Semaphore(self._native.slots)
         self._stopped = ""
         self._ran_here = False  # whether this machine's browser has been ready for the job
 
@@ -128,6 +133,7 @@ class TabRunner:
         tabs, told = self._tabs, (self._native.slots, "")
         only = not self._native.slots
         tabs.watchers.append(self._wake)
+        tabs.child_bytes[self._job.id] = lambda: self._native.child_bytes * bool(self._queue.ahead)
         try:
             while not (only or self._browser or self._candidates()):
                 await self._woken()
@@ -143,6 +149,8 @@ class TabRunner:
                 self.advance()
                 each = 1 if self._generates else CLAIMS_A_TAB  # a slot's claims fill a group
                 slots = self._native.slots + each * self._ready_tabs() + self._on_standby()
+                if not self._generates:  # for the native call that waits with a unit
+                    slots += any(self._gpu_only(use.slot) for use in self._usable())
                 declined = self._browser.declined if self._browser and not slots else {}
                 if told != (state := (slots, declined.get(self._job.id, ""))):
                     told = state
@@ -150,12 +158,13 @@ class TabRunner:
                 await self._woken()
         finally:
             tabs.watchers.remove(self._wake)
+            tabs.child_bytes.pop(self._job.id, None)
             for slot in tabs.present:
                 slot.end(self._job.id)
                 slot.declined.pop(self._job.id, None)
             if browser := tabs.browser:
                 browser.waiting.discard(self._job.id)
-                browser.declined.pop(self._job.id, None)
+                browser.gpu_note = browser.declined.pop(self._job.id, browser.gpu_note)
             tabs.notify()
 
     def advance(self) -> None:
@@ -172,7 +181,7 @@ class TabRunner:
             return
         for use in usable:
             use.woken.set()
-            if use.turn is None:
+            if use.turn is None and self._work_for(use.slot) is not None:
                 use.turn = trio.CancelScope()
                 self._job.start(partial(self._turn, use))
 
@@ -258,6 +267,8 @@ class TabRunner:
             why = unsuited if self._work is None else slot.misfit(self._work)
             if slot.local:
                 why = why or self._without_gpu()
+            if not why and self._work is not None and self._gpu_only(slot):
+                why = too_large(self._work, self._tabs.room_beside(slot, self._native.child_bytes))
             if why and slot not in known:
                 self._decline(slot, why)
 
@@ -268,6 +279,23 @@ class TabRunner:
         if isinstance(self._job.manifest.comparison, Exact):
             return EXACT
         return self._browser.gpu_refusal if self._browser else ""
+
+    def _gpu_only(self, slot: TabSlot) -> bool:
+        """Whether native slots check this tab's GPU, so that it needs no copy on the processor."""
+        return slot.local and self._native.slots > 0
+
+    def _work_for(self, slot: TabSlot) -> TabWork | None:
+        """Return the job as a tab would load it; ``None`` while another job needs the memory."""
+        if self._work is None or not self._gpu_only(slot) or slot.holds(self._job.id):
+            return self._work
+        if memory := memory_within(self._work, self._tabs.room_beside(slot)):
+            return replace(self._work, gpu_only_bytes=memory)
+        self._note(WAITS)
+        return None
+
+    def _note(self, why: str) -> None:
+        if browser := self._browser:
+            browser.gpu_note = why
 
     def _usable(self) -> list[_Use]:
         return [
@@ -332,15 +360,16 @@ class TabRunner:
     async def _calls(self, use: _Use) -> None:
         """Run units until there are no more, or until it is another job's turn."""
         slot = use.slot
-        assert self._work is not None
         if slot.closing or not self._offers():
             return
         self._check_engine()
-        if (child := await self._child(use, self._work)) is None:
+        if (child := await self._child(use)) is None:
             return
         until = trio.current_time() + max(TURN_S, TURN_LOADS * slot.load_s)
 
         def over() -> bool:
+            if self._job.id in slot.declined:
+                return True
             return not slot.ready or (slot.contended and trio.current_time() > until)
 
         while not over():
@@ -350,10 +379,7 @@ class TabRunner:
             if self._generates and not self._queue.suspects:
                 await self._group(use, child, over)
                 continue
-            busy_s = await self._call(use, child)
-            if busy_s and slot.local and self._native.slots:
-                await self._await_gpu(use, busy_s)
-            await self._rest(busy_s)
+            await self._rest(await self._call(use, child))
 
     async def _rest(self, busy_s: float) -> None:
         await trio.sleep(busy_s * (100 / self._context.children.governor.percent - 1))
@@ -362,14 +388,17 @@ class TabRunner:
         if why := self._outdated():
             raise Unsuited(why)
 
-    async def _child(self, use: _Use, work: TabWork) -> SandboxJob | None:
+    async def _child(self, use: _Use) -> SandboxJob | None:
         """Load the model once it fits into the memory; ``None`` if the turn should end first."""
         slot = use.slot
         while True:
             async with self._core(use):
-                if self._job.id in slot.declined:
+                if self._job.id in slot.declined or (work := self._work_for(slot)) is None:
                     return None
-                if self._tabs.make_room(slot, self._job.id, work):
+                fits = self._tabs.make_room(slot, self._job.id, work)
+                if work.gpu_only_bytes:
+                    self._note("" if fits else WAITS)
+                if fits:
                     return await slot.child(self._job.id, work)
             await trio.sleep(LOOK_S)
             # A job that has no tab keeps its turn, so that the others give way to it.
@@ -377,22 +406,10 @@ class TabRunner:
             if (served and slot.contended) or slot.closing or not self._offers():
                 return None
 
-    async def _await_gpu(self, use: _Use, busy_s: float) -> None:
-        """Leave the slot mostly to native calls while a browser on this machine tries its GPU.
-
-        The browser tells only with the result of a later call.
-        """
-        if use.slot.tab.gpu:
-            use.trial_s = 0.0
-            return
-        if use.trial_s >= TRIAL_S:
-            raise Unsuited(NO_GPU)
-        use.trial_s += busy_s + TRIAL_GAP_S
-        await trio.sleep(TRIAL_GAP_S)
-
     def _core(self, use: _Use) -> AbstractAsyncContextManager[object]:
         """Make a browser on this machine occupy a native slot, unless its GPU does the work."""
-        on_core = use.slot.local and not (use.slot.tab.gpu or self._generates)
+        slot = use.slot
+        on_core = slot.local and not (slot.tab.gpu or self._generates or self._gpu_only(slot))
         return self._native.room() if on_core else nullcontext()
 
     async def _offered(self, use: _Use) -> bool:
@@ -400,6 +417,8 @@ class TabRunner:
         try:
             with trio.move_on_after(IDLE_S):
                 while not self._offers():
+                    if self._gpu_only(use.slot):  # the core claims more once it has the outputs
+                        self._queue.outputs.advance(0)
                     use.woken = trio.Event()
                     await use.woken.wait()
         finally:
@@ -411,7 +430,7 @@ class TabRunner:
     async def _call(self, use: _Use, child: SandboxJob) -> float:
         """Run some ready units in a tab, and return the seconds for which it computed."""
         job, queue, slot, blamed = self._job, self._queue, use.slot, False
-        step = Step(executing=True)
+        step = Step(executing=True, in_tab=True)
         try:
             async with self._core(use):
                 most = 1 if job.options.batch or queue.suspects else int(CALL_S / use.unit_s)
@@ -426,10 +445,7 @@ class TabRunner:
             busy_s = trio.current_time() - began
             slot.traffic.count(sum(len(one.outputs) for one in done.values()))
             use.unit_s = max(busy_s / len(done), CALL_S / CALL_UNITS)
-            await self._check(use, inputs, done)
-            for unit, execution in done.items():
-                slot.executed += len(job.options.items_of(unit)) if unit in step.units else 0
-                await queue.finish(step, unit, execution)
+            await self._accept(use, step, inputs, done)
         except ExecutionFault as fault:
             blamed = fault.kind != "killed"
             raise
@@ -445,16 +461,14 @@ class TabRunner:
 
     async def _group(self, use: _Use, child: SandboxJob, over: Callable[[], bool]) -> None:
         """Decode ready units together on the GPU. After a fault they return to the queue."""
-        job, queue, step = self._job, self._queue, Step(group=True)
+        job, queue, step = self._job, self._queue, Step(group=True, in_tab=True)
 
         async def finish(step: Step, unit: int, execution: Execution) -> None:
             if unit in step.units:
-                await self._check(use, {unit: queue.ahead[unit]}, {unit: execution})
-                use.slot.executed += len(job.options.items_of(unit))
+                await self._accept(use, step, {unit: queue.ahead[unit]}, {unit: execution})
                 use.faults, use.since_fault = 0, use.since_fault + 1
                 if use.since_fault % REGROW_UNITS == 0:
                     use.prompts = min(GROUP_UNITS, 2 * use.prompts)
-                await queue.finish(step, unit, execution)
 
         def ends() -> bool:
             self._check_engine()
@@ -470,6 +484,41 @@ class TabRunner:
             raise
         finally:
             queue.put_back(step)
+
+    async def _accept(
+        self, use: _Use, step: Step, inputs: dict[int, bytes], done: dict[int, Execution]
+    ) -> None:
+        """Check and count a call's outputs, and pass them on. Raises if the tab is to stop."""
+        slot, native, queue = use.slot, self._native, self._queue
+        on_gpu = slot.local and (slot.tab.gpu or self._generates or self._gpu_only(slot))
+        if slot.probe and not on_gpu:
+            self._note(self._on_processor(slot))
+        await self._check(use, inputs, done)
+        if why := slot.declined.get(self._job.id):  # an earlier check may have failed meanwhile
+            raise Unsuited(why)
+        for unit, execution in done.items():
+            items = len(self._job.options.items_of(unit))
+            if use.calls > 1:  # the first call compiles shaders
+                use.pace.add(items, execution.wall_ms)
+            if unit in step.units:
+                slot.executed += items
+                if on_gpu and (browser := self._browser):
+                    browser.gpu_units, browser.gpu_note = browser.gpu_units + items, ""
+                await queue.finish(step, unit, execution)
+        if self._gpu_only(slot):
+            displaced = native.slots - native.usable
+            if why := too_slow(use.pace, queue.native_pace, displaced, self._generates):
+                raise Unsuited(why)
+
+    def _on_processor(self, slot: TabSlot) -> str:
+        """Return why the GPU's tab has used the processor, and free a dropped copy's memory."""
+        assert self._work is not None
+        if isinstance(self._job.manifest.comparison, Exact):
+            return EXACT
+        if slot.tab.gpu_refusal:
+            slot.held_bytes = min(slot.held_bytes, self._work.footprint)
+            return slot.tab.gpu_refusal
+        return TRYING if slot.held_bytes > self._work.footprint else NO_ROOM
 
     def _blame(self, step: Step) -> None:
         """Run the units of a failed call one by one. One that fails alone gets no other tab."""
@@ -535,5 +584,21 @@ class TabRunner:
         """Repeat an item of the first calls natively, and later of a few, if anything may."""
         if self._native.slots and (use.calls.bit_count() <= 1 or use.calls % CHECK_EVERY == 0):
             unit = secrets.choice(list(done))
-            await spot_check(self._job, self._native, unit, inputs[unit], done[unit].outputs)
+            sample = unit, inputs[unit], done[unit].outputs
+            if use.calls < AWAITED_CHECKS or not use.slot.local:
+                await spot_check(self._job, self._native, *sample)
+            else:
+                await self._checks.acquire()
+                self._job.start(partial(self._check_meanwhile, use, *sample))
         use.calls += 1
+
+    async def _check_meanwhile(self, use: _Use, unit: int, inputs: bytes, outputs: bytes) -> None:
+        try:
+            await spot_check(self._job, self._native, unit, inputs, outputs)
+        except Unsuited as why:
+            for slot in {use.slot, *(one for one in self._uses if one.local)}:  # after a restart
+                self._decline(slot, str(why))
+        except ExecutionFault:  # it has shown nothing, so the next results wait for theirs
+            use.calls = 0
+        finally:
+            self._checks.release()
