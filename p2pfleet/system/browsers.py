@@ -6,6 +6,8 @@ and the browser exits when it closes, so the browser ends with this process, how
 
 from __future__ import annotations
 
+import errno
+import hashlib
 import logging
 import os
 import platform
@@ -20,6 +22,7 @@ from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 
 from p2pfleet.system.processes import library_path
+from p2pfleet.system.snaps import snap_folder, snap_name
 
 log = logging.getLogger(__name__)
 
@@ -84,9 +87,13 @@ def browser_name() -> str:
 
 
 def find_browser() -> str | None:
-    """Return the program that ``CHROMIUM`` names, or else, except on macOS, an installed one."""
+    """Return the program that ``CHROMIUM`` names, or else, except on macOS, an installed one.
+
+    A snap comes last, since not every service can start it.
+    """
     named = os.environ.get("CHROMIUM")
-    return next(filter(None, map(shutil.which, [named] if named else _places())), None)
+    found = filter(None, map(shutil.which, [named] if named else _places()))
+    return min(found, key=lambda one: snap_name(one) is not None, default=None)
 
 
 def _places() -> list[str]:
@@ -102,7 +109,8 @@ def _places() -> list[str]:
     elif sys.platform == "darwin":
         return []
     else:
-        return ["chromium", "chromium-browser", "google-chrome", "google-chrome-stable"]
+        names = "chromium", "chromium-browser", "google-chrome", "google-chrome-stable"
+        return [*names, "/snap/bin/chromium"]  # a service's PATH may lack that folder
 
 
 def installation(program: str) -> object:
@@ -131,12 +139,25 @@ def _devices() -> list[Path]:
     return [*Path("/dev/dri").glob("renderD*"), *Path("/dev").glob("nvidiactl")]
 
 
+def closed_device() -> str:
+    """Return a clause on a GPU's device that this process may not open, with the remedy."""
+    for device in _devices():
+        try:
+            os.close(os.open(device, os.O_RDWR))
+        except OSError as error:
+            if error.errno == errno.EPERM:  # a cgroup's rule; the file's mode gives EACCES
+                return f"the service may not open {device}: run 'p2pfleet service install' again"
+            if error.errno == errno.EACCES:
+                return f"this user may not open {device}: join the group that owns it"
+    return ""
+
+
 @contextmanager
-def profile(wanted: Path) -> Iterator[tuple[Path, dict[str, Any]]]:
+def profile(wanted: Path, program: str | None = None) -> Iterator[tuple[Path, dict[str, Any]]]:
     """Yield the profile's folder, and the ``user`` for :func:`start_browser`. Raises OSError.
 
     The browser's sandbox does not work for root, whose browser therefore runs as ``nobody`` with a
-    temporary profile.
+    temporary profile. A snap gets one in its own folder.
     """
     if sys.platform != "win32" and os.geteuid() == 0:
         with tempfile.TemporaryDirectory(
@@ -147,9 +168,18 @@ def profile(wanted: Path) -> Iterator[tuple[Path, dict[str, Any]]]:
             groups = sorted({device.stat().st_gid for device in _devices()} - {0})
             user = {"user": NOBODY, "group": NOBODY, "extra_groups": groups, "env": names}
             yield Path(folder), user
-    else:
-        wanted.mkdir(0o700, parents=True, exist_ok=True)
-        yield wanted.absolute(), {}
+        return
+    place = wanted.absolute()
+    if snap := snap_name(program):
+        place = snap_folder(snap) / f"p2pfleet-{hashlib.sha256(bytes(place)).hexdigest()[:12]}"
+    place.mkdir(0o700, parents=True, exist_ok=True)
+    # A killed browser leaves its lock, which holds for ever once the machine has another name.
+    (place / "SingletonLock").unlink(missing_ok=True)
+    try:
+        yield place, {}
+    finally:
+        if snap:
+            shutil.rmtree(place, ignore_errors=True)
 
 
 def start_browser(program: str, arguments: Sequence[str], user: dict[str, Any]) -> Browser:

@@ -97,7 +97,7 @@ async def test_only_a_real_adapter_that_gives_the_native_values_passes(monkeypat
 
 def test_doctor_prints_the_adapter_the_verdict_and_the_rate(tmp_path, monkeypatch):
     @asynccontextmanager
-    async def gpu_tab():
+    async def gpu_tab(folder):
         async with open_executors(CONFIG) as executors:
             yield NativeTab(executors.own)
 

@@ -13,9 +13,12 @@ from typing import Any
 
 import pytest
 
+from p2pfleet.cli.node.systemd_unit import unit_text
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.testnet.netns import obstacle
+from tests.adapters.browser.real_tab import ENGINE, needs_tabs
+from tests.node.test_devices import loaded
 
 CHECKOUT = Path(__file__).parents[2]
 BOOT = Path(__file__).with_name("boot_service.sh")
@@ -32,7 +35,7 @@ pytestmark = [
 DROP_IN = """[Service]
 ProtectHome=tmpfs
 BindReadOnlyPaths={places}
-Environment=PYTHONDONTWRITEBYTECODE=1
+Environment=PYTHONDONTWRITEBYTECODE=1 PYTHONPATH={checkout}
 ExecStart=
 ExecStart={command} run
 StandardOutput=append:/out/log
@@ -47,9 +50,10 @@ Type=oneshot
 ExecStart=/bin/bash /etc/systemd/system/look.sh
 ExecStopPost=/bin/kill -s RTMIN+14 1
 """
-SCRIPT = """for second in $(seq 60); do
-    {command} status --json --data-dir /var/lib/p2pfleet >/out/status.json && break
-    sleep 1
+SCRIPT = """for second in $(seq 40); do
+    {command} status --json --data-dir /var/lib/p2pfleet >/out/status.json &&
+        ! grep -q "not been tested yet" /out/status.json && break
+    sleep 4
 done
 stat -c '%U %a' /var/lib/p2pfleet/ /var/lib/p2pfleet/identity.key >/out/owners
 systemctl stop p2pfleet
@@ -62,8 +66,11 @@ def _within(place: Path) -> bool:
     return place.is_relative_to(CHECKOUT) or place.is_relative_to("/usr")
 
 
-def boot(folder: Path, profile: str, more: str = "") -> dict[str, Any]:
-    """What the node says of itself that the unit of ``profile`` starts, ``more`` lines in it."""
+def boot(folder: Path, profile: str, more: str = "", gpu_unit: str = "") -> dict[str, Any]:
+    """What the node says of itself that the unit of ``profile`` starts, ``more`` lines in it.
+
+    A ``gpu_unit`` replaces the profile's, and turns the GPU on.
+    """
     command = f"{sys.executable} -P -m p2pfleet.cli.main"
     units = folder / "units"
     (units / "p2pfleet.service.d").mkdir(parents=True)
@@ -72,7 +79,7 @@ def boot(folder: Path, profile: str, more: str = "") -> dict[str, Any]:
     (folder / "places").write_text("".join(f"{place}\n" for place in seen))
     places = " ".join(f"/places{place}:{place}" for place in seen)
     (units / "p2pfleet.service.d" / "here.conf").write_text(
-        DROP_IN.format(places=places, command=command, more=more)
+        DROP_IN.format(places=places, checkout=CHECKOUT, command=command, more=more)
     )
     (units / "probe.target").write_text(TARGET)
     (units / "look.service").write_text(LOOK)
@@ -84,10 +91,14 @@ def boot(folder: Path, profile: str, more: str = "") -> dict[str, Any]:
          "--data-dir", folder / "state" / "p2pfleet"],
         check=True, capture_output=True, timeout=60,
     )  # fmt: skip
+    if gpu_unit:
+        (units / "p2pfleet.service").write_text(gpu_unit)
+        file = folder / "state/p2pfleet/node.toml"
+        file.write_text('gpu = true\nnetwork = "network.toml"\n[energy]\nbased_on = "none"\n')
     namespaces = ["--mount", "--pid", "--fork", "--uts", "--ipc", "--net", "--cgroup"]
     done = subprocess.run(
         ["unshare", *namespaces, "--kill-child", "bash", BOOT, folder],
-        check=False, capture_output=True, text=True, timeout=240,
+        check=False, capture_output=True, text=True, timeout=900,
     )  # fmt: skip
     out = folder / "out"
     assert (out / "result").exists(), f"systemd failed: {done.returncode} {done.stderr[-1000:]}"
@@ -122,3 +133,22 @@ def test_started_at_boot_as_its_own_user_the_sandbox_has_grade_a(
 @pytest.mark.skipif(bool(obstacle()) or os.geteuid() != 0, reason=obstacle() or "wants root")
 def test_a_unit_that_denies_namespaces_costs_the_grade(tmp_path: Path) -> None:
     assert boot(tmp_path, "volunteer", "RestrictNamespaces=yes")["sandbox"]["grade"] == "B"
+
+
+@pytest.mark.skipif(bool(obstacle()) or os.geteuid() != 0, reason=obstacle() or "wants root")
+@pytest.mark.parametrize("release", ["current", "0.5.0"])
+def test_the_hardened_unit_starts_the_browser_for_the_gpu(tmp_path: Path, release: str) -> None:
+    needs_tabs()
+    unit = unit_text(loaded(tmp_path, "gpu = true"), Path(sys.executable), system=True)
+    unit, place = unit.replace(str(tmp_path), "/var/lib/p2pfleet"), "%C/p2pfleet/browser"
+    if release == "0.5.0":
+        cache = "Environment=XDG_CACHE_HOME=%C\nCacheDirectory=p2pfleet"
+        unit, place = unit.replace(cache, "ProtectClock=yes"), "%S/p2pfleet/engine"
+    # The machine reaches no registry, and its small disk is a test for the browser too.
+    shutil.copytree(ENGINE, tmp_path / "state" / "engine")
+    more = f"""ExecStartPre=+chmod -R a+rX %S/engine
+ExecStartPre=cp -r %S/engine {place}"""
+    status = boot(tmp_path, "volunteer", more, unit)
+    found = status["devices"]["gpu"]
+    assert (status["sandbox"]["grade"], found["problem"]) == ("A", None)
+    assert "software adapter" in found["probe"]["verdict"]

@@ -23,6 +23,7 @@ from p2pfleet.ports.traffic import UNLIMITED, TrafficLimit
 from p2pfleet.system import browsers
 from p2pfleet.system.browsers import find_browser as find_chromium
 from p2pfleet.system.nurseries import background
+from p2pfleet.system.snaps import snap_name, snap_obstacle
 
 __all__ = ["current_chromium", "find_chromium", "run_chromium"]
 
@@ -51,11 +52,13 @@ def current_chromium(traffic: TrafficLimit = UNLIMITED) -> str:
     """Return the program to start, after downloading or updating it on macOS. Blocks.
 
     Raises:
-        P2pfleetError: No browser is installed, or the download failed.
+        P2pfleetError: No browser is installed that can start here, or the download failed.
     """
     if platform := browsers.shell_platform():
         return str(fetch_shell(platform, traffic))
     if program := find_chromium():
+        if snap_name(program) and (obstacle := snap_obstacle()):
+            raise P2pfleetError(*obstacle)
         return program
     raise P2pfleetError(f"No {browsers.BROWSERS} was found.", browsers.INSTALL_ADVICE)
 
@@ -76,7 +79,7 @@ async def run_chromium(
         program = await trio.to_thread.run_sync(current_chromium, abandon_on_cancel=True)
     with ExitStack() as stack:
         with os_errors_explained(profile_folder):
-            folder, user = stack.enter_context(browsers.profile(profile_folder))
+            folder, user = stack.enter_context(browsers.profile(profile_folder, program))
         arguments = [
             *_FLAGS, *(browsers.gpu_flags() if gpu else ["--disable-gpu"]),
             f"--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE {urlsplit(urls[0]).hostname}",

@@ -5,19 +5,25 @@ from __future__ import annotations
 import gzip
 import hashlib
 import io
+import logging
 import os
 import re
 import tarfile
+import threading
+import time
 import zlib
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
 from p2pfleet import __version__
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.durable_file import make_folder, os_errors_explained, replace_file
+from p2pfleet.durable_file import make_folder, replace_file
 from p2pfleet.system.files import cache_folder
 from p2pfleet.system.tls import client_context, distrust
+
+log = logging.getLogger(__name__)
 
 VERSION: Final = "1.31.1"
 ARCHIVE: Final = f"onnxruntime-web-{VERSION}.tgz"
@@ -36,11 +42,33 @@ FILES: Final = {
 CPU_MB, GPU_MB = 4, 8
 """What a tab downloads for each of the two engines, rounded up."""
 DEFAULT_REGISTRY: Final = "https://registry.npmjs.org"
+RETRY_S: Final = 86_400.0
+"""The wait after failed downloads have added up to a whole archive."""
+
+
+@dataclass
+class _Attempts:
+    """What keeps this process from downloading one folder's engine over and over."""
+
+    unstored: dict[str, bytes] | None = None
+    wasted_bytes: int = 0
+    failure: str = ""
+    retry_at: float = 0.0
+
+
+_attempts: dict[Path, _Attempts] = {}
+_lock = threading.Lock()
 
 
 def engine_folder() -> Path:
-    """Return the default folder of the engine. It may be deleted."""
-    return cache_folder() / "browser"
+    """Return the default folder of the engine. It may be deleted.
+
+    A system service may have no cache that it can write to. Its unit names the data folder.
+    """
+    usual, data = cache_folder() / "browser", os.environ.get("P2PFLEET_DATA_DIR")
+    nearest = next((one for one in (usual, *usual.parents) if os.access(one, os.F_OK)), usual)
+    has_it = any(os.access(usual / name, os.R_OK) for name in (VERSION, ARCHIVE))
+    return usual if not data or has_it or os.access(nearest, os.W_OK) else Path(data, "engine")
 
 
 def cached_engine(folder: Path | None = None) -> dict[str, bytes] | None:
@@ -57,30 +85,62 @@ def cached_engine(folder: Path | None = None) -> dict[str, bytes] | None:
 def fetch_engine(folder: Path | None = None) -> dict[str, bytes]:
     """Return the engine's gzipped files by name, after downloading them if necessary. Blocks.
 
+    Files that cannot be stored stay in memory.
+
     Raises:
-        P2pfleetError: The download failed, has another hash, or cannot be stored.
+        P2pfleetError: The download failed, or has another hash.
     """
     folder = folder or engine_folder()
-    if files := cached_engine(folder):
+    with _lock:
+        attempts = _attempts.setdefault(folder, _Attempts())
+        if files := attempts.unstored or cached_engine(folder):
+            return files
+        try:
+            archive = _verified((folder / ARCHIVE).read_bytes(), str(folder / ARCHIVE), folder)
+        except OSError:
+            archive = _limited_download(folder, attempts)
+        files = _unpacked(archive)
+        try:
+            make_folder(folder / VERSION)
+            for name, data in files.items():
+                replace_file(folder / VERSION / f"{name}.gz", data)
+        except OSError as error:
+            log.warning("the engine for browser tabs is kept only until the next start: %s", error)
+            attempts.unstored = files
         return files
-    try:
-        archive, source = (folder / ARCHIVE).read_bytes(), str(folder / ARCHIVE)
-    except OSError:
-        archive, source = _download(folder), "the npm registry"
+
+
+def _limited_download(folder: Path, attempts: _Attempts) -> bytes:
+    received = bytearray()
+    if time.monotonic() >= attempts.retry_at:
+        try:
+            return _verified(_download(folder, received), "the npm registry", folder)
+        except P2pfleetError as error:
+            attempts.wasted_bytes += len(received)
+            if attempts.wasted_bytes < ARCHIVE_BYTES:
+                raise
+            attempts.wasted_bytes, attempts.failure = 0, error.message
+            attempts.retry_at = time.monotonic() + RETRY_S
+    raise P2pfleetError(
+        f"{attempts.failure} It is downloaded again after a day or a restart.", _advice(folder)
+    )
+
+
+def _verified(archive: bytes, source: str, folder: Path) -> bytes:
     if _sha256(archive) != ARCHIVE_SHA256:
         raise P2pfleetError(
             f"{ARCHIVE} from {source} does not have the SHA-256 {ARCHIVE_SHA256}.", _advice(folder)
         )
+    return archive
+
+
+def _unpacked(archive: bytes) -> dict[str, bytes]:
     files = {}
     with tarfile.open(fileobj=io.BytesIO(archive), mode="r|gz") as package:
         for member in package:
             name = member.name.removeprefix("package/dist/")
             if name in FILES and (file := package.extractfile(member)):
                 files[name] = gzip.compress(file.read(), 6, mtime=0)
-    with os_errors_explained(folder):
-        make_folder(folder / VERSION)
-        for name, data in files.items():
-            replace_file(folder / VERSION / f"{name}.gz", data)
     return files
 
 
@@ -94,10 +154,12 @@ def registry() -> str:
     return os.path.expandvars(named).rstrip("/") or DEFAULT_REGISTRY
 
 
-def _download(folder: Path) -> bytes:
+def _download(folder: Path, received: bytearray | None = None) -> bytes:
+    """Return the archive. After a failure, ``received`` holds what has arrived."""
     import httpx
 
-    url, archive = f"{registry()}/onnxruntime-web/-/{ARCHIVE}", bytearray()
+    url = f"{registry()}/onnxruntime-web/-/{ARCHIVE}"
+    archive = bytearray() if received is None else received
     advice, agent = _advice(folder), {"User-Agent": f"p2pfleet/{__version__}"}
     try:
         with httpx.stream(

@@ -47,7 +47,7 @@ def doctor(output: Output, place: DataDir, gpu: bool | None) -> None:
         from p2pfleet.cli.doctor.gpu import gpu as test_gpu
 
         with output.while_busy(lambda: "testing the GPU in a browser"):
-            more += trio.run(test_gpu)
+            more += trio.run(test_gpu, context.folder)
     found = [
         msgspec.structs.replace(one, advice=rendered(one.advice, place)) for one in found + more
     ]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Final
 
 import trio
@@ -21,13 +22,13 @@ _ADVICE: Final = (
 )
 
 
-async def gpu() -> list[Finding]:
+async def gpu(data_dir: Path) -> list[Finding]:
     """Return the adapter and the probe's verdict, and the rate if it has passed."""
     found: list[Finding] = []
     try:
         with trio.move_on_after(PATIENCE_S):
             async with open_executors(SandboxConfig(nice=0, idle=False), in_tabs=True) as ours:
-                async with gpu_tab() as tab:
+                async with gpu_tab(data_dir) as tab:
                     await _examine(tab, ours.strangers, found)
                 return found
         seen = f"the test did not finish within {PATIENCE_S:.0f} s"

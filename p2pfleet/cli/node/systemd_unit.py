@@ -10,8 +10,10 @@ from typing import Final
 from p2pfleet.config.node_file import DATA_DIR_VARIABLE, NodeConfig
 from p2pfleet.core.errors import usage_error
 from p2pfleet.resources import resource_path
+from p2pfleet.system.browsers import find_browser
 from p2pfleet.system.login import has_group, shell_settings
 from p2pfleet.system.processes import library_path
+from p2pfleet.system.snaps import snap_name
 
 UNIT: Final = "p2pfleet.service"
 HEADER: Final = "# Written by 'p2pfleet service install'. Customise it with 'systemctl edit'."
@@ -49,19 +51,25 @@ def unit_text(config: NodeConfig, python: Path, *, system: bool, user: str | Non
         "Environment": folder_setting(config.data_dir),
         "ExecStart": f"{_quoted(str(python))} -P -m p2pfleet.cli.main run",
     }
+    browser = config.devices.gpu or config.in_browser
     if config.slots and not system:  # it has room for all that the dashboard lets its owner choose
         changes["TasksMax"] = str(960 + 64 * max(config.slots, os.cpu_count() or 1))
+        if snap_name(find_browser()):  # a snap needs privileges to confine itself
+            changes["NoNewPrivileges"] = None
     elif config.slots:
         changes["MemoryMax"] = f"{config.units_memory_mb + config.browser_mb + _NODE_MB}M"
-        changes["TasksMax"] = str(448 + 64 * config.slots + (512 if config.devices.gpu else 0))
-    if config.devices.gpu:  # the browser compiles at run time, and opens /dev/dri
+        changes["TasksMax"] = str(448 + 64 * config.slots + (512 if browser else 0))
+    if browser:  # it compiles at run time
         changes["MemoryDenyWriteExecute"] = None
+    if config.devices.gpu:
+        # In older versions of systemd it closes all devices. The unit cannot set the clock anyway.
+        changes["ProtectClock"] = None
         changes["PrivateDevices"] = "no"
         if has_group("render"):
             changes["PrivateDevices"] = "no\nSupplementaryGroups=render"
     if system and 0 < (config.page.port or 0) < 1024:
         changes |= dict.fromkeys(_CAPABILITIES, "CAP_NET_BIND_SERVICE")
-    if system and config.visitors:  # the unit can write to no home folder
+    if system and (config.visitors or browser):  # the unit can write to no home folder
         cache = "Environment=XDG_CACHE_HOME=%C\nCacheDirectory=p2pfleet"
         changes["Environment"] = f"{folder_setting(config.data_dir)}\n{cache}"
     # This Python may need its libraries to start. Every user can read a system unit's variables.

@@ -26,6 +26,7 @@ from p2pfleet.node.tabs.probe_model import VOCABULARY, ProbeModel
 from p2pfleet.ports.sandbox import ExecutionFault, ModelSignature, Sandbox, SandboxJob
 from p2pfleet.ports.tabs import Tab, TabWork, Unsuited
 from p2pfleet.runtime.replies.sandbox import ProbeView
+from p2pfleet.system.browsers import closed_device
 
 SOFTWARE_VARIABLE: Final = "P2PFLEET_SOFTWARE_GPU"
 LIMITS: Final = Limits(2**29, 120_000, 2**20)
@@ -81,6 +82,8 @@ async def probe(tab: Tab, sandbox: Sandbox) -> ProbeView:
             if fault.kind == "killed":
                 raise
             problem = f"the test did not finish: {fault.reason}"
+    if (software or not name) and (closed := await trio.to_thread.run_sync(closed_device)):
+        problem += f"; {closed}"
     return {"adapter": name, "passed": False, "verdict": problem}
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -58,8 +59,11 @@ async def open_tabs(
 
 
 @asynccontextmanager
-async def gpu_tab() -> AsyncIterator[Tab]:
-    """Yield a ready tab with the GPU, in a browser of its own. Raises :class:`P2pfleetError`."""
+async def gpu_tab(data_dir: Path) -> AsyncIterator[Tab]:
+    """Yield a ready tab with the GPU, in a browser of its own. Raises :class:`P2pfleetError`.
+
+    Its profile is beside that of the node in ``data_dir``, so that both meet the same obstacles.
+    """
     arrivals, arrived = trio.open_memory_channel[Tab](0)
 
     async def use(number: int, tab: Tab) -> None:
@@ -69,6 +73,9 @@ async def gpu_tab() -> AsyncIterator[Tab]:
         await trio.sleep_forever()
 
     await trio.to_thread.run_sync(fetch_engine, abandon_on_cancel=True)
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile:
+    place = data_dir if os.access(data_dir, os.W_OK | os.X_OK) else None
+    with tempfile.TemporaryDirectory(
+        prefix="browser-", dir=place, ignore_cleanup_errors=True
+    ) as profile:
         async with open_tabs(1, use, Path(profile), gpu=True):
             yield await arrived.receive()

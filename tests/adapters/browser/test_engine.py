@@ -5,6 +5,7 @@ from __future__ import annotations
 import gzip
 import hashlib
 import io
+import os
 import socket
 import tarfile
 import threading
@@ -17,6 +18,7 @@ import pytest
 
 from p2pfleet.adapters.browser import engine
 from p2pfleet.adapters.browser.site import ENGINE_PATH
+from p2pfleet.config.node_file import DATA_DIR_VARIABLE
 from p2pfleet.core.errors import P2pfleetError
 from tests.adapters.sandbox.guarded import guarded
 
@@ -81,6 +83,33 @@ def test_only_the_pinned_bytes_are_used(archive: Path, tmp_path: Path) -> None:
     assert engine.fetch_engine(folder) == files
     with pytest.raises(P2pfleetError, match="does not have the SHA-256"):
         engine.fetch_engine(tmp_path / "new")
+
+
+def test_an_engine_that_cannot_be_stored_is_downloaded_once(archive, tmp_path) -> None:
+    (tmp_path / "file").touch()
+    files = engine.fetch_engine(tmp_path / "file" / "e")
+    archive.unlink()
+    assert engine.fetch_engine(tmp_path / "file" / "e") == files != {}
+
+
+def test_only_a_small_failed_download_is_repeated_at_once(archive, tmp_path, monkeypatch) -> None:
+    right = archive.read_bytes()
+    monkeypatch.setattr(engine, "ARCHIVE_BYTES", len(right))
+    for served, waits in ((b"Log in", False), (right[::-1], True), (right, True)):
+        archive.write_bytes(served)
+        with pytest.raises(P2pfleetError, match="SHA-256") as raised:
+            engine.fetch_engine(tmp_path)
+        assert ("after a day" in raised.value.message) == waits
+    engine._attempts[tmp_path].retry_at -= engine.RETRY_S
+    assert engine.fetch_engine(tmp_path)
+
+
+def test_a_service_without_a_cache_uses_its_data_folder(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(engine, "cache_folder", lambda: tmp_path / "cache")
+    monkeypatch.setenv(DATA_DIR_VARIABLE, str(tmp_path / "data"))
+    assert engine.engine_folder() == tmp_path / "cache" / "browser"
+    monkeypatch.setattr(os, "access", lambda path, mode: mode != os.W_OK and path.exists())
+    assert engine.engine_folder() == tmp_path / "data" / "engine"
 
 
 def test_offline_the_error_names_a_remedy_that_works(archive, tmp_path, monkeypatch) -> None:

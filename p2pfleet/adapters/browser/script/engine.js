@@ -19,7 +19,8 @@ export async function download(device, signal) {
     const response = await fetch(address(FILES[device][1]), { signal });
     const told = response.headers.get("Content-Type")?.startsWith("text/plain");
     if (!response.ok) throw new Error(told ? await response.text() : `The server answers ${response.status}.`);
-    binaries[device] = await response.blob();
+    // Chromium's response.blob() writes to the disk, and fails if that has only a few gigabytes free.
+    binaries[device] = new Blob([await response.arrayBuffer()]);
   }
   return binaries[device];
 }
