@@ -68,6 +68,9 @@ export function writeBundle(tensors) {
 /** Return bytes that `resize(0)` frees without waiting for the garbage collector. They may exceed 2 GiB. */
 export const resizable = (/** @type {number} */ size) => new Uint8Array(new ArrayBuffer(size, { maxByteLength: size }), 0, size);
 
+/** Free a buffer now. A page that allocates little may not collect its garbage for minutes. */
+export const free = (/** @type {Bytes} */ bytes) => void bytes.buffer.transfer?.(0);
+
 /** @param {ArrayLike<number>[]} parts */
 export function join(parts, allocate = (/** @type {number} */ size) => new Uint8Array(size)) {
   const whole = allocate(parts.reduce((size, part) => size + part.length, 0));

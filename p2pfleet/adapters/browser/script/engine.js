@@ -62,13 +62,13 @@ export class Engine {
    * Load a job's model; return false if it does not have its hash.
    * @param {Device} device
    * @param {Load} job
-   * @param {Blob} model
+   * @param {Blob | Bytes} model Bytes move to the Worker.
    * @param {number} [threads]
    * @returns {Promise<boolean>}
    */
   async load(device, job, model, threads = 1) {
     const binary = await download(device, this.#ending.signal);
-    return this.call("load", { job, model, script: address(FILES[device][0]), binary, device, threads });
+    return this.call("load", { job, model, script: address(FILES[device][0]), binary, device, threads }, model instanceof Blob ? [] : [model.buffer]);
   }
 
   /**

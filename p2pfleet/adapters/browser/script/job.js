@@ -1,5 +1,5 @@
 // One job in this tab: its model, on the processor and perhaps on the GPU, or only on the GPU.
-import { join, resizable } from "./bundle.js";
+import { free, join, resizable } from "./bundle.js";
 import * as cache from "./cache.js";
 import { Engine } from "./engine.js";
 import { Gpu, mayTry } from "./gpu.js";
@@ -30,16 +30,17 @@ export class Job {
 
   /**
    * Load the model that the node sent, or else the cached one. Return false if there is none.
-   * @param {Blob} [sent]
+   * @param {Bytes[]} [parts]
    */
-  async load(sent) {
+  async load(parts) {
+    if (this.terms.gpu_only) return !!parts && this.#loadOnGpu(parts);
+    const sent = parts && new Blob(parts.splice(0));
     if (this.terms.weights && !sent) return false;
     const model = sent ?? (await cache.find(this.terms.model));
     if (!model || !(await this.#loadEngine(model))) {
       if (sent) throw new Error("the model does not have its hash, or the browser has no room for it");
       return false;
     }
-    if (this.terms.gpu_only) return true;
     cache.keep(this.terms.model, model, !!sent);
     this.#gpu = new Gpu(this.terms, model, this.#engine, this.#second);
     return true;
@@ -65,6 +66,17 @@ export class Job {
     this.#engine.end();
   }
 
+  /**
+   * Hand the model to the engine, and keep no copy: the node does not count one.
+   * @param {Bytes[]} parts
+   */
+  async #loadOnGpu(parts) {
+    const model = join(parts);
+    parts.forEach(free);
+    if (await this.#engine.load("webgpu", this.terms, model)) return true;
+    throw new Error("the model does not have its hash");
+  }
+
   /** An engine's threads are fixed when it starts, so another number needs a new one. */
   #restart() {
     this.#gpu?.end();
@@ -78,7 +90,7 @@ export class Job {
    */
   async #loadEngine(model) {
     try {
-      return await this.#engine.load(this.terms.gpu_only ? "webgpu" : "wasm", this.terms, model, this.#threads);
+      return await this.#engine.load("wasm", this.terms, model, this.#threads);
     } catch (error) {
       if (this.#ended || this.#threads === 1) throw error;
       useOneCore();

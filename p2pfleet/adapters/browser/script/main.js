@@ -142,7 +142,7 @@ class Session {
       // falls through
       case "model":
         this.#answer(order.id, "Loading the model", async (job) => {
-          const loaded = await job.load(order.type === "model" ? new Blob(payload.splice(0)) : undefined);
+          const loaded = await job.load(order.type === "model" ? payload : undefined);
           return [{ type: loaded ? "loaded" : "missing" }];
         });
         break;

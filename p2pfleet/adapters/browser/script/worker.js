@@ -1,5 +1,5 @@
 // A Worker that holds one model, or solves a puzzle. Its content policy lets it connect to nothing.
-import { readBundle, resizable, writeBundle } from "./bundle.js";
+import { free, readBundle, resizable, writeBundle } from "./bundle.js";
 import { confirm, restrict } from "./device.js";
 import * as kvCache from "./kv_cache.js";
 import { hexDigest } from "./sha256.js";
@@ -52,6 +52,7 @@ async function open(model, provider) {
       optimization: { constant_folding_max_output_size_in_bytes: "1048576" },
     },
   });
+  free(model);
   weights?.buffer.resize(0);
   weights = unopened = null;
 }
@@ -97,10 +98,10 @@ const CALLS = {
 
   /**
    * Return false if the model does not have its hash.
-   * @param {{job: Load, model: Blob, script: string, binary: Blob, device: Device, threads: number}} given
+   * @param {{job: Load, model: Blob | Bytes, script: string, binary: Blob, device: Device, threads: number}} given
    */
   async load({ job, model, script, binary, device, threads }) {
-    const bytes = new Uint8Array(await model.arrayBuffer().catch(() => new ArrayBuffer(0)));
+    const bytes = model instanceof Blob ? new Uint8Array(await model.arrayBuffer().catch(() => new ArrayBuffer(0))) : model;
     if ((await hexDigest(bytes)) !== job.model) return false;
     terms = job;
     limitMemory(job.memory);
