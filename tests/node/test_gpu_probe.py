@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from contextlib import asynccontextmanager
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import numpy as np
 import onnx
@@ -17,6 +17,7 @@ from p2pfleet.adapters.sandbox import open_executors
 from p2pfleet.adapters.sandbox.inside.generation.names import BIAS, POSITIONS
 from p2pfleet.adapters.sandbox.reader import ModelReader
 from p2pfleet.cli.main import cli
+from p2pfleet.cli.node.control import gpu_work_text
 from p2pfleet.config.devices import DevicesConfig
 from p2pfleet.core.model.energy import Preferences
 from p2pfleet.core.model.needs import GENERATION
@@ -24,9 +25,11 @@ from p2pfleet.core.rules.tabs import browser_bytes, unfit_for_own_browser
 from p2pfleet.node.app import open_node
 from p2pfleet.node.tabs import gpu_probe, own_browser
 from p2pfleet.node.tabs.gpu_probe import LIMITS, OPTIONS, SOFTWARE_VARIABLE
+from p2pfleet.node.tabs.own_tabs import OwnTabs
 from p2pfleet.node.tabs.probe_model import ProbeModel
 from p2pfleet.ports.sandbox import ExecutionFault, RemoteModel
 from p2pfleet.ports.tabs import GpuAdapter, Unsuited
+from p2pfleet.runtime.executor.tab_slots import TabSlots
 from tests.adapters.browser.gateway import fault_of
 from tests.adapters.sandbox import models
 from tests.adapters.sandbox.guarded import guarded, until
@@ -111,6 +114,25 @@ def test_doctor_prints_the_adapter_the_verdict_and_the_rate(tmp_path, monkeypatc
 
 def verdict(text):
     return {"adapter": "a card", "passed": text == "right", "verdict": text}
+
+
+@guarded()
+async def test_status_gives_the_share_of_the_work_or_the_reason(tmp_path):
+    settings, slots = config(tmp_path, devices=DevicesConfig(gpu=True)), TabSlots(None)
+    own = own_browser.OwnBrowser(lambda: settings, OwnTabs(slots, Mock()), None, None)
+
+    def text():
+        return gpu_work_text(own.view()["gpu_work"])
+
+    assert "not been tested" in text()
+    own.probe = verdict("wrong")
+    assert "did not pass" in text()
+    own.probe = verdict("right")
+    assert text().startswith("none: no job")
+    slots.all_units, slots.browser.gpu_units = 8, 7
+    assert own.view()["gpu_work"] == {"units": 7, "all_units": 8, "share": 0.875, "reason": None}
+    slots.browser.declined[b"job"] = "it is private"
+    assert text() == "87.5 % since the start: 7 of 8 units; for a job, it is private"
 
 
 @guarded()

@@ -8,7 +8,7 @@ import pytest
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.rules.comparison import TIE_MARGINS, TIED_CHOICES
 from p2pfleet.core.wire.tensors import Tensor, encode_bundle
-from p2pfleet.runtime.executor.comparison import verdict
+from p2pfleet.runtime.executor.comparison import same_but_for_ties, verdict
 
 
 def bundle(choices=(1, 2, 3, 4), margins=(5, 0.001, 2, 3), score=-1, other=(7, 7, 7, 7)):
@@ -40,3 +40,9 @@ def bundle(choices=(1, 2, 3, 4), margins=(5, 0.001, 2, 3), score=-1, other=(7, 7
 )
 def test_verdicts(theirs, expected):
     assert verdict(bundle(**theirs), bundle(), Tolerance()) == expected
+
+
+def test_a_spot_check_allows_a_tie_and_nothing_else_that_is_near():
+    pair = bundle(choices=(1, 8, 9, 9), score=-3), bundle(score=-1.005)
+    assert [verdict(one, bundle(), Tolerance()) for one in pair] == ["near", "near"]
+    assert [same_but_for_ties(one, bundle(), Tolerance()) for one in pair] == [True, False]

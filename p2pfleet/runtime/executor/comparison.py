@@ -107,6 +107,16 @@ def verdict(
     return "near" if _within_tolerance(candidate, own, tolerance, NEAR, quantised) else "different"
 
 
+def same_but_for_ties(candidate: bytes, own: bytes, comparison: Exact | Tolerance) -> bool:
+    """Whether two bundles are the same, up to the near ties that their model reports."""
+    found = verdict(candidate, own, comparison)
+    if found != "near" or isinstance(comparison, Exact):
+        return found == "same"
+    theirs, ours = (decode_bundle(one, len(one)) for one in (candidate, own))
+    pairs = zip(_without_ties(theirs, ours), ours, strict=True)
+    return not any(_difference(one, two, comparison, 1) for one, two in pairs)
+
+
 def batch_verdict(
     candidate: bytes, own: bytes, comparison: Exact | Tolerance, *, quantised: bool = False
 ) -> str:

@@ -1,4 +1,4 @@
-"""Where the browser's profile lies, and what keeps a snap or a service from the GPU."""
+"""The place of the browser's profile, and the obstacles of a snap or a service."""
 
 from __future__ import annotations
 

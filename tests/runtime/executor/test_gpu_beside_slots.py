@@ -6,12 +6,13 @@ from unittest.mock import AsyncMock
 
 import pytest
 import trio
+import trio.testing
 from msgspec.structs import replace
 
 from p2pfleet.adapters.browser.child import divided_memory
 from p2pfleet.config.machine_share import share_of
 from p2pfleet.core import events as ev
-from p2pfleet.core.effects import Execute, ShutJob
+from p2pfleet.core.effects import Execute, ShutJob, Withdraw
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import cid_of
@@ -31,7 +32,7 @@ from tests.adapters.sandbox import models
 from tests.adapters.sandbox.guarded import guarded, until
 from tests.jumping_clock import run_jumping
 from tests.node.test_devices import loaded
-from tests.runtime.executor.test_gpu_groups import FakeGpu, plug
+from tests.runtime.executor.test_gpu_groups import FakeGpu, generate, plug
 from tests.runtime.executor.test_tabs import INPUTS, OTHER, FakeTab, _short_waits, rig  # noqa: F401
 from tests.runtime.fake_sandbox import FOREVER, FakeChild, FakeSandbox
 from tests.runtime.workbench import JOB
@@ -179,6 +180,27 @@ def test_busy_slots_of_a_16_gb_machine_make_room_and_get_it_back(
             nursery.cancel_scope.cancel()
 
     run_jumping(main)
+
+
+@guarded()
+async def test_native_groups_end_for_a_decoder_and_fewer_begin(packs):
+    async with rig(packs, budget=lambda: 256 * MIB) as there:
+        there.pool.resize(4, 256 * MIB, 64 * MIB)
+        there.native.load_s, gpu = FOREVER, FakeGpu(unit_s=FOREVER)
+        gpu.ready, slot = False, plug(there, gpu, memory=256 * MIB)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(generate, there)
+            await until(lambda: there.tabs.child_bytes)
+            await trio.testing.wait_all_tasks_blocked()
+            await there.order()
+            await until(lambda: len(there.native.started) == 4)
+            gpu.ready = True
+            there.tabs.notify()
+        await until(lambda: slot.wanted_bytes)
+        assert (there.pool.contended, gpu.started) == (True, [])
+        there.there.act(Withdraw(JOB, tuple(range(4)), kill=True))
+        await until(lambda: gpu.groups and sum(not one.dead for one in there.native.started) == 2)
+        assert not there.pool.contended
 
 
 @guarded()

@@ -10,7 +10,7 @@ from p2pfleet.core.wire.batches import Item, decode_batch, decode_inputs
 from p2pfleet.core.wire.generation import draft_of, with_draft
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.ports.tabs import Unsuited
-from p2pfleet.runtime.executor.comparison import verdict
+from p2pfleet.runtime.executor.comparison import same_but_for_ties
 from p2pfleet.runtime.executor.drafts import PUBLISHER_GAPS
 from p2pfleet.runtime.executor.pipeline.calls import NativeCalls
 from p2pfleet.runtime.executor.pipeline.job import OpenedJob
@@ -35,5 +35,5 @@ async def spot_check(
     (ours,) = await native.run_items(unit, [bundle])
     if isinstance(ours, str) or isinstance(theirs, str):
         raise ExecutionFault("unsuited", "it computed an item that fails on this machine")
-    if await trio.to_thread.run_sync(verdict, theirs, ours, job.manifest.comparison) != "same":
+    if not await trio.to_thread.run_sync(same_but_for_ties, theirs, ours, job.manifest.comparison):
         raise Unsuited("the tab's result differs from this machine's")
