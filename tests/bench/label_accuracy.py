@@ -1,10 +1,13 @@
 """Measure the accuracy of ``--choices`` on public labelled data.
 
-    python -m tests.bench.label_accuracy rules DATA ROWS before|after MODEL
-    python -m tests.bench.label_accuracy models DATA ROWS before|after MODEL...
+    python -m tests.bench.label_accuracy rules DATA ROWS HINT MODEL
+    python -m tests.bench.label_accuracy pruning DATA ROWS HINT MODEL
+    python -m tests.bench.label_accuracy models DATA ROWS HINT MODEL...
 
 ``rules`` compares ways to score choices, and ``models`` compares converted model folders with the
-first. The list of choices stands ``before`` or ``after`` the text. ``DATA`` is ``reviews``, for the
+first. ``pruning`` compares a default job with the reference loop, and counts what a liar could do.
+
+``HINT`` is a key of ``HINTS``; the product's is ``after``. ``DATA`` is ``reviews``, for the
 sentence polarity dataset (Pang and Lee, ACL 2005), or the file ``banking_data/test.csv`` of
 github.com/PolyAI-LDN/task-specific-datasets (BANKING77; Casanueva and others, 2020).
 """
@@ -14,6 +17,7 @@ import json
 import os
 import sys
 import time
+from collections import defaultdict
 from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -26,12 +30,24 @@ from p2pfleet.adapters.inputs.bundle_file import read_bundles
 from p2pfleet.adapters.sandbox.inside.generation.choices import ChoiceTree
 from p2pfleet.adapters.sandbox.inside.generation.tree_cache import Request
 from p2pfleet.adapters.sandbox.inside.generation.whole_choices import ChoiceScores
+from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.jobs.convert import loading
 from p2pfleet.jobs.submit.generation.decoder import store_decoder
 from p2pfleet.jobs.submit.generation.packing import with_masks
+from p2pfleet.jobs.submit.generation.trial import PRUNED_TOLERANCE
 from p2pfleet.jobs.tasks import prepare_task
 from p2pfleet.jobs.tasks.generate import Generate
+from p2pfleet.runtime.executor.comparison import verdict
+from p2pfleet.runtime.executor.drafts import PUBLISHER_GAPS, skippable_under
+from tests.bench.sandboxed import as_sent
 from tests.generation.test_labelled_reviews import reviews
+
+HINTS = {
+    "after": "{text}\n\nAnswer with exactly one of: {names}",
+    "short": "{text}\n\nOne of: {names}",
+    "before": "Answer with exactly one of: {names}\n\n{text}",
+    "around": "Choices: {names}\n\n{text}\n\nAnswer with exactly one of the choices.",
+}
 
 
 def labelled(data, count):
@@ -50,8 +66,7 @@ def labelled(data, count):
 
 def loaded(folder, prompts, choices, place):
     """Return the model as a volunteer has it, and the units."""
-    hint = f"Answer with exactly one of: {', '.join(choices)}"
-    prompts = [f"{hint}\n\n{one}" if place == "before" else f"{one}\n\n{hint}" for one in prompts]
+    prompts = [HINTS[place].format(text=one, names=", ".join(choices)) for one in prompts]
     with TemporaryDirectory() as scratch:
         task = prepare_task(Generate(choices=choices, hint=False), folder, prompts, Path(scratch))
         units, masks = [one for _, one in read_bundles(task.inputs)], task.masks.read_text()
@@ -108,16 +123,64 @@ def rules(prompts, choices, place, folder):
         print(rule, json.dumps(summary([row[rule] for row in rows])))
 
 
+def answered(model, units):
+    for number, unit in enumerate(units):
+        model.join(number, memoryview(unit))
+    while model.group.busy:
+        model.group.advance()
+    return [model.group.finished[number] for number in range(len(units))]
+
+
+def pruning(prompts, choices, place, folder):
+    """The default search reads the logits that the reference search has seen."""
+    model, units = loaded(folder, prompts, choices, place)
+    see, rows, outputs, nodes = ChoiceScores.see, [], [], np.zeros(2)
+    seen = defaultdict(dict)
+
+    def recorded(scores, node, logits):
+        seen[scores][node] = logits.copy()
+        see(scores, node, logits)
+
+    for start in range(0, len(units), 20):
+        with patch.object(ChoiceScores, "see", recorded):
+            answers = answered(model, units[start : start + 20])
+        for answer in answers:
+            ours = ChoiceScores(answer.mask, True, skippable_under(PRUNED_TOLERANCE))
+            logits = seen.pop(answer._tree)
+            nodes[0] += len(logits)
+            while wanted := [node for chain in ours.unread() for node in chain]:
+                for node in wanted:
+                    if node not in logits:
+                        request = Request(answer.prompt, [node])
+                        (reply,) = model.group._packer.cache.call([request], 4096, 1, 4096)
+                        logits[node] = reply.logits[0]
+                    ours.see(node, logits[node])
+                nodes[1] += len(wanted)
+            rows.append(np.exp([answer._tree.weights(), ours.weights()]))
+            outputs.append(bytes(model.result(answer.outputs(), 2**20)))
+        model.group.keep(())
+    old, new = np.array(rows).swapaxes(0, 1)
+    for name, scores, count in zip(("reference", "default"), (old, new), nodes, strict=True):
+        print(name, json.dumps(summary(scores) | {"nodes": count / len(rows)}))
+    second, best = np.log(np.sort(new)[:, -2:]).T
+    passes = ([verdict(guess, one, PRUNED_TOLERANCE) for one in outputs] for guess in outputs)
+    found = {
+        "other_labels": int((old.argmax(1) != new.argmax(1)).sum()),
+        "largest_change": np.abs(old / old.sum(1)[:, None] - new / new.sum(1)[:, None]).max(),
+        "within_gap": int(
+            (best - second <= PUBLISHER_GAPS * Decoding(1, ()).gap_ppm / 10**6).sum()
+        ),
+        "other_rows_that_a_constant_passes": max(one.count("same") for one in passes) - 1,
+    }
+    print(json.dumps(found))
+
+
 def models(prompts, choices, place, *folders):
     first = None
     for folder in folders:
         model, units = loaded(folder, prompts, choices, place)
         began = time.process_time()
-        for number, unit in enumerate(units):
-            model.join(number, memoryview(unit))
-        while model.group.busy:
-            model.group.advance()
-        found = np.array([model.group.finished[n].outputs()[2] for n in range(len(units))])
+        found = np.array([one.outputs()[2] for one in answered(model, [*map(as_sent, units)])])
         scores, chosen = found[:, :-1] * found[:, -1:], found[:, :-1].argmax(1)
         first = chosen if first is None else first
         more = {"as_first": int((chosen == first).sum()), "s": round(time.process_time() - began)}
@@ -128,4 +191,4 @@ def models(prompts, choices, place, *folders):
 if __name__ == "__main__":
     os.environ["ORT_DISABLE_TELEMETRY"] = "1"
     mode, data, count, *rest = sys.argv[1:]
-    {"rules": rules, "models": models}[mode](*labelled(data, int(count)), *rest)
+    {"rules": rules, "pruning": pruning, "models": models}[mode](*labelled(data, int(count)), *rest)

@@ -1,8 +1,12 @@
-"""Label film reviews under a schema with 4-bit weights: here, in release 0.4.0 and in llama.cpp.
+"""Label texts here, in release 0.5.0 and in llama.cpp.
 
-    python -m tests.bench.labelling smollm3|smollm2|tiny ROWS [--only ours,0.4.0,llama] [--tune]
+    python -m tests.bench.labelling smollm3|smollm2|tiny ROWS [--works int8,int4,choices]
+        [--only ours,0.5.0,llama] [--tune]
 
-The release reads the same model folder, and makes its own prompts and masks. llama.cpp gets this
+``int8`` and ``int4`` are film reviews under a schema. ``choices`` is messages to a bank with ten
+topics, at int4; save the file that ``label_accuracy.py`` names as ``.cache/generation/bank.csv``.
+
+The release makes its own prompts and masks, and its own int8 model. llama.cpp gets this
 checkout's prompt tokens, and a grammar that allows the same texts. Each computes the prompts'
 common prefix once, and that counts. Loading the model and preparing the prompts and masks do not.
 
@@ -20,6 +24,7 @@ import subprocess
 import sys
 from contextlib import ExitStack
 from itertools import cycle, product
+from operator import eq
 from pathlib import Path
 from statistics import fmean
 from tempfile import TemporaryDirectory
@@ -31,15 +36,19 @@ from tokenizers import Tokenizer
 from p2pfleet.core.model.decoding import GROUP_UNITS
 from tests.archives import extract
 from tests.bench.generation import GENERATORS, ONE_THREAD, gguf
+from tests.bench.label_accuracy import labelled
 from tests.bench.quantised import MODELS, converted
 from tests.bench.sandboxed import MOST_TOKENS, under_schema
-from tests.generation.exports import tools
+from tests.generation.exports import FOLDER, tools
 from tests.generation.test_labelled_reviews import COUNT, PROMPT, SCHEMA, reviews
 from tests.generation.tiny_model import write_model
 
 CHECKOUT = Path(__file__).parents[2]
-RELEASE = "150d2d1"
-CONTESTANTS = "ours", "0.4.0", "llama"
+RELEASE = "bfcd60c"
+WORKS = {"int8": "Q8_0", "int4": "Q4_0", "choices": ""}
+"""With the weights of llama.cpp, which does not score choices."""
+BANK = FOLDER / "bank.csv"
+CONTESTANTS = "ours", "0.5.0", "llama"
 GRAMMAR = r'root ::= "{\"sentiment\": \"" ("positive" | "negative") "\", \"stars\": " [1-5] "}"'
 LLAMA = {"ubatch": 512, "flash": True, "unified": True}
 """The fastest of ``TUNING`` for 32 rows on two layers of SmolLM3-3B; the two batch sizes tie."""
@@ -102,50 +111,85 @@ def figures(runs: dict[str, Any], tokenizer: Tokenizer) -> dict[str, Any]:
     return found
 
 
-def measure(
-    name: str, rows: int, only: list[str], together: int, tune: bool, scratch: Path
+def choice_figures(
+    runs: dict[str, Any], tokenizer: Tokenizer, choices: list[str]
 ) -> dict[str, Any]:
-    """Return the :func:`figures` of the contestants in ``only``."""
-    folder = write_model(scratch / "tiny") if name == "tiny" else converted(name, "int4").resolve()
-    texts = range(rows) if name == "tiny" else reviews()[:rows]
-    asked = SCHEMA, [PROMPT.format(text) for text in texts]
+    """Like :func:`figures`, for rows whose right answers are the ``choices`` in turn."""
+    labels = {who: tokenizer.decode_batch(run["answers"]) for who, run in runs.items()}
+    assert all({*own} <= {*choices} for own in labels.values()), "an answer is no choice"
+    first, *_ = labels.values()
+    return {
+        who: {
+            "rows_per_s": len(own) / runs[who]["s"],
+            "equal": {"all": fmean(map(eq, own, first))},
+            "right": fmean(map(eq, own, cycle(choices))),
+        }
+        for who, own in labels.items()
+    }
+
+
+def measure(
+    kind: str, name: str, rows: int, only: list[str], together: int, tune: bool, scratch: Path
+) -> dict[str, Any]:
+    """Return the figures of the contestants in ``only``, for one of ``WORKS``."""
+    is_tiny, precision = name == "tiny", "int4" if kind == "choices" else kind
+    folder = write_model(scratch / "tiny") if is_tiny else converted(name, precision).resolve()
+    asked: Any = (
+        SCHEMA,
+        [PROMPT.format(text) for text in (range(rows) if is_tiny else reviews()[:rows])],
+    )
+    if kind == "choices":
+        if not (is_tiny or BANK.exists()):
+            print(f"Choices are not measured without {BANK}.", file=sys.stderr)
+            return {}
+        asked = (["good", "bad"], asked[1]) if is_tiny else labelled(BANK, rows)[::-1]
     work, _, _ = under_schema(folder, *asked)
     length, common = fmean(map(len, work.prompts)), len(work.prefix())
     print(f"A prompt has {length:.1f} tokens, of which {common} are common.", file=sys.stderr)
-    sandbox = [sys.executable, "-m", "tests.bench.sandboxed", folder, str(together)]
+    sandbox = [sys.executable, "-m", "tests.bench.sandboxed"]
     contestants = {}
     if "ours" in only:
-        contestants["ours"] = Contestant(sandbox, asked)
-    if "0.4.0" in only:
+        contestants["ours"] = Contestant([*sandbox, folder, str(together)], asked)
+    if "0.5.0" in only:
         archive = subprocess.check_output(["git", "archive", RELEASE, "p2pfleet"], cwd=CHECKOUT)
-        extract(archive, scratch / "release")
-        contestants["0.4.0"] = Contestant(sandbox, asked, scratch / "release")
-    if "llama" in only and name != "tiny" and shutil.which("c++"):
-        command = [tools("llama") / "python", *GENERATORS, "llama", gguf(MODELS[name], "Q4_0")]
+        extract(archive, release := scratch / "0.5.0")
+        own = converted(name, kind, release) if kind == "int8" and not is_tiny else folder
+        contestants["0.5.0"] = Contestant([*sandbox, own, str(together)], asked, release)
+    if "llama" in only and WORKS[kind] and not is_tiny and shutil.which("c++"):
+        command = [tools("llama") / "python", *GENERATORS, "llama", gguf(MODELS[name], WORKS[kind])]
         work = work._replace(limits=[MOST_TOKENS] * rows)  # a grammar allows longer spellings
         for change in TUNING if tune else [{}]:
             settings = {"together": min(rows, together), "grammar": GRAMMAR, **LLAMA, **change}
             who = f"llama {change}" if tune else "llama"
             contestants[who] = Contestant([*command, json.dumps(settings)], work)
     os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
-    return figures(race(contestants), Tokenizer.from_file(str(folder / "tokenizer.json")))
+    runs, tokenizer = race(contestants), Tokenizer.from_file(str(folder / "tokenizer.json"))
+    return (
+        choice_figures(runs, tokenizer, asked[0]) if kind == "choices" else figures(runs, tokenizer)
+    )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("name", choices=[*MODELS, "tiny"])
     parser.add_argument("rows", type=int)
+    parser.add_argument("--works", type=lambda text: text.split(","), default=WORKS)
     parser.add_argument("--only", type=lambda text: text.split(","), default=CONTESTANTS)
     parser.add_argument("--together", type=int, default=GROUP_UNITS, help="rows in progress")
     parser.add_argument("--tune", action="store_true", help="run llama.cpp with several settings")
     given = parser.parse_args()
     if unknown := [who for who in given.only if who not in CONTESTANTS]:
         parser.error(f"there is no contestant {unknown[0]!r}; there are {', '.join(CONTESTANTS)}")
+    if not {*given.works} <= {*WORKS}:
+        parser.error(f"the works are {', '.join(WORKS)}")
     if not 1 <= given.rows <= COUNT or given.together < 1:
         parser.error(f"give 1 to {COUNT} rows, and at least 1 for --together")
     os.environ["ORT_DISABLE_TELEMETRY"] = "1"
-    with TemporaryDirectory(prefix="p2pfleet-bench-") as scratch:
-        print(json.dumps(measure(**vars(given), scratch=Path(scratch))))
+    found = {}
+    for kind in vars(given).pop("works"):
+        with TemporaryDirectory(prefix="p2pfleet-bench-") as scratch:
+            found[kind] = measure(kind, **vars(given), scratch=Path(scratch))
+    print(json.dumps(found))
 
 
 if __name__ == "__main__":

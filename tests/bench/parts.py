@@ -201,24 +201,26 @@ def quantised(setting: Setting) -> list[Row]:
 
 
 def labelling(setting: Setting) -> list[Row]:
-    """Reviews labelled under a schema by SmolLM3-3B at 4 bits, beside llama.cpp and 0.4.0."""
+    """Texts labelled by SmolLM3-3B, beside llama.cpp and release 0.5.0."""
     found = _measured(setting, "labelling", *(("tiny", 4) if setting.quick else ("smollm3", 32)))
-    names = {"ours": "the sandbox", "llama": "llama.cpp's Q4_0", "0.4.0": "release 0.4.0"}
-    first, rows = found[0], []
-    rates = {
-        who: Series(f"{names[who]}, rows/s", tuple(each[who]["rows_per_s"] for each in found))
-        for who in first
-    }
-    for who, least in (("llama", 1), ("0.4.0", 1.5)):
-        what = f"labelling at int4: rows for a second of a core over {names[who]}"
+    names, rows = {"ours": "the sandbox", "llama": "llama.cpp", "0.5.0": "release 0.5.0"}, []
+    for work, who, least in (
+        ("choices", "0.5.0", 1.4),
+        ("int8", "0.5.0", 1.25),
+        ("int8", "llama", 1),
+        ("int4", "0.5.0", 1),
+        ("int4", "llama", 1),
+    ):
+        what = f"labelling, {work}: rows for a second of a core over {names[who]}"
         target = Target(least, True, CPU_NOISE)
-        if who in first:
-            note = (
-                f"{first[who]['equal']['all']:.0%} of the rows are equal; an answer has "
-                f"{first['ours']['tokens']:.1f} tokens against {first[who]['tokens']:.1f}"
+        if who in (first := found[0][work]):
+            ours, theirs = (
+                Series(f"{names[one]}, rows/s", tuple(x[work][one]["rows_per_s"] for x in found))
+                for one in ("ours", who)
             )
-            over = ratios(rates["ours"].rounds, rates[who].rounds)
-            rows.append(Row(what, over, target, peers=(rates["ours"], rates[who]), note=note))
+            note = f"{first[who]['equal']['all']:.0%} of the rows are equal"
+            over = ratios(ours.rounds, theirs.rounds)
+            rows.append(Row(what, over, target, peers=(ours, theirs), note=note))
         else:
             rows.append(Row(what, (), target, note=f"{names[who]} is not measured"))
     return rows

@@ -23,6 +23,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import trio
+from huggingface_hub.constants import HF_HOME
 
 from p2pfleet.jobs.tasks import prepare_task
 from p2pfleet.jobs.tasks.generate import Generate
@@ -41,12 +42,19 @@ SCHEMA = {"type": "string", "minLength": 100, "maxLength": 200}
 """It leaves nearly every token to the model. Forced tokens would hide the cost of the mask."""
 
 
-def converted(name: str, precision: str) -> Path:
-    """Return the folder that ``p2pfleet convert`` writes, converting the model if necessary."""
-    folder = FOLDER / f"{name}-{precision}"
+def converted(name: str, precision: str, release: Path | None = None) -> Path:
+    """Return the folder that ``p2pfleet convert`` writes, converting the model if necessary.
+
+    The package in the folder ``release`` converts it with a cache of its own.
+    """
+    folder, environment = FOLDER / f"{name}-{precision}", dict(os.environ)
+    if release is not None:
+        folder = folder.with_name(f"{folder.name}-{release.name}")
+        environment |= {"XDG_CACHE_HOME": str(FOLDER / release.name), "HF_HOME": HF_HOME}
     if not folder.exists():
         words = "convert", f"hf:{MODELS[name]}", folder, "--precision", precision, "--yes"
-        subprocess.run([sys.executable, "-m", "p2pfleet", *words], stdout=sys.stderr, check=True)
+        command = [sys.executable, "-m", "p2pfleet", *words]
+        subprocess.run(command, stdout=sys.stderr, cwd=release, env=environment, check=True)
     return folder
 
 

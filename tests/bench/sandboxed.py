@@ -1,9 +1,9 @@
 """Answer prompts in one sandbox, without a network.
 
-    python -m tests.bench.sandboxed FOLDER TOGETHER --wait < schema_and_prompts.json
+    python -m tests.bench.sandboxed FOLDER TOGETHER --wait < format_and_prompts.json
 
 The command is a contestant of ``labelling.py``, with the output and the ``--wait`` of
-``generators.py``. It uses the package in the current folder, which may be that of release 0.4.0.
+``generators.py``. It uses the package in the current folder, which may be that of release 0.5.0.
 """
 
 from __future__ import annotations
@@ -23,27 +23,20 @@ import trio
 import p2pfleet
 from p2pfleet.adapters.inputs import arrays_from_bundle
 from p2pfleet.adapters.inputs.bundle_file import read_bundles
-from p2pfleet.adapters.models.editor import metadata
 from p2pfleet.adapters.sandbox import open_sandbox
 from p2pfleet.adapters.sandbox.config import SandboxConfig
-from p2pfleet.adapters.sandbox.inside.generation.mask_format import MASKS_KEY
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import Cid, cid_of
 from p2pfleet.core.model.job import Limits, RunOptions
-from p2pfleet.core.wire.generation import prompt_bundle
+from p2pfleet.core.wire.generation import prompt_bundle, with_draft
+from p2pfleet.jobs.submit.generation import trial
 from p2pfleet.jobs.submit.generation.decoder import store_decoder
+from p2pfleet.jobs.submit.generation.packing import with_masks
 from p2pfleet.jobs.tasks import prepare_task
 from p2pfleet.jobs.tasks.builder import PreparedTask
 from p2pfleet.jobs.tasks.generate import Generate
+from p2pfleet.runtime.executor import drafts
 from tests.bench.generators import Answers, Work, wait_for_start
-
-try:
-    from p2pfleet.jobs.submit.generation.packing import with_masks
-except ModuleNotFoundError:  # release 0.4.0
-
-    def with_masks(model: bytes, masks: str) -> bytes:
-        return model + metadata(MASKS_KEY, masks)
-
 
 MOST_TOKENS = 112
 
@@ -84,6 +77,7 @@ async def in_sandbox(
     config = SandboxConfig(idle=False, nice=0, weights_on_top=True)
     async with open_sandbox(config, stored.__getitem__) as sandbox:
         child = await sandbox.load(model, limits, options)
+        stored.clear()
         wait_for_start()
         before_s = _whole_s()
         while waiting:
@@ -103,20 +97,31 @@ def _whole_s() -> float:
 
 
 def under_schema(
-    folder: Path, schema: dict[str, Any], prompts: list[str], hint: bool = True
+    folder: Path, schema: dict[str, Any] | list[str], prompts: list[str], hint: bool = True
 ) -> tuple[Work, list[bytes], str]:
-    """Return the work, the units' inputs and the masks that the task ``generate`` prepares."""
-    options = Generate(schema=schema, hint=hint, think=False, max_tokens=MOST_TOKENS)
+    """Return the work, the units' inputs and the masks that the task ``generate`` prepares.
+
+    A list in place of the ``schema`` has the choices.
+    """
+    form = {"choices" if isinstance(schema, list) else "schema": schema}
+    options = Generate(**form, hint=hint, think=False, max_tokens=MOST_TOKENS)
     with TemporaryDirectory(prefix="p2pfleet-bench-") as scratch:
         task = prepare_task(options, folder, prompts, Path(scratch))
         bundles = [one for _, one in read_bundles(task.inputs)]
         return work_of(task), bundles, task.masks.read_text("ascii")
 
 
+def as_sent(bundle: bytes) -> bytes:
+    """Return a unit's input as a node passes it to its sandbox, under the default terms."""
+    if not hasattr(trial, "PRUNED_TOLERANCE"):  # release 0.5.0
+        return bundle
+    return with_draft(bundle, b"", 0, drafts.skippable_under(trial.PRUNED_TOLERANCE))
+
+
 def main(folder: Path, together: int) -> None:
     assert Path(p2pfleet.__file__).parents[1].samefile("."), p2pfleet.__file__
     work, bundles, masks = under_schema(folder, *json.loads(input()))
-    run = trio.run(in_sandbox, folder, work, together, bundles, masks)
+    run = trio.run(in_sandbox, folder, work, together, [*map(as_sent, bundles)], masks)
     print(json.dumps({"answers": run["answers"], "s": run["whole_s"]}))
 
 

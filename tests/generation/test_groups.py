@@ -205,3 +205,8 @@ def test_an_audit_between_two_steps_changes_no_answer_of_the_group(layout, monke
     monkeypatch.setattr(child.model.group, "advance", interrupted)
     assert as_alone(child(INPUTS[:6], 4), layout, inputs=INPUTS[:6])
     assert as_alone(audits[-1:], layout, inputs=INPUTS[:1])
+
+
+def test_onnxruntime_keeps_no_memory_plan_for_each_length_of_a_call():
+    session = Grouped(prepared(decoder("genai"))).model._engine._model.session
+    assert not session.get_session_options().enable_mem_pattern

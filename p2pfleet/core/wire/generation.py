@@ -57,20 +57,24 @@ def _integers(name: str, values: Sequence[int]) -> Tensor:
     return Tensor(name, "int32", (len(values),), struct.pack(f"<{len(values)}i", *values))
 
 
-def with_draft(inputs: bytes, draft: bytes, gap_ppm: int) -> bytes:
-    """Return what a child runs to check ``draft``; ``inputs`` itself if either is malformed."""
+def with_draft(inputs: bytes, draft: bytes, gap_ppm: int, skippable: float = 0) -> bytes:
+    """Return what a child runs to check ``draft``; ``inputs`` itself if that is malformed.
+
+    A malformed draft is left out. A prompt with a mask may leave spellings unread that weigh
+    ``skippable`` times its best choice.
+    """
     try:
         tensors = decode_bundle(inputs, len(inputs))
     except Malformed:
         return inputs
     is_unit = len(tensors) >= 3 and tuple(one.name for one in tensors[3:]) in _OPTIONAL_INPUTS
-    if not draft or len(draft) % TOKEN_BYTES or not is_unit:
-        return inputs
-    return encode_bundle((
-        *tensors,
-        Tensor("draft", "int32", (len(draft) // TOKEN_BYTES,), draft),
-        Tensor("gap", "float64", (), struct.pack("<d", gap_ppm / 10**6)),
-    ))  # fmt: skip
+    added: list[Tensor] = []
+    if is_unit and skippable and tensors[-1].name == "mask":
+        added.append(Tensor("skippable", "float64", (), struct.pack("<d", skippable)))
+    if is_unit and draft and not len(draft) % TOKEN_BYTES:
+        added.append(Tensor("draft", "int32", (len(draft) // TOKEN_BYTES,), draft))
+        added.append(Tensor("gap", "float64", (), struct.pack("<d", gap_ppm / 10**6)))
+    return encode_bundle((*tensors, *added)) if added else inputs
 
 
 def draft_of(output: Item) -> bytes:

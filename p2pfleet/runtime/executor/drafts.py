@@ -7,9 +7,10 @@ from contextlib import suppress
 from typing import Final
 
 from p2pfleet.core.errors import Malformed
+from p2pfleet.core.model.comparison import RELATIVE_UNIT, Tolerance
 from p2pfleet.core.model.decoding import DRAFT_TOKENS_MAX
 from p2pfleet.core.model.ids import Digest
-from p2pfleet.core.model.job import RunOptions
+from p2pfleet.core.model.job import Exact, RunOptions
 from p2pfleet.core.wire.batches import Item, decode_batch, decode_inputs, encode_batch
 from p2pfleet.core.wire.generation import (
     TOKEN_BYTES,
@@ -26,6 +27,15 @@ PUBLISHER_GAPS: Final = 2
 have the honest checker that accepted it penalised."""
 
 
+def skippable_under(comparison: Exact | Tolerance) -> float:
+    """Return the weight of spellings that may stay unread, relative to the best choice.
+
+    It is half of the relative tolerance, because two volunteers can err in opposite directions.
+    """
+    outputs = comparison.outputs if isinstance(comparison, Tolerance) else ()
+    return sum(one.relative for one in outputs if one.name == "probabilities") / RELATIVE_UNIT / 2
+
+
 class Drafts:
     """The drafts of one job's units in progress. ``own`` is true at the job's publisher.
 
@@ -33,9 +43,10 @@ class Drafts:
         executed: The outputs that the publisher computed itself.
     """
 
-    def __init__(self, options: RunOptions, own: bool) -> None:
+    def __init__(self, options: RunOptions, comparison: Exact | Tolerance, own: bool) -> None:
         assert options.decoding is not None
-        self.gap_ppm = options.decoding.gap_ppm * (PUBLISHER_GAPS if own else 1)
+        self._skippable = skippable_under(comparison)
+        self._gap_ppm = options.decoding.gap_ppm * (PUBLISHER_GAPS if own else 1)
         self.executed: set[Digest] = set()
         self._options, self._own = options, own
         self._given: dict[int, bytes] = {}
@@ -54,6 +65,10 @@ class Drafts:
         self._given.pop(unit, None)
         self._answered.pop(unit, None)
 
+    def prompt(self, bundle: bytes, draft: bytes, gaps: int = 1) -> bytes:
+        """Return what a child runs for one prompt, accepting ``gaps`` times this node's gap."""
+        return with_draft(bundle, draft, gaps * self._gap_ppm, self._skippable)
+
     def prompts(self, unit: int, inputs: bytes, cipher: UnitCipher | None) -> list[bytes]:
         """Return each prompt of a unit with its draft, if that can be read.
 
@@ -69,7 +84,7 @@ class Drafts:
                 drafts = decode_drafts(given, count) if batched else [given]
         if unit in self._answered:
             drafts = [own or other for own, other in zip(self._answered[unit], drafts, strict=True)]
-        return [with_draft(*pair, self.gap_ppm) for pair in zip(bundles, drafts, strict=True)]
+        return [self.prompt(*pair) for pair in zip(bundles, drafts, strict=True)]
 
     def attach(self, unit: int, inputs: bytes, cipher: UnitCipher | None) -> bytes:
         """Return a unit's input with its drafts; ``inputs`` itself if it is malformed."""

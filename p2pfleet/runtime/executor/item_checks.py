@@ -16,7 +16,7 @@ from p2pfleet.core.model.ids import cid_from_sha256
 from p2pfleet.core.model.needs import MASKS
 from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.wire.batches import Item, decode_batch, decode_inputs, encode_batch
-from p2pfleet.core.wire.generation import draft_of, with_draft
+from p2pfleet.core.wire.generation import draft_of
 from p2pfleet.ports.bulk import BlobNotFound, Bulk, Packs
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.executor.batcher import fetch_into_memory
@@ -206,9 +206,7 @@ class _Check:
         async def compare(group: Sequence[int]) -> None:
             inputs = [bundles[n] for n in group]
             if (drafts := self._job.drafts) is not None:  # a tie may go either way
-                inputs = [
-                    with_draft(bundles[n], draft_of(claimed[n]), drafts.gap_ppm) for n in group
-                ]
+                inputs = [drafts.prompt(bundles[n], draft_of(claimed[n])) for n in group]
             own = await checker.calls.run_items(self._effect.unit, inputs)
             theirs = {n: claimed[n] for n in group}
             found = await trio.to_thread.run_sync(checker.compare, theirs, own, layout)
@@ -305,7 +303,7 @@ async def judge_tie(effect: Compare, pipeline: JobPipeline, packs: Packs, bulk: 
         bundles = decode_inputs(data, count) if ties and job.options.batch else [data]
         for n in ties:  # one at a time, so that a false batch costs about one pass
             async with pipeline.calls.child_for_check() as child:
-                checked = await child.execute(with_draft(bundles[n], tokens[n], drafts.gap_ppm))
+                checked = await child.execute(drafts.prompt(bundles[n], tokens[n]))
             mine[n] = checked.outputs
             if draft_of(checked.outputs) != tokens[n]:
                 return "different"

@@ -156,7 +156,8 @@ def open_session(
 class Model(UnitModel):
     """A loaded model. Every failure is a :class:`ModelError`.
 
-    ``contrib_ops`` is as in :func:`admit`, ``needs`` as in ``ModelSignature``.
+    ``contrib_ops`` is as in :func:`admit`, ``needs`` as in ``ModelSignature``. With
+    ``varying_shapes``, onnxruntime does not plan and keep a memory layout for each shape.
     """
 
     def __init__(
@@ -168,12 +169,15 @@ class Model(UnitModel):
         weights: memoryview | None = None,
         prepack: bool = False,
         threads: int = 1,
+        varying_shapes: bool = False,
     ) -> None:
         super().__init__()
         self._weights, self._threads = weights, threads
         try:
+            options = session_options(full_optimization, threads)
+            options.enable_mem_pattern = not varying_shapes
             admitted, self.session = _admitted_session(
-                read(), contrib_ops, session_options(full_optimization, threads), weights, prepack
+                read(), contrib_ops, options, weights, prepack
             )
             self.inputs = _specs("input", self.session.get_inputs())
             self.outputs = _specs("output", self.session.get_outputs())

@@ -49,6 +49,10 @@ SKETCH_TOLERANCE: Final = Tolerance((OutputTolerance("sketch", 10**9, 100_000),)
 CHOICES_TOLERANCE: Final = Tolerance(
     (OutputTolerance("probabilities", 10**9, 0), *SKETCH_TOLERANCE.outputs)
 )
+PRUNED_TOLERANCE: Final = Tolerance(
+    (OutputTolerance("probabilities", 10**9, 10**7), *SKETCH_TOLERANCE.outputs)
+)
+"""With drafts, a relative tolerance of 1e-2 lets volunteers skip more spellings of the choices."""
 PUBLIC_MASKS: Final = "the schema or the choices are part of the model, and so are not encrypted"
 
 
@@ -208,7 +212,7 @@ class GenerationTrial(Trial):
                 remedy = "If that is more than the model's context, lower the token limit."
             raise self._error(problem, remedy) from fault
         if self._masked and not self._request.exact:
-            self.comparison = CHOICES_TOLERANCE
+            self.comparison = CHOICES_TOLERANCE if found.uncheckable else PRUNED_TOLERANCE
         if self._masked and self._request.private:
             self.warnings += (PUBLIC_MASKS,)
         self._fit_limits(found.pace)

@@ -50,7 +50,7 @@ class OpenedJob:
         self.confidential = ciphers is not None and not context.own
         """Whether error texts, which may quote an input, must stay out of events and logs."""
         checked = self.options.decoding is not None and self.options.decoding.gap_ppm > 0
-        self.drafts = Drafts(self.options, context.own) if checked else None
+        self.drafts = Drafts(self.options, manifest.comparison, context.own) if checked else None
 
     def start(self, work: Work, failed: Failed = lambda why: ()) -> None:
         """Run ``work`` in a task that ends with the job."""

@@ -7,7 +7,7 @@ import secrets
 import trio
 
 from p2pfleet.core.wire.batches import Item, decode_batch, decode_inputs
-from p2pfleet.core.wire.generation import draft_of, with_draft
+from p2pfleet.core.wire.generation import draft_of
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.ports.tabs import Unsuited
 from p2pfleet.runtime.executor.comparison import same_but_for_ties
@@ -31,7 +31,7 @@ async def spot_check(
         pairs = list(zip(bundles, decode_batch(outputs), strict=True))
     bundle, theirs = secrets.choice(pairs)
     if job.drafts is not None:
-        bundle = with_draft(bundle, draft_of(theirs), PUBLISHER_GAPS * job.drafts.gap_ppm)
+        bundle = job.drafts.prompt(bundle, draft_of(theirs), PUBLISHER_GAPS)
     (ours,) = await native.run_items(unit, [bundle])
     if isinstance(ours, str) or isinstance(theirs, str):
         raise ExecutionFault("unsuited", "it computed an item that fails on this machine")

@@ -25,6 +25,7 @@ class Answer:
         stops: Sequences of tokens that end the answer and are part of it.
         mask: Restricts the tokens.
         has_probabilities: The job has masks, so there is a third output: empty without choices.
+        skippable: As in :class:`ChoiceScores`.
         tokens: The tokens so far, with the end token if there was one.
         sketch: One row for each token.
         unforced: How many tokens have followed the last forced one.
@@ -39,6 +40,7 @@ class Answer:
     stops: Collection[tuple[int, ...]] = ()
     mask: Mask | None = None
     has_probabilities: bool = False
+    skippable: float = 0
     tokens: list[int] = field(default_factory=list, init=False)
     sketch: list[Array] = field(default_factory=list, init=False)
     unforced: int = field(default=0, init=False)
@@ -101,7 +103,7 @@ class Answer:
             self._append(token, _NO_SKETCH)
             self.unforced = 0
         if mask.chooses(self._state) and mask.spellings:
-            self._tree = ChoiceScores(mask, prunes=not self.sampling.temperature)
+            self._tree = ChoiceScores(mask, not self.sampling.temperature, self.skippable)
         elif mask.chooses(self._state):
             self._tree = ChoiceTree(mask.choices, self.ends)
 

@@ -30,6 +30,8 @@ OWN_INPUTS = (Spec("sampling", "int32", (2,)), Spec("stops", "int32", (None,)))
 """What follows in a unit that has its own decoding."""
 STOP_NUMBERS_MAX = 4_096
 MASK_INPUT = Spec("mask", "int32", ())
+SKIPPABLE_INPUT = Spec("skippable", "float64", ())
+"""What the node appends after the mask if the job's tolerance allows for skipped spellings."""
 CHECK_INPUTS = (Spec("draft", "int32", (None,)), Spec("gap", "float64", ()))
 """What the node appends to a unit's input to have a draft checked."""
 OUTPUTS = (Spec("tokens", "int32", (None,)), Spec("sketch", "float32", (None, SKETCH_COLUMNS)))
@@ -100,6 +102,7 @@ class Decoder(UnitModel):
             INPUTS
             + (OWN_INPUTS if "sampling" in names else ())
             + ((MASK_INPUT,) if "mask" in names else ())
+            + ((SKIPPABLE_INPUT,) if "skippable" in names else ())
         )
         checking = unit + CHECK_INPUTS
         return checking if len(entries) == len(checking) else unit
@@ -125,10 +128,9 @@ class Decoder(UnitModel):
             mask = self._masks[int(feeds["mask"])]
         sampling = Sampling(temperature, top_p, self._seed, int(feeds["stream"]))
         draft = feeds["draft"].tolist() if "draft" in feeds else []
-        gap = float(feeds.get("gap", 0))
-        return Answer(
-            prompt, limit, sampling, self._ends, draft, gap, stops, mask, bool(self._masks)
-        )
+        gap, skippable = (float(feeds.get(name, 0)) for name in ("gap", "skippable"))
+        masking = mask, bool(self._masks), skippable
+        return Answer(prompt, limit, sampling, self._ends, draft, gap, stops, *masking)
 
     def _call(self, feeds: dict[str, Any]) -> list[Any]:
         answer = self._answer(feeds)

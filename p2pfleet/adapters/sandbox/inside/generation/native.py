@@ -26,6 +26,7 @@ def load(model: memoryview, terms: ChildLimits, weights: memoryview | None = Non
         weights=weights,
         prepack=terms.prepack,
         threads=terms.threads,
+        varying_shapes=terms.decoding is not None,
     )
     if terms.decoding is None:
         return loaded

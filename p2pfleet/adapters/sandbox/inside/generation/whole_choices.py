@@ -14,6 +14,8 @@ from .sampling import Array, sketch
 
 NEGLIGIBLE = 1e-4
 """Greedy decoding skips nodes that together have this share of the best choice's probability."""
+LEAD = 0.01
+"""It skips more only if the best choice is sure to lead by this share of its probability."""
 
 
 class _Trie:
@@ -37,11 +39,16 @@ _trie = lru_cache(4)(_Trie)
 class ChoiceScores:
     """The search through one answer's spellings. All weights are logarithms of probabilities.
 
+    Args:
+        prunes: Whether decoding is greedy, so that nodes may be skipped.
+        skippable: The share that replaces ``NEGLIGIBLE`` where the answer cannot depend on it.
+
     Attributes:
         first_sketch: For each first token of a choice, its row of the sketch.
     """
 
-    def __init__(self, mask: Mask, prunes: bool) -> None:
+    def __init__(self, mask: Mask, prunes: bool, skippable: float = 0) -> None:
+        self._skippable = skippable
         self._mask, self._trie, self._prunes = mask, _trie(mask), prunes
         self._frontier: dict[Tokens, float] = {(): 0.0}
         self._found = np.full(len(mask.choices), -np.inf)
@@ -75,7 +82,12 @@ class ChoiceScores:
         nodes = sorted(self._frontier, key=lambda node: (self._frontier[node], node))
         if self._prunes and nodes:
             sums = np.logaddexp.accumulate([self._frontier[node] for node in nodes])
-            nodes = nodes[np.sum(sums <= self.weights().max() + np.log(NEGLIGIBLE)) :]
+            *_, second, best = -np.inf, *np.sort(self.weights())
+            share = max(NEGLIGIBLE, self._skippable)
+            if sums[-1] <= best + np.log(share):  # until then, the lead is only a rough estimate
+                lead = 1 - np.exp(second - best) - LEAD
+                share = max(NEGLIGIBLE, min(share, lead / 2))
+            nodes = nodes[np.sum(sums <= best + np.log(share)) :]
         chains, children = [[node] for node in reversed(nodes)], self._trie.children
         for chain in chains:
             while len(children[last := chain[-1]]) == 1 and last not in self._mask.spellings:
