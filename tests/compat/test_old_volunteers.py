@@ -177,6 +177,17 @@ def test_a_release_agrees_with_a_current_volunteer_on_masks_and_batches_of_promp
     assert [contradicted for _, contradicted in net.records().values()] == [0, 0]
 
 
+@pytest.mark.parametrize("old", ["0.5.0"], indirect=True)
+def test_a_release_that_skips_fewer_spellings_agrees_with_a_current_volunteer(net, old):
+    volunteers = released_volunteer(net, old), net.volunteer()
+    prompts, masks = [[number] for number in range(48)], [masked.CHOSEN] * 48
+    decoding = Decoding(40, masked.ENDS)
+    job = publish(net, decoder("genai"), prompts, decoding, masks, 2, audit=1.0, batch=1)
+    over = finished(net.owner.client, job)
+    assert (over["settled"], over["basis"]["wrong"]) == (48, 0)
+    wait_until("both agreed", lambda: net.records() == {one.peer: (48, 0) for one in volunteers})
+
+
 def test_an_exact_job_is_pinned_only_once_it_can_do_without_the_release(
     net: small.SmallNetwork, old: Path, tmp_path: Path
 ) -> None:

@@ -88,14 +88,18 @@ def generate(net, prompts, precision, **options):
 
 
 @cache
-def labels(net, precision):
+def labels(net, precision, choices=()):
     """Return the answers, each of which both volunteers have voted for."""
     before, prompts = net.records(), [PROMPT.format(text) for text in reviews()]
-    answers = generate(net, prompts, precision, schema=SCHEMA, max_tokens=48, batch=1)
+    form = {"choices": choices} if choices else {"schema": SCHEMA}
+    answers = generate(net, prompts, precision, **form, max_tokens=48, batch=1)
     assert len(answers) == COUNT
     for one in answers:
         assert one.error is None
-        jsonschema.validate(json.loads(one.text), SCHEMA)
+        jsonschema.validate(
+            one.text if choices else json.loads(one.text),
+            {"enum": [*choices]} if choices else SCHEMA,
+        )
 
     def voted():
         now = net.records()
@@ -116,14 +120,20 @@ def test_float32_equals_transformers_under_the_same_mask(net, tmp_path):
         assert max(theirs["gaps"]) < TIE
 
 
-def test_the_probabilities_of_choices_equal_those_of_transformers(net, tmp_path):
+@pytest.mark.parametrize(
+    ("options", "relative", "absolute"), [({}, 5e-3, 5e-3), ({"temperature": 1e-3}, 1e-3, 2e-4)]
+)
+def test_the_probabilities_of_choices_equal_those_of_transformers(
+    net, tmp_path, options, relative, absolute
+):
+    """Only greedy decoding skips spellings."""
     before, prompts = net.records(), [QUESTION.format(text) for text in reviews()[:4]]
-    answers = generate(net, prompts, "float32", choices=CHOICES)
+    answers = generate(net, prompts, "float32", choices=CHOICES, **options)
     expected = library(tmp_path, prompts=prompts, choices=CHOICES)
     for ours, (*theirs, share) in zip(answers, expected, strict=True):
-        assert ours.choices_share == pytest.approx(share, rel=1e-3)
+        assert ours.choices_share == pytest.approx(share, rel=relative)
         assert ours.probabilities == pytest.approx(
-            dict(zip(CHOICES, theirs, strict=True)), abs=2e-4
+            dict(zip(CHOICES, theirs, strict=True)), abs=absolute
         )
         assert ours.text == CHOICES[theirs.index(max(theirs))]
     assert penalised(net, before) == []
@@ -136,6 +146,11 @@ def test_two_classes_agree_on_rounded_weights(net, precision):
         key: sum(a.parsed[key] == b.parsed[key] for a, b in pairs) for key in SCHEMA["required"]
     }
     print(f"\n{precision}: {COUNT} valid, nobody penalised; equal to float32: {equal}")
+
+
+@pytest.mark.filterwarnings("ignore:.*the choices hold less")
+def test_two_classes_agree_on_choices(net):
+    assert all(one.probabilities for one in labels(net, "int8", tuple(CHOICES)))
 
 
 @pytest.mark.parametrize("cheat", ["no-mask", "other-precision"])

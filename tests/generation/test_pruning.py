@@ -10,8 +10,9 @@ from p2pfleet.adapters.sandbox.inside.generation.whole_choices import ChoiceScor
 from p2pfleet.core.model.job import RunOptions
 from p2pfleet.core.rules.comparison import allowance, within
 from p2pfleet.core.wire.generation import draft_of, prompt_bundle
+from p2pfleet.core.wire.tensors import Tensor, encode_bundle
 from p2pfleet.jobs.submit.generation.trial import CHOICES_TOLERANCE, PRUNED_TOLERANCE
-from p2pfleet.runtime.executor.comparison import verdict
+from p2pfleet.runtime.executor.comparison import tie_may_explain, verdict
 from p2pfleet.runtime.executor.drafts import Drafts, skippable_under
 from tests.generation.masked import CHOSEN
 from tests.generation.test_groups import Grouped
@@ -69,3 +70,17 @@ def test_only_a_job_whose_tolerance_allows_it_reads_fewer_spellings(calls):  # n
         found = Grouped(model(), GREEDY)(list(map(new.prompt, inputs, drafts)))
         assert sum(rows for _, rows in calls) < 0.9 * before
         assert {*map(verdict, found, right, [PRUNED_TOLERANCE] * len(right))} == {"same"}
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"), [(0.005, "same"), (0.014, "near"), (0.016, "different")]
+)
+def test_the_wider_tolerance_does_not_widen_what_goes_unpenalised(error, expected):
+    false, right = (
+        encode_bundle((Tensor("probabilities", "float32", (2,), np.float32([0.5, x]).tobytes()),))
+        for x in (0.2 + error, 0.2)
+    )
+    assert verdict(false, right, PRUNED_TOLERANCE) == expected
+    for tolerance in (PRUNED_TOLERANCE, CHOICES_TOLERANCE):
+        excused = tie_may_explain(false, right, tolerance, batched=False, ranks=False)
+        assert excused == (expected != "different")

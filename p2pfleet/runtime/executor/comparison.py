@@ -103,8 +103,21 @@ def verdict(
     """
     if same_answer(candidate, own, comparison):
         return "same"
-    tolerance = Tolerance() if isinstance(comparison, Exact) else comparison
+    tolerance = _for_rounding(comparison)
     return "near" if _within_tolerance(candidate, own, tolerance, NEAR, quantised) else "different"
+
+
+def _for_rounding(comparison: Exact | Tolerance) -> Tolerance:
+    """Return the part of a job's tolerance that allows for rounding, which *near* multiplies.
+
+    In generation, the relative tolerance of the probabilities is for skipped spellings instead.
+    """
+    if isinstance(comparison, Exact):
+        return Tolerance()
+    if [one.name for one in comparison.outputs] != ["probabilities", "sketch"]:
+        return comparison
+    probabilities, sketch = comparison.outputs
+    return Tolerance((msgspec.structs.replace(probabilities, relative=0), sketch))
 
 
 def same_but_for_ties(candidate: bytes, own: bytes, comparison: Exact | Tolerance) -> bool:
@@ -148,7 +161,7 @@ def tie_may_explain(
     A tie changes a few labels. In a model that ``ranks`` values it can change a whole item, but
     not most items of a batch. A model that reports its ties has no others.
     """
-    tolerance = Tolerance() if isinstance(comparison, Exact) else comparison
+    tolerance = _for_rounding(comparison)
     try:
         ours = decode_batch(own) if batched else [own]
         theirs = decode_batch(candidate, len(ours)) if batched else [candidate]
