@@ -17,8 +17,8 @@ from p2pfleet.ports.tabs import Tab, Unsuited
 
 PATIENCE_S: Final = 600.0
 _ADVICE: Final = (
-    "The GPU is not used. Update its driver and the browser, and try again; the node works on the "
-    "processor meanwhile."
+    "The GPU is not used. If this machine has one, update its driver and the browser, and try "
+    "again; the node works on the processor meanwhile."
 )
 
 

@@ -89,7 +89,7 @@ def status(output: Output, place: DataDir) -> None:
     if heat := found.get("heat_warning"):
         lines.append(f"{'heat':<10}{heat}")
     if tabs := found.get("devices"):
-        own = {"GPU": tabs["gpu"], "this machine's browser": tabs["browser"]}
+        own = {"the GPU's browser": tabs["gpu"], "this machine's browser": tabs["browser"]}
         named = [*own.items(), *((one["name"], one) for one in tabs["paired"])]
         lines += [
             f"{'device':<10}{name}: {device_text(one).rstrip('.')}; {counted(one['units'], 'unit')}"

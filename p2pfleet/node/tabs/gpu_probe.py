@@ -68,7 +68,7 @@ async def probe(tab: Tab, sandbox: Sandbox) -> ProbeView:
     if not name:
         problem = "the browser finds no GPU"
     elif software and not software_allowed():
-        problem = "it is a software adapter, which is far slower than the processor"
+        problem = "it is a software adapter, so the browser has found no usable GPU"
     else:
         try:
             error = await _largest_error(tab, sandbox, name)

@@ -27,8 +27,9 @@ from p2pfleet.ports.bulk import Packs
 Pin = Callable[[list[Cid]], None]
 
 _AS_WRITTEN = (
-    "the model's quantised weights are multiplied as its file says. Releases up to 0.5.0 may "
-    "compute it otherwise, so their results are not reused, and their volunteers may skip the job"
+    "the model's quantised weights are multiplied as its file says, so results can differ from "
+    "those of ONNX Runtime's default settings. Results of releases up to 0.5.0 are not reused, and "
+    "their volunteers may skip the job"
 )
 
 
