@@ -147,6 +147,6 @@ async def test_a_tie_that_the_publisher_fails_to_check_proves_no_fault(packs, pa
         await there.open(own_job(packs, PROMPTS, options=OPTIONS, trust=AUDITED))
         there.act(Execute(JOB, 0, ()))
         own = await there.next(UnitExecuted)
-        monkeypatch.setattr("p2pfleet.runtime.executor.item_checks.with_draft", fail)
+        monkeypatch.setattr("p2pfleet.runtime.executor.drafts.with_draft", fail)
         there.act(Compare(JOB, 0, ref_to(output), own.digest, (), True))
         assert (await there.next(Compared)).verdict == "near"

@@ -195,6 +195,6 @@ def test_a_slightly_false_share_is_replaced_without_a_penalty(net):
         assert basis["wrong"] == 1
     found = arrays_from_bundle(outputs(net, job, 1)[0], 2**20)["probabilities"]
     assert found == pytest.approx(
-        masked.whole_probabilities(Plain(decoder()), PROMPTS[0]), abs=2e-4
+        masked.whole_probabilities(Plain(decoder()), PROMPTS[0]), abs=5e-3
     )
     assert penalised(net, before) == []

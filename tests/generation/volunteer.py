@@ -102,7 +102,7 @@ async def run(kind, sandboxed, inputs):
         found = {k: v.copy() for k, v in arrays_from_bundle(done.outputs, 2**20).items()}
         tokens, decided = found["tokens"], np.flatnonzero(found["sketch"].any(1))
         tokens[1] ^= kind == "changed-run"
-        found["probabilities"][-1:] += 0.01 if kind == "near-share" else 0.2
+        found["probabilities"][-1:] += 0.012 if kind == "near-share" else 0.2
         if kind == "unread-run":  # the right tokens, from a pass over the decisions alone
             rows = Plain(decoder()).step(np.r_[given["prompt"], tokens[decided[:-1]]].tolist())[0]
             found["sketch"][decided] = list(map(sketch, rows[-len(decided) :], tokens[decided]))
