@@ -146,6 +146,11 @@ class WorkerPool:
         self._next = 0
         self._shares: dict[int, trio.CapacityLimiter] = {}
 
+    def count_computed(self, items: int) -> None:
+        """Add to the total from which the GPU's share of the work is computed."""
+        if self.tabs is not None:
+            self.tabs.all_units += items
+
     def resize(self, slots: int, memory_bytes: int | None, unit_bytes: int) -> None:
         """Adopt new limits, and end the idle children. The caller ends the running units."""
         slots = max(1, slots)

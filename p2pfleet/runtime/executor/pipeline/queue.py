@@ -58,9 +58,9 @@ class Step:
     and leave a ``group`` while it runs, so withdrawing one does not stop the child.
     """
 
-    def __init__(self, group: bool = False, executing: bool = False, in_tab: bool = False) -> None:
+    def __init__(self, group: bool = False, executing: bool = False, native: bool = True) -> None:
         self.units: dict[int, bool] = {}
-        self.group, self.executing, self.in_tab = group, executing, in_tab
+        self.group, self.executing, self.native = group, executing, native
         self.threads = 1  # of its child
         self.scope = trio.CancelScope()
 
@@ -175,10 +175,9 @@ class UnitQueue:
         if unit in step.units:
             self._forget(unit)
             items = len(job.options.items_of(unit))
-            if not step.in_tab:
+            if step.native:
                 self.native_pace.add(items, execution.wall_ms)
-            if tabs := job.context.children.tabs:
-                tabs.all_units += items
+            job.context.children.count_computed(items)
             # This duration decides how many units are claimed at once, so it includes the time
             # for which the CPU share kept the child frozen.
             wall_ms = execution.wall_ms * 100 // job.context.children.governor.percent

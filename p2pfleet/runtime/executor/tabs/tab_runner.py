@@ -430,7 +430,7 @@ class TabRunner:
     async def _call(self, use: _Use, child: SandboxJob) -> float:
         """Run some ready units in a tab, and return the seconds for which it computed."""
         job, queue, slot, blamed = self._job, self._queue, use.slot, False
-        step = Step(executing=True, in_tab=True)
+        step = Step(executing=True, native=False)
         try:
             async with self._core(use):
                 most = 1 if job.options.batch or queue.suspects else int(CALL_S / use.unit_s)
@@ -461,7 +461,7 @@ class TabRunner:
 
     async def _group(self, use: _Use, child: SandboxJob, over: Callable[[], bool]) -> None:
         """Decode ready units together on the GPU. After a fault they return to the queue."""
-        job, queue, step = self._job, self._queue, Step(group=True, in_tab=True)
+        job, queue, step = self._job, self._queue, Step(group=True, native=False)
 
         async def finish(step: Step, unit: int, execution: Execution) -> None:
             if unit in step.units:
