@@ -51,7 +51,7 @@ def unit_text(config: NodeConfig, python: Path, *, system: bool, user: str | Non
         "Environment": folder_setting(config.data_dir),
         "ExecStart": f"{_quoted(str(python))} -P -m p2pfleet.cli.main run",
     }
-    browser = config.devices.gpu or config.browser_mb > 0
+    browser = config.devices.gpu or config.devices.browser
     if config.slots and not system:  # it has room for all that the dashboard lets its owner choose
         changes["TasksMax"] = str(960 + 64 * max(config.slots, os.cpu_count() or 1))
         if snap_name(find_browser()):  # a snap needs privileges to confine itself
