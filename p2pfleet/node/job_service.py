@@ -29,8 +29,8 @@ from p2pfleet.jobs.parts.exporter import ResultsExporter
 from p2pfleet.jobs.parts.groups import JobGroups
 from p2pfleet.jobs.parts.messages import PartInfo
 from p2pfleet.jobs.parts.publisher import TaskPublisher
-from p2pfleet.jobs.parts.view import joint_account
 from p2pfleet.jobs.results.items import JobItems
+from p2pfleet.jobs.results.joint_summary import joint_account
 from p2pfleet.jobs.results.outcomes import (
     ANSWERS_MAX,
     WAIT_MAX_S,

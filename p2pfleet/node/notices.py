@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,6 +16,7 @@ from p2pfleet.core.wire.messages import Invitation
 from p2pfleet.node.data_dir import folder_option, pool_of
 from p2pfleet.node.projects import home_of
 from p2pfleet.runtime.replies.node import IdentityView
+from p2pfleet.system.clocks import utc_text
 
 if TYPE_CHECKING:
     from p2pfleet.adapters.network import OpenNetwork
@@ -42,11 +42,6 @@ _LIST_FULL = (
     "this node's peer id with 'p2pfleet network members add'"
 )
 _LOOK_S = 2.0
-
-
-def utc_text(wall_ms: int) -> str:
-    """Format a time, rounded down to the minute."""
-    return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(wall_ms // 1000))
 
 
 def copy_remedy(folder: Path, closed: bool) -> str:

@@ -53,7 +53,8 @@ from p2pfleet.runtime.crypto.visitor_keys import VisitorKey
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.executor.executor import Executor, ExecutorEffect
 from p2pfleet.runtime.recording import Recorder
-from p2pfleet.runtime.traffic import Traffic, kind_of
+from p2pfleet.runtime.replies.peers import Traffic
+from p2pfleet.runtime.traffic import kind_of
 from p2pfleet.runtime.unlisted import UnlistedFilter
 from p2pfleet.system.nurseries import background
 

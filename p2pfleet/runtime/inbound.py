@@ -57,7 +57,7 @@ from p2pfleet.runtime.rate_limits import (
     MessageBudget,
     PublishBudget,
 )
-from p2pfleet.runtime.traffic import Traffic
+from p2pfleet.runtime.replies.peers import Traffic
 
 log = logging.getLogger(__name__)
 

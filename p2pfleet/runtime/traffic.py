@@ -1,8 +1,6 @@
-"""Count the traffic that this node sends and receives."""
+"""Name the kinds of messages by which a node counts its traffic."""
 
 from __future__ import annotations
-
-import msgspec
 
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.wire.messages import Deliver, Message
@@ -18,27 +16,3 @@ def kind_of(message: Message, me: PeerId) -> str:
 
 
 _BODIES = ("frame", "manifest", "peer", "receipt", "closure", "jobs", "snapshot", "members")
-
-
-class Traffic(msgspec.Struct):
-    """Counts messages and bytes since the start, excluding blobs and libp2p's overhead.
-
-    ``kinds`` counts the sent messages by :func:`kind_of`.
-    """
-
-    sent: int = 0
-    sent_bytes: int = 0
-    received: int = 0
-    received_bytes: int = 0
-    kinds: dict[str, int] = {}
-
-    def count_sent(self, kind: str, size: int) -> None:
-        """Count a message queued for one peer."""
-        self.kinds[kind] = self.kinds.get(kind, 0) + 1
-        self.sent += 1
-        self.sent_bytes += size
-
-    def count_received(self, size: int) -> None:
-        """Count a received message or announcement."""
-        self.received += 1
-        self.received_bytes += size

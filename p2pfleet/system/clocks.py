@@ -62,3 +62,8 @@ def synchronised() -> bool | None:
     if sys.platform == "linux" and hasattr(library := ctypes.CDLL(None), "adjtimex"):
         state = library.adjtimex(ctypes.create_string_buffer(512))  # of zeros: changes nothing
     return None if state < 0 else state != _TIME_ERROR
+
+
+def utc_text(wall_ms: int) -> str:
+    """Format a time, rounded down to the minute."""
+    return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(wall_ms // 1000))

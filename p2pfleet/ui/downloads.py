@@ -56,7 +56,7 @@ class Downloads:
 
 
 def _write(reader: NodeReader, job: str, kind: str, folder: Path) -> Path:
-    from p2pfleet.jobs.report.build import page_of_job
+    from p2pfleet.jobs.job_report import page_of_job
     from p2pfleet.jobs.results.single_file import JobResults
 
     path = folder.with_suffix(f".{kind}")

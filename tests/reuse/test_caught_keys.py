@@ -17,7 +17,7 @@ from p2pfleet import Client
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.events import TaskStarted
 from p2pfleet.jobs.parts import completion
-from p2pfleet.jobs.results.signatures import VOID
+from p2pfleet.jobs.results.failures import VOID
 from p2pfleet.jobs.submit import submitter
 from p2pfleet.jobs.tasks.medium import TEXTS as MEDIUM
 from p2pfleet.jobs.tasks.text.encoder import TextEncoder

@@ -9,7 +9,8 @@ from p2pfleet.cli.doctor.finding import CheckContext, Finding
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.node.data_dir import DEFAULT_NETWORK, folder_option
-from p2pfleet.node.notices import COPIED, copy_remedy, invitation_problem, join_remedy, utc_text
+from p2pfleet.node.notices import COPIED, copy_remedy, invitation_problem, join_remedy
+from p2pfleet.system.clocks import utc_text
 
 
 def project_advice(folder: Path) -> str:

@@ -50,7 +50,8 @@ def report(
         raise usage_error(f"{file} does not end in .html.", "Choose a name that does.")
     check_writable(file)
     from p2pfleet.adapters.outputs.output_guard import OutputGuard
-    from p2pfleet.jobs.report.build import make_page, page_of_job
+    from p2pfleet.jobs.job_report import page_of_job
+    from p2pfleet.jobs.report.build import make_page
 
     async def body(link: Link) -> str:
         import trio

@@ -41,7 +41,7 @@ def open_invitation(invitation: str, expired_too: bool = False) -> OpenedInvitat
 
 def check_expiry(opened: OpenedInvitation) -> None:
     """Raise :class:`P2pfleetError` if the invitation has expired."""
-    from p2pfleet.node.notices import utc_text
+    from p2pfleet.system.clocks import utc_text
 
     if opened.invitation.expires_ms < time.time_ns() // 10**6:
         raise usage_error(
@@ -88,7 +88,7 @@ def store_admission(folder: Path, opened: OpenedInvitation, peer: PeerId) -> Non
 
 def start_by(opened: OpenedInvitation) -> str:
     """Say by when a node that joined with this invitation must have been admitted."""
-    from p2pfleet.node.notices import utc_text
+    from p2pfleet.system.clocks import utc_text
 
     expires_ms = opened.invitation.expires_ms
     left = duration(max(0.0, expires_ms / 1000 - time.time()))

@@ -2,24 +2,17 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, cast
-
-from msgspec.structs import replace
 
 from p2pfleet.core.state.job.job import FAILURES_KEPT
 from p2pfleet.jobs.group import JobGroup, Member
 from p2pfleet.jobs.results.error_bound import joint_basis
+from p2pfleet.jobs.results.failures import VOID
 from p2pfleet.jobs.results.items import LETTERS
-from p2pfleet.jobs.results.signatures import VOID
-from p2pfleet.jobs.results.summary import (
-    DISPUTES_TOLD,
-    POINTS_MAX,
-    Account,
-    Course,
-    JobSummary,
-    Share,
+from p2pfleet.jobs.results.joint_summary import (
+    joint_energy,
+    merged_fields,
 )
 from p2pfleet.jobs.task_record import Record
 from p2pfleet.runtime.replies.jobs import FailureView, JobView, PartView
@@ -118,8 +111,8 @@ def task_view(
         ),
         "failures": _failures(group.parts, views),
         "basis": joint_basis([view["basis"] for view in views]),
-        "rows": None if None in rows else _merged(rows),
-        "custody": _merged(
+        "rows": None if None in rows else merged_fields(rows),
+        "custody": merged_fields(
             [view["custody"] for view in active],
             **dict.fromkeys(("keepers", "hosts", "hosts_connected"), max),
             copies=min,
@@ -150,7 +143,7 @@ def retried_view(view: JobView, retries: Sequence[Member], again: Sequence[JobVi
         "volunteers": max(one["volunteers"] for one in views),
         "failures": _failures(retries[-1:], [last]),
         "basis": joint_basis([one["basis"] for one in views]),
-        "rows": None if None in rows else _merged(rows, total=max),
+        "rows": None if None in rows else merged_fields(rows, total=max),
         "energy": joint_energy([one["energy"] for one in views]),
     }
     joint["settled"] = min(view["units"], joint["settled"])  # a late result may be retried too
@@ -181,74 +174,3 @@ def _failures(members: Sequence[Member], views: Sequence[JobView]) -> list[Failu
         for failure in view["failures"]
     ]
     return failures[:FAILURES_KEPT]
-
-
-def joint_energy(found: Sequence[Mapping[str, Any] | None]) -> dict[str, Any] | None:
-    """Sum the energy of several jobs, whose volunteers are taken to be the same."""
-    return _merged(found, volunteers=max, earned=max, measured=max)
-
-
-def _merged(found: Sequence[Mapping[str, Any] | None], **rules: Any) -> dict[str, Any] | None:
-    """Sum each field of those that are there, unless ``rules`` has another function for it."""
-    known = [one for one in found if one is not None]
-    if not known:
-        return None
-    return {name: rules.get(name, sum)(one[name] for one in known) for name in known[0]}
-
-
-def joint_summary(members: Sequence[Member], summaries: Sequence[JobSummary]) -> JobSummary:
-    """Merge the votes and disputes of a group's ``members``."""
-    if len(summaries) == 1:
-        return summaries[0]
-    replicas, votes, against = Counter[int](), Counter[str](), Counter[str]()
-    for summary in summaries:
-        replicas.update(summary.replicas)
-        votes.update({share.peer: share.votes for share in summary.shares})
-        against.update({share.peer: share.against for share in summary.shares})
-    peers = sorted(votes, key=lambda peer: (-votes[peer], against[peer], peer))
-    disputes = [
-        replace(dispute, unit=member.items[dispute.unit])
-        for member, summary in zip(members, summaries, strict=True)
-        for dispute in summary.disputes
-    ]
-    return JobSummary(
-        replicas=dict(sorted(replicas.items())),
-        shares=tuple(Share(peer, votes[peer], against[peer]) for peer in peers),
-        disputed=sum(summary.disputed for summary in summaries),
-        disputes=tuple(disputes[:DISPUTES_TOLD]),
-    )
-
-
-def joint_account(group: JobGroup, accounts: Sequence[Account], prepared: bool) -> Account:
-    """Merge the accounts of a group's members."""
-    made = joint_summary(group.members, accounts)
-    executed = sum((Counter(account.executed) for account in accounts), Counter[str]())
-    course = joint_course(group, [account.course for account in accounts], prepared)
-    return Account(made.replicas, made.shares, made.disputed, made.disputes, dict(executed), course)
-
-
-def joint_course(group: JobGroup, courses: Sequence[Course], prepared: bool) -> Course:
-    """Merge the timelines of a group's members."""
-    if len(courses) == 1 and prepared:
-        return courses[0]
-    items = sum(len(part.items) for part in group.parts)
-    points = sorted(
-        (point, part) for part, course in enumerate(courses) for point in course["progress"]
-    )
-    latest: dict[int, list[int]] = {}
-    progress = []
-    for point, part in points:
-        latest[part] = point
-        sums = (sum(one[at] for one in latest.values()) for at in (1, 2))
-        progress.append([point[0], *(min(items, one) for one in sums)])  # a retried item ends twice
-    firsts = filter(None, (course["first_certified_ms"] for course in courses))
-    lasts = filter(None, (course["last_over_ms"] for course in courses))
-    closed = [course["closed_ms"] for course in courses]
-    return {
-        "published_ms": courses[0]["published_ms"],
-        "first_certified_ms": min(firsts, default=None),
-        "last_over_ms": max(lasts, default=None),
-        "closed_ms": max(filter(None, closed)) if prepared and all(closed) else None,
-        "executions": sum(course["executions"] for course in courses),
-        "progress": progress[:: -(len(progress) // POINTS_MAX + 1)][::-1],
-    }

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import io
 import re
-from collections import deque
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -22,22 +20,10 @@ from p2pfleet.jobs.results.file_evidence import unpacked
 from p2pfleet.jobs.results.reader import newer_format, read_bounded, read_report
 from p2pfleet.jobs.results.verify import ExaminedGroup, Verification, examine
 from p2pfleet.jobs.results.writer import REPORT
-from p2pfleet.ports.control import BlockingLink
 
 PAGE_MAX: Final = 64 * 2**20
 _VERSION: Final = re.compile(re.escape(GENERATOR) + r'([0-9A-Za-z.+-]{1,40})">')
 _FORMAT: Final = re.compile(re.escape(FORMAT_TAG) + r'([1-9][0-9]{0,8})">')
-
-
-def page_of_job(link: BlockingLink, data_dir: Path, job: str, scratch: Path) -> str:
-    """Return the page of an own job. The node writes its evidence into the folder ``scratch``."""
-    from p2pfleet.jobs.results.single_file import JobResults
-
-    results = JobResults(link, data_dir, job)
-    with suppress(P2pfleetError):  # the evidence outlives the outputs
-        deque(results.batches() if results.first_index().is_file() else (), 0)
-    results.write_folder(scratch, results.counts, outputs=False)
-    return make_page(scratch, outputs=False)
 
 
 def make_page(folder: Path, outputs: bool) -> str:

@@ -11,7 +11,7 @@ from msgspec import Meta
 from p2pfleet.core.model.ids import Digest
 from p2pfleet.core.wire.messages import Manifest, Snapshot
 from p2pfleet.jobs.group import JobGroup
-from p2pfleet.jobs.parts.view import joint_course, joint_energy, joint_summary
+from p2pfleet.jobs.results.joint_summary import joint_course, joint_energy, joint_summary
 from p2pfleet.jobs.results.summary import POINTS_MAX, JobSummary, account_of
 from p2pfleet.jobs.results.verify import Examined, ExaminedGroup, Verification
 from p2pfleet.jobs.results.writer import RowCounts

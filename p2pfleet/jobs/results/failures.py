@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
+
+VOID: Final = "withdrawn: its volunteers were caught giving wrong results"
 
 
 def name_of(names: Sequence[str], item: int) -> str:

@@ -25,10 +25,10 @@ from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Certificate, Manifest
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.jobs.results.batches import Batching, Failure
-from p2pfleet.jobs.results.failures import name_of
+from p2pfleet.jobs.results.failures import VOID, name_of
 from p2pfleet.jobs.results.items import LETTERS, ItemLedger, JobItems
 from p2pfleet.jobs.results.screening import Expected
-from p2pfleet.jobs.results.signatures import VOID, Signatures, Signed
+from p2pfleet.jobs.results.signatures import Signatures, Signed
 from p2pfleet.jobs.results.writer import UnitLine
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.control import ControlMethod

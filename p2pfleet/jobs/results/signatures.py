@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
 
 import trio
 
@@ -22,8 +21,6 @@ from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.ports.store import Store
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.job_note import JobNote
-
-VOID: Final = "withdrawn: its volunteers were caught giving wrong results"
 
 
 @dataclass

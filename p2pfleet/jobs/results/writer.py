@@ -54,8 +54,8 @@ from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.durable_file import os_errors_explained, replace_file
 from p2pfleet.jobs.results.basis import restated
 from p2pfleet.jobs.results.batches import NOT_A_BATCH, Batching, Failure, failures_among
+from p2pfleet.jobs.results.failures import VOID
 from p2pfleet.jobs.results.screening import Expected, opened_items, screened
-from p2pfleet.jobs.results.signatures import VOID
 from p2pfleet.jobs.results.summary import course_at, opened
 from p2pfleet.jobs.usage import each_once, packed
 from p2pfleet.ports.bulk import Packs

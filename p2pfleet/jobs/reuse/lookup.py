@@ -20,9 +20,9 @@ from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.results.batches import Batching
 from p2pfleet.jobs.results.error_bound import JobPart, most_wrong
+from p2pfleet.jobs.results.failures import VOID
 from p2pfleet.jobs.results.outcomes import Answer, Outcomes
 from p2pfleet.jobs.results.screening import Expected
-from p2pfleet.jobs.results.signatures import VOID
 from p2pfleet.jobs.reuse.index import Entry
 from p2pfleet.jobs.reuse.terms import votes_needed, weaker_own_term, weaker_term
 from p2pfleet.jobs.reuse.usable import CAUGHT, GONE, IN_UNITS, SINGLE, Usable, usable

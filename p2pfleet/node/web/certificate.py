@@ -25,7 +25,7 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.rules.subnets import parse_host
 from p2pfleet.durable_file import os_errors_explained, replace_file
 from p2pfleet.node.data_dir import make_folder
-from p2pfleet.node.notices import utc_text
+from p2pfleet.system.clocks import utc_text
 
 log = logging.getLogger(__name__)
 

@@ -10,11 +10,11 @@ from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.rules.hosts import Host
 from p2pfleet.core.rules.required import is_newer
 from p2pfleet.core.wire.messages import HostHealth
-from p2pfleet.node.notices import utc_text
 from p2pfleet.node.project import Project
 from p2pfleet.node.web.health import problems_of
 from p2pfleet.node.web.host_probe import Probe
 from p2pfleet.runtime.replies.node import HostProblem, HostStatus
+from p2pfleet.system.clocks import utc_text
 
 LAST_SILENT_RELEASE: Final = "0.5.0"
 """Up to this one, a host reports nothing and has no ``upgrade`` command."""

@@ -6,8 +6,8 @@ from p2pfleet.core.model.metering import Method
 from p2pfleet.ports.control import ControlMethod
 from p2pfleet.runtime.replies.energy import DecisionView, ReadingView
 from p2pfleet.runtime.replies.jobs import LabelView
+from p2pfleet.runtime.replies.peers import Traffic
 from p2pfleet.runtime.replies.sandbox import SandboxView, TabsView
-from p2pfleet.runtime.traffic import Traffic
 
 Work = Literal["all", "inference", "generation", "special", "largest"]
 Remedy = Literal["gpu", "trust", "memory"]

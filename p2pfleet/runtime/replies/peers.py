@@ -4,6 +4,8 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Literal, NotRequired, TypedDict
 
+import msgspec
+
 from p2pfleet.core.model.amounts import amounts_text
 from p2pfleet.ports.control import ControlMethod
 
@@ -169,3 +171,27 @@ PROJECT_BAN = ControlMethod[ProjectBan]("project_ban")
 HOSTS_WITHOUT_BANS = ControlMethod[list[str]]("hosts_without_bans")
 PROJECT_UNBAN = ControlMethod[ProjectBan]("project_unban")
 CREDIT = ControlMethod[CreditView]("credit")
+
+
+class Traffic(msgspec.Struct):
+    """Counts messages and bytes since the start, excluding blobs and libp2p's overhead.
+
+    ``kinds`` counts the sent messages by ``runtime.traffic.kind_of``.
+    """
+
+    sent: int = 0
+    sent_bytes: int = 0
+    received: int = 0
+    received_bytes: int = 0
+    kinds: dict[str, int] = {}
+
+    def count_sent(self, kind: str, size: int) -> None:
+        """Count a message queued for one peer."""
+        self.kinds[kind] = self.kinds.get(kind, 0) + 1
+        self.sent += 1
+        self.sent_bytes += size
+
+    def count_received(self, size: int) -> None:
+        """Count a received message or announcement."""
+        self.received += 1
+        self.received_bytes += size
