@@ -118,13 +118,14 @@ format: $(VENV)/.stamp
 
 # Four groups; each test is in one. `make test` runs QUICK, and `make test-rest` runs SIMULATED (it
 # only computes), WAITING (it often waits for processes and timers) and whatever no list names.
-QUICK := $(addprefix tests/,e2e/test_main_job.py api cli config core docs jobs node runtime \
-    spec system testnet training adapters/inputs adapters/meter adapters/store adapters/telemetry)
+QUICK := $(addprefix tests/,e2e/test_main_job.py api cli client config convert core docs evidence \
+    jobs local node publisher runtime spec system tables tasks testnet training \
+    adapters/meter adapters/store adapters/telemetry)
 SIMULATED := $(addprefix tests/,sim conformance properties core/test_chaos.py core/test_cluster.py \
     sound/test_damage.py packaging/test_systems.py)
 WAITING := $(addprefix tests/,e2e reuse windows adapters/network interop adapters/store/test_store_crash.py \
     cli/dev/test_testnet.py cli/jobs/test_interrupt_prompt.py node/test_in_browser.py \
-    node/test_browser_on_demand.py cli/node/test_containers.py)
+    node/tabs/test_browser_on_demand.py cli/node/test_containers.py)
 PYTEST = $(BIN)/python -m pytest -m 'not long and not soak'
 # File by file, so that a file's network starts once. tests/conftest.py puts the slowest first.
 BY_FILE := --dist loadfile --no-loadscope-reorder
@@ -271,9 +272,9 @@ lock: $(VENV)/.tools
 	    -c requirements/build.txt -o requirements/dev.txt
 	$(COMPILE) pyproject.toml --extra peers -c requirements/dev.txt -o requirements/peers.txt
 	$(COMPILE) requirements/converter.in --excludes requirements/converter-excludes.txt \
-	    -c requirements/release.txt --no-annotate -o p2pfleet/jobs/convert/requirements.txt
+	    -c requirements/release.txt --no-annotate -o p2pfleet/convert/requirements.txt
 	$(COMPILE) requirements/converter-peft.in --no-deps -c requirements/release.txt \
-	    --no-annotate -o p2pfleet/jobs/convert/requirements-peft.txt
+	    --no-annotate -o p2pfleet/convert/requirements-peft.txt
 	@$(MAKE) --no-print-directory check-wheels
 
 # Every pin of the release has a wheel for every system and Python that install.py accepts.

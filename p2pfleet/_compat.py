@@ -1,4 +1,4 @@
-"""Keep the import paths working that the docs, examples and protocol scripts of 0.1.0 used.
+"""Keep the import paths working that the docs, examples and protocol scripts of releases used.
 
 An import hook serves each old path as a small module that forwards to its new location, so nothing
 is imported until a program asks for it.
@@ -9,16 +9,41 @@ from importlib import import_module
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
+_INSIDE = (
+    "admission", "generation", "generation.layout", "generation.loop", "generation.masks",
+    "generation.names", "generation.sampling", "model", "onnx_writer", "units",
+)  # fmt: skip
 MOVED = {
-    "p2pfleet.adapters.inputs.outputs": "p2pfleet.adapters.outputs.unit_file",
+    "p2pfleet.adapters.inputs": "p2pfleet.tables.inputs",
+    "p2pfleet.adapters.inputs.outputs": "p2pfleet.tables.outputs.unit_file",
+    "p2pfleet.adapters.inputs.reading": "p2pfleet.tables.inputs.reading",
+    "p2pfleet.adapters.inputs.safetensors_file": "p2pfleet.tables.inputs.safetensors_file",
+    "p2pfleet.adapters.outputs": "p2pfleet.tables.outputs",
+    "p2pfleet.adapters.outputs.unit_file": "p2pfleet.tables.outputs.unit_file",
+    "p2pfleet.adapters.sandbox": "p2pfleet.sandbox",
+    "p2pfleet.adapters.sandbox.inside": "p2pfleet.sandbox.inside",
+    **{
+        f"p2pfleet.adapters.sandbox.inside.{name}": f"p2pfleet.sandbox.inside.{name}"
+        for name in _INSIDE
+    },
     "p2pfleet.core.machines": "p2pfleet.core.state",
     "p2pfleet.core.machines.frames": "p2pfleet.core.state.job.frames",
     "p2pfleet.interruptions": "p2pfleet.node.signals",
-    "p2pfleet.local_network": "p2pfleet.testnet.cluster",
-    "p2pfleet.publishing": "p2pfleet.jobs.submit",
-    "p2pfleet.publishing.own_model": "p2pfleet.jobs.submit.local_model",
+    "p2pfleet.jobs.submit": "p2pfleet.publisher.submit",
+    "p2pfleet.jobs.submit.local_model": "p2pfleet.models.local_model",
+    "p2pfleet.local_network": "p2pfleet.local.cluster",
+    "p2pfleet.publishing": "p2pfleet.publisher.submit",
+    "p2pfleet.publishing.own_model": "p2pfleet.models.local_model",
     "p2pfleet.runtime.private_jobs": "p2pfleet.runtime.crypto.private_jobs",
     "p2pfleet.runtime.signing": "p2pfleet.runtime.crypto.signing",
+    "p2pfleet.testnet.cluster": "p2pfleet.local.cluster",
+    # Results that users have pickled name the module of their class.
+    "p2pfleet.api.generation": "p2pfleet.api.completions",
+    "p2pfleet.jobs.results": "p2pfleet.evidence",
+    "p2pfleet.jobs.results.error_bound": "p2pfleet.evidence.error_bound",
+    "p2pfleet.jobs.tasks": "p2pfleet.tasks",
+    "p2pfleet.jobs.tasks.sound": "p2pfleet.tasks.sound",
+    "p2pfleet.jobs.tasks.sound.recordings": "p2pfleet.tasks.sound.recordings",
 }
 RENAMED = {"JobLock": "JobCipher", "OwnModel": "LocalModel", "UnitLock": "UnitCipher"}
 

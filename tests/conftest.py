@@ -19,7 +19,7 @@ from hypothesis.internal.conjecture import providers
 
 # Sets the environment that onnxruntime reads when it is imported.
 import p2pfleet
-from p2pfleet.testnet import kept
+from p2pfleet.local import cache
 from tests import timeouts
 from tests.durations import Durations, slow_files
 from tests.foreground import sitecustomize  # noqa: F401 - for nodes in this process
@@ -57,7 +57,7 @@ os.environ["PYTHONPATH"] = os.pathsep.join(
 )
 
 # What takes longest comes last; folders that neither line names run in between.
-QUICK = ("core", "properties", "spec", "adapters")
+QUICK = ("core", "properties", "spec", "adapters", "models", "sandbox", "tables")
 SLOW = ("packaging", "e2e")
 
 KEPT = pytest.StashKey[Path]()
@@ -124,11 +124,11 @@ def pytest_sessionstart() -> None:
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Give each test, with the fixtures of any scope that it starts, its own kept folders."""
     home = item.config.stash[KEPT] / secrets.token_hex(4)
-    os.environ[kept.HOME_VARIABLE] = str(home)
+    os.environ[cache.HOME_VARIABLE] = str(home)
     try:
         return (yield)
     finally:
-        with suppress(OSError), kept.surveyed(home) as (idle, _):
+        with suppress(OSError), cache.surveyed(home) as (idle, _):
             for folder in idle:
                 folder.delete()
 

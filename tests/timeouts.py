@@ -69,7 +69,7 @@ class _Watchdog(threading.Thread):
         since = self._began - 1
         for process in self._processes:
             with contextlib.suppress(psutil.Error):
-                shared = "p2pfleet.testnet.fork_server" in process.cmdline()
+                shared = "p2pfleet.local.fork_server" in process.cmdline()
                 if everything or (process.create_time() >= since and not shared):
                     process.kill()
 

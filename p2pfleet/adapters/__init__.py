@@ -1,1 +1,1 @@
-"""Implementations of the ports: network, sandbox, storage, inputs, telemetry and metering."""
+"""Implementations of the ports: network, storage, browser, control, telemetry and metering."""

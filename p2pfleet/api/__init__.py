@@ -20,8 +20,8 @@ if TYPE_CHECKING:
     from p2pfleet.api.terms import Terms
     from p2pfleet.api.trio_client import Job, TrioClient, open_client
     from p2pfleet.core.errors import P2pfleetError
-    from p2pfleet.jobs.results.error_bound import ErrorBound
-    from p2pfleet.jobs.tasks.sound.recordings import Recording
+    from p2pfleet.evidence.error_bound import ErrorBound
+    from p2pfleet.tasks.sound.recordings import Recording
     from p2pfleet.training import SGD, Adam, Fitted, Round
 
 __all__ = [
@@ -63,7 +63,7 @@ _MODULES = {
     ".errors": ("UnitFailed",),
     ".trio_client": ("Job", "TrioClient", "open_client"),
     "..core.errors": ("P2pfleetError",),
-    "..jobs.results.error_bound": ("ErrorBound",),
+    "..evidence.error_bound": ("ErrorBound",),
     "..training": ("SGD", "Adam", "Fitted", "Round"),
 }
 

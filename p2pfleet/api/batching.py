@@ -19,8 +19,8 @@ from p2pfleet.api.background import InterruptibleFuture
 from p2pfleet.api.job import TrioJob
 from p2pfleet.api.pending import MapCall, Outcome, PendingUnit
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.results.error_bound import JobPart
-from p2pfleet.jobs.submit.request import Series
+from p2pfleet.evidence.error_bound import JobPart
+from p2pfleet.jobs.request import Series
 
 log = logging.getLogger(__name__)
 

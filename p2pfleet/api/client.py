@@ -25,7 +25,6 @@ from typing import TYPE_CHECKING, Any, Self, Unpack, cast
 import numpy as np
 import trio
 
-from p2pfleet.adapters.inputs import Array
 from p2pfleet.api.background import Background, wait_for_all
 from p2pfleet.api.errors import checked_terms, fresh
 from p2pfleet.api.files import Arrays, Model, named
@@ -43,11 +42,12 @@ from p2pfleet.api.task_methods import (
 from p2pfleet.api.terms import Terms
 from p2pfleet.api.trio_client import Job, KnownModel, TrioClient, open_client
 from p2pfleet.core.errors import P2pfleetError, for_caller
-from p2pfleet.jobs.results.error_bound import ErrorBound, error_bound_of
-from p2pfleet.jobs.submit.keywords import merged
-from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
-from p2pfleet.jobs.tasks import Task
+from p2pfleet.evidence.error_bound import ErrorBound, error_bound_of
+from p2pfleet.jobs.keywords import merged
 from p2pfleet.ports.sandbox import ModelSignature
+from p2pfleet.publisher.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
+from p2pfleet.tables.inputs import Array
+from p2pfleet.tasks import Task
 from p2pfleet.training import ADAM, Fitted, Optimizer, Plan, Round, fit
 
 if TYPE_CHECKING:

@@ -6,11 +6,11 @@ import os
 from dataclasses import dataclass, field
 from typing import Any
 
-from p2pfleet.adapters.inputs.row_index import ROW_ERROR, ROW_VALUE
 from p2pfleet.api.job import warn_caller
 from p2pfleet.api.tasks import Batches, cells, input_cells
-from p2pfleet.jobs.tasks.generate.choices import read_choices
-from p2pfleet.jobs.tasks.openai_batch import CUSTOM_ID, PROMPT_TOKENS
+from p2pfleet.tables.inputs.row_index import ROW_ERROR, ROW_VALUE
+from p2pfleet.tasks.generate.choices import read_choices
+from p2pfleet.tasks.openai_batch import CUSTOM_ID, PROMPT_TOKENS
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,12 +18,12 @@ from typing import Any, Protocol, runtime_checkable
 import numpy as np
 from numpy.lib import format as npy
 
-from p2pfleet.adapters.inputs import Array
-from p2pfleet.adapters.models import ModelSource, hub_spec, read_model, resolve_model
 from p2pfleet.core.errors import P2pfleetError, usage_error
-from p2pfleet.jobs.submit.request import MAX_NAME_CHARS
+from p2pfleet.jobs.request import MAX_NAME_CHARS
+from p2pfleet.models import ModelSource, hub_spec, read_model, resolve_model
 from p2pfleet.node.scratch import scratch_folder
 from p2pfleet.ports.sandbox import ModelSignature
+from p2pfleet.tables.inputs import Array
 
 
 @runtime_checkable

@@ -62,7 +62,7 @@ def fit_here(
     Raises:
         P2pfleetError: An argument is invalid, a round failed, or training diverged.
     """
-    from p2pfleet.jobs.submit.local_model import LocalModel  # imports onnxruntime
+    from p2pfleet.models.local_model import LocalModel  # imports onnxruntime
 
     def compute(model: bytes, units: Mapping[int, Arrays], number: int) -> list[Arrays]:
         own = LocalModel(model)

@@ -19,7 +19,7 @@ from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.node.data_dir import DataDir, check_network, ready_folder
 from p2pfleet.node.logs import logged_aside
 from p2pfleet.ports.control import Link
-from p2pfleet.runtime.replies.node import STATUS
+from p2pfleet.ports.replies.node import STATUS
 
 if TYPE_CHECKING:
     from p2pfleet.node.app import RunningNode

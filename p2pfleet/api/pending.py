@@ -12,13 +12,13 @@ from concurrent.futures import CancelledError, Future
 from dataclasses import dataclass, field
 from typing import Any
 
-from p2pfleet.adapters.inputs import Array
 from p2pfleet.api.background import InterruptibleFuture
 from p2pfleet.api.errors import fresh
 from p2pfleet.api.job import UnitResult
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart
-from p2pfleet.jobs.submit.request import Series
+from p2pfleet.evidence.error_bound import ErrorBound, JobPart
+from p2pfleet.jobs.request import Series
+from p2pfleet.tables.inputs import Array
 
 Outputs = dict[str, Array]
 Outcome = UnitResult | P2pfleetError | CancelledError

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import trio
 
+from p2pfleet.client.single_file import JobResults, ThreadLink
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.output_names import ARRAY_FORMATS, FORMATS, evidence_path
-from p2pfleet.jobs.results.single_file import JobResults, ThreadLink
-from p2pfleet.jobs.tasks import task_results
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.ports.control import Link
 from p2pfleet.system.console import quote
+from p2pfleet.tasks import task_results
 
 QUIET_S = 5.0
 """A task that ends sooner does not mention the command."""

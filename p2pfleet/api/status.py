@@ -6,7 +6,7 @@ import logging
 import sys
 import time
 
-from p2pfleet.jobs.results.row_text import ROW
+from p2pfleet.evidence.row_text import ROW
 
 log = logging.getLogger("p2pfleet.api.tasks")
 

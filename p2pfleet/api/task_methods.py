@@ -17,7 +17,6 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Concatenate, Literal, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
-from p2pfleet.adapters.inputs import Array
 from p2pfleet.api.completions import Completion, completions
 from p2pfleet.api.errors import checked_terms
 from p2pfleet.api.job import warn_caller
@@ -32,20 +31,21 @@ from p2pfleet.api.tasks import (
     segments,
 )
 from p2pfleet.api.terms import Terms
+from p2pfleet.client.destination import task_destination
+from p2pfleet.client.task_request import TaskSource
+from p2pfleet.convert.precision import Precision
 from p2pfleet.core.errors import usage_error
-from p2pfleet.jobs.convert.precision import Precision
-from p2pfleet.jobs.destination import task_destination
-from p2pfleet.jobs.results.error_bound import ErrorBound
-from p2pfleet.jobs.results.folder import check_writable
-from p2pfleet.jobs.submit.keywords import merged, request_from
-from p2pfleet.jobs.task_request import TaskSource
-from p2pfleet.jobs.tasks import Task
-from p2pfleet.jobs.tasks.classify import Classify
-from p2pfleet.jobs.tasks.embed import Embed
-from p2pfleet.jobs.tasks.generate import Generate
-from p2pfleet.jobs.tasks.rerank import Rerank
-from p2pfleet.jobs.tasks.transcribe import Transcribe
-from p2pfleet.testnet.local_nodes import wants_volunteers
+from p2pfleet.evidence.error_bound import ErrorBound
+from p2pfleet.evidence.folder import check_writable
+from p2pfleet.jobs.keywords import merged, request_from
+from p2pfleet.local.nodes import wants_volunteers
+from p2pfleet.tables.inputs import Array
+from p2pfleet.tasks import Task
+from p2pfleet.tasks.classify import Classify
+from p2pfleet.tasks.embed import Embed
+from p2pfleet.tasks.generate import Generate
+from p2pfleet.tasks.rerank import Rerank
+from p2pfleet.tasks.transcribe import Transcribe
 
 
 class Table(Protocol):

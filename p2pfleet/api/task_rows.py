@@ -11,8 +11,6 @@ from typing import Any
 import numpy as np
 import trio
 
-from p2pfleet.adapters.inputs.row_index import taken
-from p2pfleet.adapters.outputs.result_rows import FILE, NONE, Rows
 from p2pfleet.api.errors import UnitFailed
 from p2pfleet.api.frames import frame_of
 from p2pfleet.api.job import Progress, TrioJob
@@ -20,23 +18,25 @@ from p2pfleet.api.status import STATUS_EVERY_S
 from p2pfleet.api.task_methods import Reader, TaskCall
 from p2pfleet.api.task_run import Rate, Wait, run_task
 from p2pfleet.api.tasks import documents
+from p2pfleet.client.disk_need import disk_needs, disk_warnings
+from p2pfleet.client.preparation import Preparation
+from p2pfleet.client.single_file import JobResults, ThreadLink
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.bound_words import worded
 from p2pfleet.core.model.notes import PACKING, VOTING, Note
-from p2pfleet.jobs.disk_need import disk_needs, disk_warnings
-from p2pfleet.jobs.parts.preparation import Preparation
-from p2pfleet.jobs.results.error_bound import ErrorBound, JobPart, error_bound_of
-from p2pfleet.jobs.results.row_text import RowCount, counted, one_signature_text
-from p2pfleet.jobs.results.single_file import JobResults, ThreadLink
-from p2pfleet.jobs.submit.no_volunteer_timeout import says_alone
-from p2pfleet.jobs.tasks.openai_batch import CHOICE, CUSTOM_ID, PROMPT_TOKENS
-from p2pfleet.jobs.tasks.sound.recordings import SECONDS
-from p2pfleet.jobs.tasks.text.chunking import DOCUMENT, END, START
+from p2pfleet.evidence.error_bound import ErrorBound, JobPart, error_bound_of
+from p2pfleet.evidence.row_text import RowCount, counted, one_signature_text
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.own_publishers import remember_publisher
 from p2pfleet.ports.control import Link
-from p2pfleet.runtime.replies.jobs import JOB, JobView, SubmitReply, with_retries
+from p2pfleet.ports.replies.jobs import JOB, JobView, SubmitReply, with_retries
+from p2pfleet.publisher.submit.no_volunteer_timeout import says_alone
 from p2pfleet.system.nurseries import background
+from p2pfleet.tables.inputs.row_index import taken
+from p2pfleet.tables.outputs.result_rows import FILE, NONE, Rows
+from p2pfleet.tasks.openai_batch import CHOICE, CUSTOM_ID, PROMPT_TOKENS
+from p2pfleet.tasks.sound.recordings import SECONDS
+from p2pfleet.tasks.text.chunking import DOCUMENT, END, START
 
 
 class TaskRows:

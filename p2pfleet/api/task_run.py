@@ -8,14 +8,14 @@ from pathlib import Path
 from typing import Protocol
 
 from p2pfleet.api.so_far import tell_so_far
+from p2pfleet.client.completion import complete
+from p2pfleet.client.expiry import outlast_expiry
+from p2pfleet.client.preparation import Preparation
+from p2pfleet.client.token_rate import TokenRate
 from p2pfleet.core.model.notes import Note
-from p2pfleet.jobs.parts.completion import complete
-from p2pfleet.jobs.parts.preparation import Preparation
-from p2pfleet.jobs.results.row_text import missed_bound
-from p2pfleet.jobs.results.token_rate import TokenRate
-from p2pfleet.jobs.submit.expiry import outlast_expiry
+from p2pfleet.evidence.row_text import missed_bound
 from p2pfleet.ports.control import Link
-from p2pfleet.runtime.replies.jobs import JobView, SubmitReply, with_retries
+from p2pfleet.ports.replies.jobs import JobView, SubmitReply, with_retries
 from p2pfleet.system.nurseries import background
 
 Rate = Callable[[], Awaitable[str]]

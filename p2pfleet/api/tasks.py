@@ -11,20 +11,16 @@ from typing import Any
 
 import numpy as np
 
-from p2pfleet.adapters.inputs import Array
-from p2pfleet.adapters.inputs.row_index import ROW_ERROR
-from p2pfleet.adapters.outputs.output_guard import OutputGuard
-from p2pfleet.adapters.outputs.result_rows import FILE, Rows
 from p2pfleet.api.job import warn_caller
-from p2pfleet.jobs.tasks.openai_batch import CHOICE, CUSTOM_ID
-from p2pfleet.jobs.tasks.sound import windows
-from p2pfleet.jobs.tasks.sound.recordings import (
-    Recording,
-    listen_warnings,
-    recordings,
-)
-from p2pfleet.jobs.tasks.text.chunking import DOCUMENT, END, START
-from p2pfleet.jobs.tasks.transcribe.subtitles import write_subtitles
+from p2pfleet.tables.inputs import Array
+from p2pfleet.tables.inputs.row_index import ROW_ERROR
+from p2pfleet.tables.outputs.output_guard import OutputGuard
+from p2pfleet.tables.outputs.result_rows import FILE, Rows
+from p2pfleet.tasks.openai_batch import CHOICE, CUSTOM_ID
+from p2pfleet.tasks.sound import windows
+from p2pfleet.tasks.sound.recordings import Recording, listen_warnings, recordings
+from p2pfleet.tasks.text.chunking import DOCUMENT, END, START
+from p2pfleet.tasks.transcribe.subtitles import write_subtitles
 
 _SPAN = (DOCUMENT, START, END)
 _PLACE = (windows.RECORDING, windows.NAME, windows.START, windows.END)

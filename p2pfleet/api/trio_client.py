@@ -32,11 +32,6 @@ from typing import Any, TypeVar, Unpack, cast
 import numpy as np
 import trio
 
-from p2pfleet.adapters.inputs import Array
-from p2pfleet.adapters.inputs.bundle_file import SUFFIX, lent, write_bundles
-from p2pfleet.adapters.inputs.bundles import BundleEncoder
-from p2pfleet.adapters.inputs.tables import is_table, write_table_input
-from p2pfleet.adapters.outputs.output_guard import claimed
 from p2pfleet.api.batching import SubmitBatcher
 from p2pfleet.api.errors import checked_terms, fresh
 from p2pfleet.api.files import Arrays, Files, Model, named, write_arrays
@@ -54,34 +49,32 @@ from p2pfleet.api.task_methods import (
 )
 from p2pfleet.api.task_rows import TaskRows
 from p2pfleet.api.terms import Terms
+from p2pfleet.client.preparation import Preparation
+from p2pfleet.client.task_request import start_task
+from p2pfleet.convert import Converter
+from p2pfleet.convert.preflight import Preflight
 from p2pfleet.core.errors import P2pfleetError, for_caller, usage_error
 from p2pfleet.core.model.notes import Note
-from p2pfleet.jobs.convert import Converter
-from p2pfleet.jobs.convert.preflight import Preflight
-from p2pfleet.jobs.parts.preparation import Preparation
-from p2pfleet.jobs.results.error_bound import ErrorBound
-from p2pfleet.jobs.results.row_text import counted
-from p2pfleet.jobs.submit.input_files import input_files, input_paths
-from p2pfleet.jobs.submit.keywords import check_complete, merged, request_from, with_files
-from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
-from p2pfleet.jobs.submit.request import Series, SubmitRequest
-from p2pfleet.jobs.task_request import start_task
-from p2pfleet.jobs.tasks import PreparedTask, Task
+from p2pfleet.evidence.error_bound import ErrorBound
+from p2pfleet.evidence.row_text import counted
+from p2pfleet.jobs.input_files import input_files, input_paths
+from p2pfleet.jobs.keywords import check_complete, merged, request_from, with_files
+from p2pfleet.jobs.request import Series, SubmitRequest
+from p2pfleet.local.cache import row_folders
+from p2pfleet.local.nodes import local_terms
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import ControlMethod, Link
+from p2pfleet.ports.replies.jobs import CAPACITY, ESTIMATE, SUBMIT, Capacity, Findings, SubmitReply
+from p2pfleet.ports.replies.sandbox import SIGNATURE
 from p2pfleet.ports.sandbox import ModelSignature
-from p2pfleet.runtime.replies.jobs import (
-    CAPACITY,
-    ESTIMATE,
-    SUBMIT,
-    Capacity,
-    Findings,
-    SubmitReply,
-)
-from p2pfleet.runtime.replies.sandbox import SIGNATURE
+from p2pfleet.publisher.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.system.sleep import staying_awake
-from p2pfleet.testnet.kept import row_folders
-from p2pfleet.testnet.local_nodes import local_terms
+from p2pfleet.tables.inputs import Array
+from p2pfleet.tables.inputs.bundle_file import SUFFIX, lent, write_bundles
+from p2pfleet.tables.inputs.bundles import BundleEncoder
+from p2pfleet.tables.inputs.formats import is_table, write_table_input
+from p2pfleet.tables.outputs.output_guard import claimed
+from p2pfleet.tasks import PreparedTask, Task
 
 _PATHS = (str, os.PathLike)
 _LIMITS = ("memory_mb", "cpu_s", "output_mb")

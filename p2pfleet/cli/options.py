@@ -12,7 +12,7 @@ import click
 
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import suggest, usage_error
-from p2pfleet.jobs.submit.effort import span_ms
+from p2pfleet.jobs.effort import span_ms
 from p2pfleet.node.data_dir import DataDir
 
 Command = TypeVar("Command", bound=Callable[..., Any])

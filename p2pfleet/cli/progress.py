@@ -9,10 +9,11 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from p2pfleet.cli.output import Output, duration
-from p2pfleet.jobs.parts.host_room import LIMITS, lacking_text
-from p2pfleet.jobs.results.row_text import ROW, RowCount, counted, expected_units
-from p2pfleet.jobs.results.throughput import Throughput
-from p2pfleet.jobs.submit.no_volunteer_timeout import (
+from p2pfleet.client.host_room import LIMITS, lacking_text
+from p2pfleet.evidence.row_text import ROW, RowCount, counted, expected_units
+from p2pfleet.ports.replies.jobs import JobView
+from p2pfleet.publisher.results.throughput import Throughput
+from p2pfleet.publisher.submit.no_volunteer_timeout import (
     NO_HOST,
     done_units,
     is_over,
@@ -21,7 +22,6 @@ from p2pfleet.jobs.submit.no_volunteer_timeout import (
     upload_summary,
     works_alone,
 )
-from p2pfleet.runtime.replies.jobs import JobView
 
 if TYPE_CHECKING:
     from rich.progress import Progress as Bar

@@ -20,7 +20,7 @@ from p2pfleet.cli.options import FOLDER, located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import usage_error
 from p2pfleet.node.data_dir import DataDir
-from p2pfleet.node.projects import has_project
+from p2pfleet.node.project.folders import has_project
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.system.console import has_screen, quote
 
@@ -128,7 +128,7 @@ def _announce(output: Output, served: Served, listen: str, proxied: bool) -> Non
 
 
 def _fleet(output: Output, place: DataDir, directory: Path | None) -> Fleet:
-    from p2pfleet.testnet.cluster import LocalNetwork
+    from p2pfleet.local.cluster import LocalNetwork
     from p2pfleet.ui.fleet import Fleet
 
     if directory is None:

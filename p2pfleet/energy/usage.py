@@ -21,7 +21,7 @@ from p2pfleet.core.model.metering import (
 )
 from p2pfleet.core.rules.energy.metering import UJ_A_J, wear
 from p2pfleet.ports.meter import EnergyLedger, EnergyRow, MeterState
-from p2pfleet.runtime.replies.energy import AmountView, LedgerRow, LedgerView, RowKey
+from p2pfleet.ports.replies.energy import AmountView, LedgerRow, LedgerView, RowKey
 
 DAYS_MAX: Final = 1000
 JOBS_SHOWN: Final = 1000

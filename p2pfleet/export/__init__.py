@@ -14,9 +14,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from p2pfleet.adapters.inputs import Array
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.extras import need
+from p2pfleet.tables.inputs import Array
 
 __all__ = ["TrainStep", "sklearn", "torch", "train_step"]
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import numpy as np
 
-from p2pfleet.adapters.inputs import Array
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.comparison import ABSOLUTE_UNIT, RELATIVE_UNIT
 from p2pfleet.core.rules.comparison import DEFAULTS
-from p2pfleet.jobs.submit.local_model import LocalModel
+from p2pfleet.models.local_model import LocalModel
 from p2pfleet.ports.sandbox import ExecutionFault
+from p2pfleet.tables.inputs import Array
 
 
 def admitted(data: bytes, what: str) -> LocalModel:

@@ -14,9 +14,9 @@ from skl2onnx.common.data_types import FloatTensorType
 from sklearn.exceptions import NotFittedError
 from sklearn.utils.validation import check_is_fitted
 
-from p2pfleet.adapters.inputs import Array
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.export.checking import admitted, apart, first_line, run
+from p2pfleet.tables.inputs import Array
 
 INPUT = "X"
 METHODS = ("predict", "transform", "predict_proba", "decision_function")

@@ -15,10 +15,10 @@ import onnx
 import torch
 from google.protobuf.message import Message
 
-from p2pfleet.adapters.inputs import Array
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.export.checking import admitted, apart, first_line, run
-from p2pfleet.jobs.submit.local_model import LocalModel
+from p2pfleet.models.local_model import LocalModel
+from p2pfleet.tables.inputs import Array
 
 OPSET = 20
 

@@ -14,7 +14,6 @@ from torch.fx.experimental import _config
 from torch.fx.experimental.proxy_tensor import make_fx
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from p2pfleet.adapters.inputs import Array
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.export.checking import admitted, apart, first_line, run
 from p2pfleet.export.derivatives import decompositions
@@ -29,6 +28,7 @@ from p2pfleet.export.from_torch import (
     silence,
     tensors,
 )
+from p2pfleet.tables.inputs import Array
 
 TARGET = "target"
 LOSS = "loss"

@@ -1,1 +1,1 @@
-"""The publisher's side of a job: submission, results and the HTML report."""
+"""The requests, records and file names of a job that the client and the node share."""

@@ -9,10 +9,10 @@ from typing import NamedTuple
 
 import msgspec
 
-from p2pfleet.adapters.inputs.unit_names import UnitNames
 from p2pfleet.core.model.ids import JobId
-from p2pfleet.runtime.job_note import SUBMITTED, JobNote, note_path
-from p2pfleet.runtime.replies.jobs import JobView
+from p2pfleet.jobs.job_note import SUBMITTED, JobNote, note_path
+from p2pfleet.ports.replies.jobs import JobView
+from p2pfleet.tables.inputs.unit_names import UnitNames
 
 
 class ExpectedRows(NamedTuple):

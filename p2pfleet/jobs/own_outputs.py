@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
 
-from p2pfleet.adapters.outputs.output_guard import has_record, recorded_inputs
 from p2pfleet.jobs.output_names import (
     EVIDENCE_SUFFIX,
     SUBTITLES,
@@ -17,6 +16,7 @@ from p2pfleet.jobs.output_names import (
     format_of,
     job_name,
 )
+from p2pfleet.tables.outputs.output_guard import has_record, recorded_inputs
 
 _KEPT = re.compile(r"\.kept-\d+(?=(\.\w+)?$)")
 _BESIDE = re.compile(r"(-so-far(-\d+)?|\.table|\.errors|-recordings)\.\w+$|-subtitles$")

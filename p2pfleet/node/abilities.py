@@ -12,13 +12,13 @@ from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.model.capability import Grade
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkFile
-from p2pfleet.node.project import Project
+from p2pfleet.node.project.description import Project
 from p2pfleet.node.tabs.own_browser import browser_obstacle, jobs_bytes
 from p2pfleet.node.trust import publishers_of, trust_obstacle, trust_risk
+from p2pfleet.ports.replies.node import AbilitiesView
+from p2pfleet.ports.replies.sandbox import ProbeView
 from p2pfleet.ports.sandbox import Backend
 from p2pfleet.runtime.abilities import Gpu, Setup, Trust, Where, abilities
-from p2pfleet.runtime.replies.node import AbilitiesView
-from p2pfleet.runtime.replies.sandbox import ProbeView
 
 GPU_RISK: Final = (
     "Models stay in a browser's sandbox, but reach the GPU's driver, where a bug could freeze the "

@@ -19,7 +19,6 @@ import trio
 
 from p2pfleet import __version__
 from p2pfleet.adapters.control.server import serve_control
-from p2pfleet.adapters.models.cache import ModelFolders, caching_models
 from p2pfleet.adapters.store import FilePacks, SqliteStore, load_or_create_identity, lock_data_dir
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
@@ -30,23 +29,27 @@ from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.verified import VerifiedAdmission
 from p2pfleet.installation import relaunch, saved_data
 from p2pfleet.installation.layout import own_installation
-from p2pfleet.jobs.submit.request import SubmitRequest
+from p2pfleet.jobs.job_note import SUBMITTED
+from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.models.cache import ModelFolders, caching_models
 from p2pfleet.node.assembly.parts import Folder, Parts, open_parts
 from p2pfleet.node.assembly.services import Services, load_services
 from p2pfleet.node.ban_service import BanService
 from p2pfleet.node.data_dir import pool_of
 from p2pfleet.node.disk_use import open_packs, watch_records
 from p2pfleet.node.machine import Machine, ProjectNode, open_machine
-from p2pfleet.node.project.requirement_watch import RequirementWatch
-from p2pfleet.node.projects import project_configs
+from p2pfleet.node.project.description.requirement_watch import RequirementWatch
+from p2pfleet.node.project.folders import project_configs
+from p2pfleet.node.project.web.page_watch import PageWatch
+from p2pfleet.node.project.web.places import PlacesWatch
+from p2pfleet.node.project.web.project_keeper import ProjectKeeper
 from p2pfleet.node.renewal import finish_renewal
+from p2pfleet.node.restore import restore
 from p2pfleet.node.rpc import rpc_methods
 from p2pfleet.node.scratch import scratch_folder
 from p2pfleet.node.service import NodeService
-from p2pfleet.node.web.page_watch import PageWatch
-from p2pfleet.node.web.places import PlacesWatch
-from p2pfleet.node.web.project_keeper import ProjectKeeper
 from p2pfleet.node.workers.remote import RemoteControl
+from p2pfleet.ports.replies.node import ProjectNotice
 from p2pfleet.runtime.clock import SystemClock, watch_clock
 from p2pfleet.runtime.crypto.membership import ADMISSION_FILE, check_signatures, read_admission
 from p2pfleet.runtime.crypto.roster_gate import RosterGate, shown_by
@@ -55,10 +58,7 @@ from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.executor import checked_table
 from p2pfleet.runtime.executor.inputs import packs_known
 from p2pfleet.runtime.inbound import receive
-from p2pfleet.runtime.job_note import SUBMITTED
 from p2pfleet.runtime.offers import watch_offers
-from p2pfleet.runtime.replies.node import ProjectNotice
-from p2pfleet.runtime.restore import restore
 from p2pfleet.system.processes import lift_open_files_limit, tune_malloc
 from p2pfleet.system.shared_folders import machine_name
 

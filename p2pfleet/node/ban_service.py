@@ -19,7 +19,7 @@ from p2pfleet.core.rules.hosts import hosts_in, kept_before
 from p2pfleet.core.state.peers.succession import generation
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedBanList, VerifiedDescription
-from p2pfleet.node.owner.bans import (
+from p2pfleet.node.project.owner.bans import (
     OWNER_BANS_FILE,
     VISITORS_MAX,
     Bans,
@@ -29,20 +29,20 @@ from p2pfleet.node.owner.bans import (
     with_ban,
     without_ban,
 )
-from p2pfleet.node.owner.kept import KeptRecords, adopted_file
-from p2pfleet.node.owner.names import Names
+from p2pfleet.node.project.owner.kept import KeptRecords, adopted_file
+from p2pfleet.node.project.owner.names import Names
 from p2pfleet.node.rpc import rpc
 from p2pfleet.node.tabs.ban_gate import BanGate
 from p2pfleet.ports.clock import Clock
-from p2pfleet.runtime.crypto.signing import open_sealed
-from p2pfleet.runtime.driver import Driver
-from p2pfleet.runtime.replies.peers import (
+from p2pfleet.ports.replies.peers import (
     BlockView,
     Conduct,
     ProjectBan,
     VolunteersView,
     VolunteerView,
 )
+from p2pfleet.runtime.crypto.signing import open_sealed
+from p2pfleet.runtime.driver import Driver
 
 log = logging.getLogger(__name__)
 

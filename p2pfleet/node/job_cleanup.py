@@ -17,7 +17,6 @@ from typing import Final
 
 import trio
 
-from p2pfleet.adapters.inputs.row_index import row_index_path
 from p2pfleet.adapters.store import FilePacks, SqliteStore
 from p2pfleet.core.effects import CloseJob, ForgetJob
 from p2pfleet.core.errors import Malformed, P2pfleetError, suggest, usage_error
@@ -25,12 +24,13 @@ from p2pfleet.core.model.ids import Cid, JobId
 from p2pfleet.core.state.job.job import REMOVED
 from p2pfleet.core.state.node.job_registry import ENDED_MAX, JOBS_MAX
 from p2pfleet.durable_file import os_errors_explained
-from p2pfleet.jobs.results.items import failures_path
-from p2pfleet.jobs.submit.rows.staging import discard_staged
+from p2pfleet.jobs.job_note import note_path
 from p2pfleet.node.disk_use import input_blobs, open_packs
 from p2pfleet.ports.store import Store, StoredJob
+from p2pfleet.publisher.results.items import failures_path
+from p2pfleet.publisher.submit.rows.staging import discard_staged
 from p2pfleet.runtime.crypto.signing import stored_manifest
-from p2pfleet.runtime.job_note import note_path
+from p2pfleet.tables.inputs.row_index import row_index_path
 
 log = logging.getLogger(__name__)
 

@@ -25,54 +25,20 @@ from p2pfleet.core.state.job.job import FAILURES_KEPT, REMOVED, Ended
 from p2pfleet.core.state.node.outlook import outlook
 from p2pfleet.core.state.node.survey import JobNeeds
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.jobs.parts.exporter import ResultsExporter
-from p2pfleet.jobs.parts.groups import JobGroups
-from p2pfleet.jobs.parts.messages import PartInfo
-from p2pfleet.jobs.parts.publisher import TaskPublisher
-from p2pfleet.jobs.results.items import JobItems
-from p2pfleet.jobs.results.joint_summary import joint_account
-from p2pfleet.jobs.results.outcomes import (
-    ANSWERS_MAX,
-    WAIT_MAX_S,
-    Answer,
-    Changes,
-    Cursor,
-    Followed,
-    Outcomes,
-)
-from p2pfleet.jobs.results.signatures import Signatures
-from p2pfleet.jobs.results.summary import Account, account_at
-from p2pfleet.jobs.results.writer import (
-    RowCounts,
-)
-from p2pfleet.jobs.reuse.copy_job import CopiedRows, CopyWriter
-from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate, with_offers
-from p2pfleet.jobs.submit.estimate.figures import MODEL_COPIES
-from p2pfleet.jobs.submit.estimate.line import Line, Shrinking
-from p2pfleet.jobs.submit.estimate.request import EstimateRequest
-from p2pfleet.jobs.submit.no_volunteer_timeout import alone_text, is_summary, works_alone
-from p2pfleet.jobs.submit.prepare import PreparedJob
-from p2pfleet.jobs.submit.request import SubmitRequest
-from p2pfleet.jobs.submit.submission import limits_of
-from p2pfleet.jobs.submit.submitter import Submitter, answer, told_of
+from p2pfleet.evidence.joint_summary import joint_account
+from p2pfleet.evidence.summary import Account, account_at
+from p2pfleet.evidence.writer import RowCounts
+from p2pfleet.jobs.job_note import SUBMITTED, is_copy
+from p2pfleet.jobs.part_messages import PartInfo
+from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.jobs.task_record import Origin
 from p2pfleet.jobs.usage import KEY_BYTES, Found
 from p2pfleet.node.data_dir import folder_option
-from p2pfleet.node.figures.counting import TaskCounter
 from p2pfleet.node.job_cleanup import FinishedJobs
-from p2pfleet.node.projects import name_and_link
+from p2pfleet.node.project.figures.counting import TaskCounter
+from p2pfleet.node.project.folders import name_and_link
 from p2pfleet.node.rpc import rpc
-from p2pfleet.ports.sandbox import ModelSignature
-from p2pfleet.ports.store import StoredJob
-from p2pfleet.runtime.clock import SystemClock
-from p2pfleet.runtime.crypto.jobs_records import opened_record
-from p2pfleet.runtime.crypto.signing import Signer, stored_manifest
-from p2pfleet.runtime.driver import Driver
-from p2pfleet.runtime.executor.executor import Executor
-from p2pfleet.runtime.executor.unit_run import UNIT_RUN, decided_unit
-from p2pfleet.runtime.job_note import SUBMITTED, is_copy
-from p2pfleet.runtime.offers import refresh_offers
-from p2pfleet.runtime.replies.jobs import (
+from p2pfleet.ports.replies.jobs import (
     Capacity,
     CustodyView,
     Estimate,
@@ -82,7 +48,39 @@ from p2pfleet.runtime.replies.jobs import (
     SubmitReply,
     WrittenResults,
 )
-from p2pfleet.runtime.replies.sandbox import UnitRun
+from p2pfleet.ports.replies.sandbox import UnitRun
+from p2pfleet.ports.sandbox import ModelSignature
+from p2pfleet.ports.store import StoredJob
+from p2pfleet.publisher.parts.exporter import ResultsExporter
+from p2pfleet.publisher.parts.groups import JobGroups
+from p2pfleet.publisher.parts.publisher import TaskPublisher
+from p2pfleet.publisher.results.items import JobItems
+from p2pfleet.publisher.results.outcomes import (
+    ANSWERS_MAX,
+    WAIT_MAX_S,
+    Answer,
+    Changes,
+    Cursor,
+    Followed,
+    Outcomes,
+)
+from p2pfleet.publisher.results.signatures import Signatures
+from p2pfleet.publisher.reuse.copy_job import CopiedRows, CopyWriter
+from p2pfleet.publisher.submit.estimate import NetworkCapacity, estimate, with_offers
+from p2pfleet.publisher.submit.estimate.figures import MODEL_COPIES
+from p2pfleet.publisher.submit.estimate.line import Line, Shrinking
+from p2pfleet.publisher.submit.estimate.request import EstimateRequest
+from p2pfleet.publisher.submit.no_volunteer_timeout import alone_text, is_summary, works_alone
+from p2pfleet.publisher.submit.prepare import PreparedJob
+from p2pfleet.publisher.submit.submission import limits_of
+from p2pfleet.publisher.submit.submitter import Submitter, answer, told_of
+from p2pfleet.runtime.clock import SystemClock
+from p2pfleet.runtime.crypto.jobs_records import opened_record
+from p2pfleet.runtime.crypto.signing import Signer, stored_manifest
+from p2pfleet.runtime.driver import Driver
+from p2pfleet.runtime.executor.executor import Executor
+from p2pfleet.runtime.executor.unit_run import UNIT_RUN, decided_unit
+from p2pfleet.runtime.offers import refresh_offers
 from p2pfleet.runtime.uploads import QUIET_MS, UploadMeter, with_upload
 from p2pfleet.runtime.views import custody_view, ended_view, job_view, spent_view, stalled_view
 

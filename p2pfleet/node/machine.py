@@ -18,9 +18,6 @@ import trio
 from p2pfleet.adapters.browser import admission
 from p2pfleet.adapters.meter import open_meter
 from p2pfleet.adapters.network import OpenNetwork
-from p2pfleet.adapters.sandbox import SandboxConfig, open_executors
-from p2pfleet.adapters.sandbox.faulty import FaultySandbox, flip
-from p2pfleet.adapters.sandbox.selector import SandboxSelector, native_backend
 from p2pfleet.adapters.store import FilePacks, JsonFile, PolicyStateFile, SqliteStore
 from p2pfleet.adapters.telemetry.recording import FOLDER, Recording, forget_days
 from p2pfleet.config.node_file import NodeConfig
@@ -33,8 +30,8 @@ from p2pfleet.core.rules.tabs import GPU_ACCEPTS
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.volunteer.fair_share import ProjectShares
 from p2pfleet.node.abilities import abilities_view
-from p2pfleet.node.project import Project
-from p2pfleet.node.projects import name_and_link, set_share, share_of
+from p2pfleet.node.project.description import Project
+from p2pfleet.node.project.folders import name_and_link, set_share, share_of
 from p2pfleet.node.settings import Settings
 from p2pfleet.node.tabs.backend import BROWSER, OWN_BROWSER, stated, without_class
 from p2pfleet.node.tabs.devices import Devices
@@ -45,6 +42,8 @@ from p2pfleet.node.timeline import Timeline
 from p2pfleet.node.trust import trust_obstacle, trusted_in
 from p2pfleet.node.work_filter import WorkFilter
 from p2pfleet.ports.meter import EnergyMeter
+from p2pfleet.ports.replies.node import AbilitiesView, ProjectNotice, ProjectUse, StateView
+from p2pfleet.ports.replies.sandbox import TabsView
 from p2pfleet.ports.sandbox import Backend, Sandbox, SandboxReport
 from p2pfleet.runtime.activity import log_states, machine_state
 from p2pfleet.runtime.clock import SystemClock
@@ -58,8 +57,9 @@ from p2pfleet.runtime.power.awake import Activity, keep_awake
 from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.power.metering import Metering
 from p2pfleet.runtime.power.traffic_budget import TRAFFIC_FILE, DayCount, TrafficBudget
-from p2pfleet.runtime.replies.node import AbilitiesView, ProjectNotice, ProjectUse, StateView
-from p2pfleet.runtime.replies.sandbox import TabsView
+from p2pfleet.sandbox import SandboxConfig, open_executors
+from p2pfleet.sandbox.faulty import FaultySandbox, flip
+from p2pfleet.sandbox.selector import SandboxSelector, native_backend
 from p2pfleet.system import HAS_NAMESPACES, usable_memory
 from p2pfleet.system.processes import keep_on_all_cores
 

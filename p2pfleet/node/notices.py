@@ -14,8 +14,8 @@ from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.state.peers.roster import Roster
 from p2pfleet.core.wire.messages import Invitation
 from p2pfleet.node.data_dir import folder_option, pool_of
-from p2pfleet.node.projects import home_of
-from p2pfleet.runtime.replies.node import IdentityView
+from p2pfleet.node.project.folders import home_of
+from p2pfleet.ports.replies.node import IdentityView
 from p2pfleet.system.clocks import utc_text
 
 if TYPE_CHECKING:

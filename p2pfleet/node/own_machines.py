@@ -23,10 +23,10 @@ from p2pfleet.node.receipts import credit_view
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.meter import EnergyLedger
 from p2pfleet.ports.network import MachineStore, OwnMachine, PeerGone
+from p2pfleet.ports.replies.node import MachineView, ReportView
 from p2pfleet.ports.store import Store
 from p2pfleet.runtime.activity import PAUSED
 from p2pfleet.runtime.power.controller import PowerController
-from p2pfleet.runtime.replies.node import MachineView, ReportView
 from p2pfleet.system.console import quote
 
 KEEPS_S: Final = 10.0

@@ -24,10 +24,10 @@ from p2pfleet.core.wire.messages import JobAmount, Manifest, Receipt, Sealed
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.verified import VerifiedReceipt
 from p2pfleet.durable_file import replace_file
-from p2pfleet.jobs.results.writer import SealedText
+from p2pfleet.evidence.writer import SealedText
+from p2pfleet.ports.replies.peers import CreditSum, CreditView, JobCredit
 from p2pfleet.ports.store import Store
 from p2pfleet.runtime.crypto.signing import open_sealed
-from p2pfleet.runtime.replies.peers import CreditSum, CreditView, JobCredit
 
 log = logging.getLogger(__name__)
 

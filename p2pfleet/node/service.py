@@ -31,32 +31,24 @@ from p2pfleet.core.state.job.job import REMOVED
 from p2pfleet.energy.usage import DAYS_MAX, ledger_view
 from p2pfleet.installation import relaunch
 from p2pfleet.installation.build import build_id
-from p2pfleet.node.figures.service import FiguresService
 from p2pfleet.node.job_service import JobService
 from p2pfleet.node.machine import Machine
 from p2pfleet.node.notices import Notices
 from p2pfleet.node.own_machines import OwnMachines
-from p2pfleet.node.owner.impact import ask_impact
+from p2pfleet.node.project.figures.service import FiguresService
+from p2pfleet.node.project.owner.impact import ask_impact
+from p2pfleet.node.project.web.host_watch import HostWatch
+from p2pfleet.node.project.web.places import places_view
+from p2pfleet.node.project.web.project_keeper import ProjectKeeper
 from p2pfleet.node.receipts import credit_view, export_receipts
 from p2pfleet.node.rpc import rpc
 from p2pfleet.node.settings import READ_AT_START
 from p2pfleet.node.telemetry_setup import heat_warning
 from p2pfleet.node.timeline import TimelineView
 from p2pfleet.node.trust import end_trust, give_trust
-from p2pfleet.node.web.host_watch import HostWatch
-from p2pfleet.node.web.places import places_view
-from p2pfleet.node.web.project_keeper import ProjectKeeper
 from p2pfleet.node.work_filter import FilterChange, WorkFilter
-from p2pfleet.runtime.activity import NO_UNIT, PAUSED
-from p2pfleet.runtime.clock import SystemClock
-from p2pfleet.runtime.crypto.membership import opened_pages
-from p2pfleet.runtime.crypto.requirements import opened_requirement
-from p2pfleet.runtime.disk import DiskWatch
-from p2pfleet.runtime.driver import Driver
-from p2pfleet.runtime.executor.executor import Executor
-from p2pfleet.runtime.power.metering import local_day
-from p2pfleet.runtime.replies.energy import DecisionView, LedgerView
-from p2pfleet.runtime.replies.node import (
+from p2pfleet.ports.replies.energy import DecisionView, LedgerView
+from p2pfleet.ports.replies.node import (
     ForeignJob,
     MachineView,
     ProjectUse,
@@ -66,9 +58,17 @@ from p2pfleet.runtime.replies.node import (
     WorkedJob,
     WorkView,
 )
-from p2pfleet.runtime.replies.peers import BanView, CreditView, Member, PeerView, RecordView
-from p2pfleet.runtime.replies.requirement import Impact
-from p2pfleet.runtime.replies.sandbox import DeviceName, PairingCode, TabsView
+from p2pfleet.ports.replies.peers import BanView, CreditView, Member, PeerView, RecordView
+from p2pfleet.ports.replies.requirement import Impact
+from p2pfleet.ports.replies.sandbox import DeviceName, PairingCode, TabsView
+from p2pfleet.runtime.activity import NO_UNIT, PAUSED
+from p2pfleet.runtime.clock import SystemClock
+from p2pfleet.runtime.crypto.membership import opened_pages
+from p2pfleet.runtime.crypto.requirements import opened_requirement
+from p2pfleet.runtime.disk import DiskWatch
+from p2pfleet.runtime.driver import Driver
+from p2pfleet.runtime.executor.executor import Executor
+from p2pfleet.runtime.power.metering import local_day
 from p2pfleet.runtime.reputation_history import history_view
 from p2pfleet.runtime.views import (
     ban_view,

@@ -25,9 +25,9 @@ from p2pfleet.node.telemetry_setup import (
     reportable,
     unheard,
 )
+from p2pfleet.ports.replies.node import SettingsView
 from p2pfleet.resources import resource_path
 from p2pfleet.runtime.power.controller import PowerController
-from p2pfleet.runtime.replies.node import SettingsView
 from p2pfleet.system import HAS_NAMESPACES, sleep, usable_cores, usable_memory
 
 READ_AT_START: Final = frozenset({"memory_mb", "unit_cpu_s", "disk_mb", "gpu"})

@@ -14,10 +14,10 @@ from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.capability import Grade
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkFile
-from p2pfleet.node.project import Project
-from p2pfleet.node.project.files import project_lock, read_project
-from p2pfleet.node.project.trust_file import read_trust, write_trust
-from p2pfleet.node.projects import home_of, project_folders
+from p2pfleet.node.project.description import Project
+from p2pfleet.node.project.description.files import project_lock, read_project
+from p2pfleet.node.project.description.trust_file import read_trust, write_trust
+from p2pfleet.node.project.folders import home_of, project_folders
 
 
 def trusted_confinement() -> str:

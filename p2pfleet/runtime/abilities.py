@@ -9,7 +9,7 @@ from typing import Final, Literal, NamedTuple
 
 from p2pfleet.config.devices import BROWSER_MB, TAB_MB
 from p2pfleet.core.rules.tabs import MODEL_MAX_BYTES, WEIGHTS_MAX_BYTES, browser_bytes
-from p2pfleet.runtime.replies.node import Ability, Remedy, Work
+from p2pfleet.ports.replies.node import Ability, Remedy, Work
 
 Where = Literal["native", "browser", "tabs", "nowhere"]
 Trust = Literal["unavailable", "none", "some", "all"]

@@ -11,7 +11,7 @@ from typing import Final
 import trio
 
 from p2pfleet.core.model.energy import Decision
-from p2pfleet.runtime.replies.node import MEASURING, StateView
+from p2pfleet.ports.replies.node import MEASURING, StateView
 
 log = logging.getLogger(__name__)
 

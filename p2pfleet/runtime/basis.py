@@ -11,7 +11,7 @@ from p2pfleet.core.rules import error_bound
 from p2pfleet.core.rules.audit import block_units
 from p2pfleet.core.rules.error_bound import CONFIDENCE
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.runtime.replies.jobs import BasisView
+from p2pfleet.ports.replies.jobs import BasisView
 
 
 def basis_view(

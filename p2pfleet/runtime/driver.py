@@ -46,6 +46,7 @@ from p2pfleet.core.wire.messages import (
 from p2pfleet.core.wire.verified import VerifiedFrame
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.network import Network, PeerGone
+from p2pfleet.ports.replies.peers import Traffic
 from p2pfleet.ports.store import Store
 from p2pfleet.runtime.crypto.private_jobs import JobCipher, entrusting
 from p2pfleet.runtime.crypto.signing import Signer, open_sealed
@@ -53,7 +54,6 @@ from p2pfleet.runtime.crypto.visitor_keys import VisitorKey
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.executor.executor import Executor, ExecutorEffect
 from p2pfleet.runtime.recording import Recorder
-from p2pfleet.runtime.replies.peers import Traffic
 from p2pfleet.runtime.traffic import kind_of
 from p2pfleet.runtime.unlisted import UnlistedFilter
 from p2pfleet.system.nurseries import background

@@ -50,6 +50,7 @@ from p2pfleet.ports.network import (
     Refused,
     Validator,
 )
+from p2pfleet.ports.replies.peers import Traffic
 from p2pfleet.runtime.crypto.signing import open_bytes, open_sealed
 from p2pfleet.runtime.rate_limits import (
     BODIES_A_SECOND,
@@ -57,7 +58,6 @@ from p2pfleet.runtime.rate_limits import (
     MessageBudget,
     PublishBudget,
 )
-from p2pfleet.runtime.replies.peers import Traffic
 
 log = logging.getLogger(__name__)
 

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.record import Record
 from p2pfleet.core.rules.reputation import CAUGHT, DIFFERED, score
+from p2pfleet.ports.replies.peers import RecordView
 from p2pfleet.ports.store import Store
-from p2pfleet.runtime.replies.peers import RecordView
 
 VERDICTS_MAX = 5_000
 POINTS_MAX = 60

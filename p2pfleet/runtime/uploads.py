@@ -16,8 +16,8 @@ import trio
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import Cid, JobId
 from p2pfleet.ports.clock import Clock
+from p2pfleet.ports.replies.jobs import JobView, UploadView
 from p2pfleet.ports.traffic import Progress, TrafficLimit
-from p2pfleet.runtime.replies.jobs import JobView, UploadView
 
 log = logging.getLogger(__name__)
 

@@ -26,12 +26,8 @@ from p2pfleet.core.state.publisher.stalls import STRANDED_MS
 from p2pfleet.core.wire.names import PROTOCOL_VERSION
 from p2pfleet.core.wire.versions import upgrade_sentence
 from p2pfleet.ports.network import Ban
-from p2pfleet.ports.sandbox import SandboxReport
-from p2pfleet.runtime.activity import NO_UNIT
-from p2pfleet.runtime.basis import basis_view
-from p2pfleet.runtime.power.controller import PowerController
-from p2pfleet.runtime.replies.energy import DecisionView
-from p2pfleet.runtime.replies.jobs import (
+from p2pfleet.ports.replies.energy import DecisionView
+from p2pfleet.ports.replies.jobs import (
     CoreView,
     CustodyView,
     DelegateView,
@@ -42,9 +38,13 @@ from p2pfleet.runtime.replies.jobs import (
     SpentView,
     StopView,
 )
-from p2pfleet.runtime.replies.node import MORE_DISK, ForeignJob, JobReason
-from p2pfleet.runtime.replies.peers import BanView, EventView, PeerView, RecordView
-from p2pfleet.runtime.replies.sandbox import SandboxView
+from p2pfleet.ports.replies.node import MORE_DISK, ForeignJob, JobReason
+from p2pfleet.ports.replies.peers import BanView, EventView, PeerView, RecordView
+from p2pfleet.ports.replies.sandbox import SandboxView
+from p2pfleet.ports.sandbox import SandboxReport
+from p2pfleet.runtime.activity import NO_UNIT
+from p2pfleet.runtime.basis import basis_view
+from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.waiting import waiting_view
 
 MEANINGS = {

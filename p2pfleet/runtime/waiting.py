@@ -6,7 +6,7 @@ from p2pfleet.core.errors import option
 from p2pfleet.core.model.job import Limits
 from p2pfleet.core.rules.tabs import GENERATES, UNCHECKED
 from p2pfleet.core.state.node.survey import ABLE, Cause, Group, Survey, TabGroup
-from p2pfleet.runtime.replies.jobs import NOT_FOR_TABS, TABS, CauseView, WaitingView
+from p2pfleet.ports.replies.jobs import NOT_FOR_TABS, TABS, CauseView, WaitingView
 
 NOBODY_ADVICE = (
     "Check that volunteers run on this network ('p2pfleet peers' on one of them), that the "

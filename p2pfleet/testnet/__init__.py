@@ -1,1 +1,1 @@
-"""Networks of real node processes on one machine."""
+"""Test networks of real node processes: scenarios, and an emulated internet."""

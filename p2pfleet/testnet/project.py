@@ -11,11 +11,11 @@ from p2pfleet.config.network_file import load_network, save_network
 from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.config.toml_file import quoted, write_file
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
+from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.node.data_dir import make_folder
-from p2pfleet.node.owner.records import folder_key
-from p2pfleet.node.project import sign_project
+from p2pfleet.node.project.description import sign_project
+from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.node.signals import Interruptions
-from p2pfleet.testnet.cluster import LocalNetwork
 
 
 def make_project(network: LocalNetwork, names: Sequence[str], **fields: Any) -> Path:

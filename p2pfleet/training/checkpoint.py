@@ -15,11 +15,11 @@ from pathlib import Path
 
 import numpy as np
 
-from p2pfleet.adapters.inputs import Array
-from p2pfleet.adapters.inputs.reading import Refused, explained, open_regular, read_rows
-from p2pfleet.adapters.inputs.safetensors_file import open_safetensors, write_safetensors
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.durable_file import replace_file
+from p2pfleet.tables.inputs import Array
+from p2pfleet.tables.inputs.reading import Refused, explained, open_regular, read_rows
+from p2pfleet.tables.inputs.safetensors_file import open_safetensors, write_safetensors
 from p2pfleet.training.order import Order
 
 OURS = "fit."

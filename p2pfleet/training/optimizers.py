@@ -9,8 +9,8 @@ from typing import ClassVar, Protocol
 
 import numpy as np
 
-from p2pfleet.adapters.inputs import Array
 from p2pfleet.core.errors import usage_error
+from p2pfleet.tables.inputs import Array
 
 
 class Optimizer(Protocol):

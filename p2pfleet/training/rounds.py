@@ -10,8 +10,8 @@ from pathlib import Path
 
 import numpy as np
 
-from p2pfleet.adapters.inputs import Array, describe
 from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.tables.inputs import Array, describe
 from p2pfleet.training.checkpoint import Checkpoint, State
 from p2pfleet.training.optimizers import ADAM, Optimizer
 from p2pfleet.training.order import Order

@@ -10,12 +10,12 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from p2pfleet.adapters.inputs import Array, describe
-from p2pfleet.adapters.models import editor
-from p2pfleet.adapters.models.protobuf import Document, Field
-from p2pfleet.adapters.sandbox.inside.onnx_writer import graph_field, initializer
 from p2pfleet.core.errors import usage_error
+from p2pfleet.models import editor
+from p2pfleet.models.protobuf import Document, Field
 from p2pfleet.ports.sandbox import ExecutionFault, TensorSpec
+from p2pfleet.sandbox.inside.onnx_writer import graph_field, initializer
+from p2pfleet.tables.inputs import Array, describe
 
 LOSS, GRADIENT = "loss", "grad."
 _NAME_FIELDS = {editor.GRAPH_INPUT: editor.NAME, editor.GRAPH_INITIALIZER: editor.TENSOR_NAME}
@@ -37,7 +37,7 @@ class Step:
     """
 
     def __init__(self, model: bytes, parameters: Mapping[str, Array]) -> None:
-        from p2pfleet.jobs.submit.local_model import LocalModel  # imports onnxruntime
+        from p2pfleet.models.local_model import LocalModel  # imports onnxruntime
 
         try:
             signature = LocalModel(model).signature

@@ -21,9 +21,9 @@ from starlette.routing import Route
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.installation.build import described
-from p2pfleet.runtime.replies.jobs import JOBS
-from p2pfleet.runtime.replies.node import Status
-from p2pfleet.runtime.replies.sandbox import DEVICE_PAIR
+from p2pfleet.ports.replies.jobs import JOBS
+from p2pfleet.ports.replies.node import Status
+from p2pfleet.ports.replies.sandbox import DEVICE_PAIR
 from p2pfleet.ui import members, pages
 from p2pfleet.ui.downloads import Downloads
 from p2pfleet.ui.fleet import Fleet

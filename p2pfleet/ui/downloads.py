@@ -12,7 +12,7 @@ from typing import Final
 
 from p2pfleet.core.errors import usage_error
 from p2pfleet.node.scratch import scratch_folder
-from p2pfleet.runtime.replies.jobs import JOB
+from p2pfleet.ports.replies.jobs import JOB
 from p2pfleet.ui.reader import NodeReader
 
 KINDS: Final = ("csv", "parquet", "npz", "zip", "html")
@@ -56,8 +56,8 @@ class Downloads:
 
 
 def _write(reader: NodeReader, job: str, kind: str, folder: Path) -> Path:
-    from p2pfleet.jobs.job_report import page_of_job
-    from p2pfleet.jobs.results.single_file import JobResults
+    from p2pfleet.client.job_report import page_of_job
+    from p2pfleet.client.single_file import JobResults
 
     path = folder.with_suffix(f".{kind}")
     results = JobResults(reader, reader.folder, job)

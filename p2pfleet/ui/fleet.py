@@ -13,13 +13,13 @@ import psutil
 
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.local.cluster import LocalNetwork, NodeRecord
 from p2pfleet.node.data_dir import DEFAULT_NETWORK, remembered_network
-from p2pfleet.node.project import PROJECT_FILE, read_project
-from p2pfleet.node.projects import project_folders
+from p2pfleet.node.project.description import PROJECT_FILE, read_project
+from p2pfleet.node.project.folders import project_folders
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.system.sessions import is_alive
 from p2pfleet.system.signals import FREEZE, KILL, THAW
-from p2pfleet.testnet.cluster import LocalNetwork, NodeRecord
 from p2pfleet.ui.reader import NodeReader
 
 OWN: Final = "own"

@@ -14,13 +14,13 @@ from functools import partial
 from typing import Any, Final
 
 from p2pfleet.core.errors import usage_error
-from p2pfleet.jobs.results.outcomes import FOLLOW
-from p2pfleet.jobs.results.row_text import expected_units
-from p2pfleet.jobs.results.summary import ACCOUNT
-from p2pfleet.jobs.results.throughput import Throughput
+from p2pfleet.evidence.row_text import expected_units
+from p2pfleet.evidence.summary import ACCOUNT
 from p2pfleet.ports.control import ControlMethod, Reply
-from p2pfleet.runtime.replies.jobs import JOB, JOBS, JobView, fold_retries, with_retries
-from p2pfleet.runtime.replies.peers import REPUTATION
+from p2pfleet.ports.replies.jobs import JOB, JOBS, JobView, fold_retries, with_retries
+from p2pfleet.ports.replies.peers import REPUTATION
+from p2pfleet.publisher.results.outcomes import FOLLOW
+from p2pfleet.publisher.results.throughput import Throughput
 from p2pfleet.ui.pages import LIVE_S
 from p2pfleet.ui.reader import Entry, NodeReader
 

@@ -14,10 +14,15 @@ from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.node.data_dir import remembered_network
-from p2pfleet.node.owner.invitations import MAX_HOURS, MAX_USES, address_warning, issue_invitation
-from p2pfleet.node.owner.members import issued_invitations, remove_members
-from p2pfleet.runtime.replies.node import Status
-from p2pfleet.runtime.replies.peers import MEMBERS
+from p2pfleet.node.project.owner.invitations import (
+    MAX_HOURS,
+    MAX_USES,
+    address_warning,
+    issue_invitation,
+)
+from p2pfleet.node.project.owner.members import issued_invitations, remove_members
+from p2pfleet.ports.replies.node import Status
+from p2pfleet.ports.replies.peers import MEMBERS
 from p2pfleet.ui.reader import NodeReader
 
 MEMBERS_EVERY_S: Final = 2.0

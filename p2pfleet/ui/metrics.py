@@ -11,9 +11,9 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from p2pfleet.energy.usage import DAYS_MAX
-from p2pfleet.runtime.replies.energy import ENERGY
-from p2pfleet.runtime.replies.jobs import JOBS
-from p2pfleet.runtime.replies.peers import REPUTATION
+from p2pfleet.ports.replies.energy import ENERGY
+from p2pfleet.ports.replies.jobs import JOBS
+from p2pfleet.ports.replies.peers import REPUTATION
 from p2pfleet.ui.fleet import Fleet, Member
 from p2pfleet.ui.pages import LIVE_S, status_of
 

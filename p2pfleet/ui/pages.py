@@ -16,13 +16,14 @@ from pathlib import Path
 from typing import Any, Final
 
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.parts.messages import split_part_name
+from p2pfleet.jobs.part_messages import split_part_name
+from p2pfleet.local.fork_server import PROGRAM
 from p2pfleet.node.data_dir import DEFAULT_NETWORK, folder_option
-from p2pfleet.node.projects import has_project
+from p2pfleet.node.project.folders import has_project
 from p2pfleet.node.timeline import TIMELINE
-from p2pfleet.runtime.replies.energy import ENERGY
-from p2pfleet.runtime.replies.node import MACHINES, SETTINGS, STATUS, WORK, MachineView, Status
-from p2pfleet.runtime.replies.peers import (
+from p2pfleet.ports.replies.energy import ENERGY
+from p2pfleet.ports.replies.node import MACHINES, SETTINGS, STATUS, WORK, MachineView, Status
+from p2pfleet.ports.replies.peers import (
     BANS,
     CREDIT,
     MEMBERS,
@@ -34,7 +35,6 @@ from p2pfleet.runtime.replies.peers import (
     PublisherCredit,
     did_text,
 )
-from p2pfleet.testnet.fork_server import PROGRAM
 from p2pfleet.ui.fleet import Fleet, Member
 from p2pfleet.ui.members import roster
 from p2pfleet.ui.prose import elements

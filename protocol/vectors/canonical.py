@@ -33,7 +33,6 @@ from samples import (
     seed_of,
 )
 
-from p2pfleet.adapters.outputs.unit_file import outputs_path, write_outputs
 from p2pfleet.core.errors import Accept, Verdict
 from p2pfleet.core.model.ids import (
     PeerId,
@@ -53,6 +52,7 @@ from p2pfleet.core.wire.messages import (
 from p2pfleet.core.wire.names import announcements_topic, rendezvous_key
 from p2pfleet.core.wire.tensors import Tensor, digest_of, encode_bundle
 from p2pfleet.runtime.crypto.signing import Signer
+from p2pfleet.tables.outputs.unit_file import outputs_path, write_outputs
 
 Case = dict[str, Any]
 _NAMED = ("signer", "member", "publisher", "author", "owner", "key", "peer")

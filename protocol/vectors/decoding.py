@@ -11,14 +11,14 @@ from typing import Any
 
 import numpy as np
 
-from p2pfleet.adapters.sandbox.inside.generation.layout import Layout
-from p2pfleet.adapters.sandbox.inside.generation.loop import Answer, Reader
-from p2pfleet.adapters.sandbox.inside.generation.masks import read_masks
-from p2pfleet.adapters.sandbox.inside.generation.names import LONG, SHORT_TOKENS
-from p2pfleet.adapters.sandbox.inside.generation.sampling import Sampling, noise, sketch
-from p2pfleet.adapters.sandbox.inside.units import ModelError, Spec
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.wire.generation import decode_drafts, encode_drafts
+from p2pfleet.sandbox.inside.generation.layout import Layout
+from p2pfleet.sandbox.inside.generation.loop import Answer, Reader
+from p2pfleet.sandbox.inside.generation.masks import read_masks
+from p2pfleet.sandbox.inside.generation.names import LONG, SHORT_TOKENS
+from p2pfleet.sandbox.inside.generation.sampling import Sampling, noise, sketch
+from p2pfleet.sandbox.inside.units import ModelError, Spec
 
 GAP = 2**-9
 ROWS = {

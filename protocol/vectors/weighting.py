@@ -7,7 +7,7 @@ from typing import Any
 
 from onnx import TensorProto, helper
 
-from p2pfleet.adapters.sandbox.inside.admission import Refusal, admit
+from p2pfleet.sandbox.inside.admission import Refusal, admit
 
 WEIGHTS_BYTES = 8192
 

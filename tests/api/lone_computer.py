@@ -17,8 +17,6 @@ from typing import Any
 import msgspec
 import trio
 
-from p2pfleet.adapters.inputs.row_index import row_index_path
-from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.audit import AuditTally
@@ -26,24 +24,26 @@ from p2pfleet.core.model.ids import NetworkId, PeerId, cid_from_sha256, cid_of, 
 from p2pfleet.core.model.notes import Note
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.tables import options_of
-from p2pfleet.jobs.results.batches import Batching, failures_among, items_in
-from p2pfleet.jobs.results.items import LETTERS
-from p2pfleet.jobs.results.outcomes import Answer, Changes
-from p2pfleet.jobs.submit.estimate import NetworkCapacity, estimate
-from p2pfleet.jobs.submit.packing import read_input
-from p2pfleet.jobs.submit.prepare import (
+from p2pfleet.evidence.batches import Batching, failures_among, items_in
+from p2pfleet.node.data_dir import DataDir
+from p2pfleet.ports.sandbox import ExecutionFault, Sandbox
+from p2pfleet.publisher.results.items import LETTERS
+from p2pfleet.publisher.results.outcomes import Answer, Changes
+from p2pfleet.publisher.submit.estimate import NetworkCapacity, estimate
+from p2pfleet.publisher.submit.packing import read_input
+from p2pfleet.publisher.submit.prepare import (
     NodeServices,
     PreparedJob,
     PublisherContext,
     prepare,
     read_signature,
 )
-from p2pfleet.jobs.submit.submission import limits_of
-from p2pfleet.jobs.submit.submitter import answer, request_of, told_of
-from p2pfleet.node.data_dir import DataDir
-from p2pfleet.ports.sandbox import ExecutionFault, Sandbox
+from p2pfleet.publisher.submit.submission import limits_of
+from p2pfleet.publisher.submit.submitter import answer, request_of, told_of
 from p2pfleet.runtime.basis import basis_view
 from p2pfleet.runtime.executor.batches import run_batch
+from p2pfleet.sandbox import SandboxConfig, open_sandbox
+from p2pfleet.tables.inputs.row_index import row_index_path
 from tests.cli.fake_node import DONE, NOBODY
 
 CONFIG = SandboxConfig(idle=False, nice=0)

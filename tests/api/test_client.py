@@ -25,9 +25,9 @@ from p2pfleet.api import batching
 from p2pfleet.api.files import Files
 from p2pfleet.api.terms import Terms
 from p2pfleet.core.model.audit import AuditTally
-from p2pfleet.jobs.submit.submission import SubmitRequest
-from tests.adapters.sandbox import models
+from p2pfleet.publisher.submit.submission import SubmitRequest
 from tests.api.lone_computer import LoneComputer
+from tests.sandbox import models
 
 F32 = np.float32
 DOUBLE = models.doubling()

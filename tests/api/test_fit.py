@@ -12,8 +12,8 @@ from onnx import helper
 
 from p2pfleet import Adam, Client, Job, P2pfleetError, Round, UnitFailed, fit_here
 from p2pfleet.api.fit import Volunteers
-from tests.adapters.sandbox import models
 from tests.api.lone_computer import LoneComputer
+from tests.sandbox import models
 from tests.training.steps import CONSTANTS, INPUTS, LEAST_SQUARES, NODES, OUTPUTS, line, zeros
 
 PLAN: dict[str, Any] = {"optimizer": Adam(0.1), "units": 3, "units_a_round": 2}

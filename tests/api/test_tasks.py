@@ -12,9 +12,9 @@ import trio
 from PIL import Image
 
 from p2pfleet import Client, Job, JobWarning, P2pfleetError, open_client
-from p2pfleet.adapters.models import ModelSource
+from p2pfleet.models import ModelSource
 from tests.api.lone_computer import LoneComputer
-from tests.jobs.tasks.tiny import (
+from tests.tasks.tiny import (
     pair_logits,
     pair_model,
     picture_model,
@@ -60,7 +60,7 @@ def test_an_unfinished_job_of_0_2_0_gets_its_units_again(
 ) -> None:
     first = "batch 000000, row 2"
     monkeypatch.setattr(
-        "p2pfleet.jobs.results.unfinished.EarlierTasks.first_unit_names", lambda data_dir: {first}
+        "p2pfleet.client.unfinished.EarlierTasks.first_unit_names", lambda data_dir: {first}
     )
     np.testing.assert_allclose(client.embed(model, TEXTS), VECTORS, atol=1e-5)
     assert computers[0].new_jobs[-1].draft.names[0] == first
@@ -159,7 +159,7 @@ def test_mistakes_name_the_argument(client: Client, model: Path) -> None:
 def test_inputs_and_destinations_are_checked_before_a_download(
     client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pfleet.jobs.task_request.find_model", lambda *_: 1 / 0)
+    monkeypatch.setattr("p2pfleet.client.task_request.find_model", lambda *_: 1 / 0)
     monkeypatch.setattr("p2pfleet.api.files.resolve_model", lambda *_, **__: 1 / 0)
     (file := tmp_path / "a.wav").touch()
     with pytest.raises(P2pfleetError, match="does not exist"):
@@ -193,7 +193,7 @@ def test_submit_asks_the_hub_once_and_warns_once_of_a_conversion(
         return source
 
     ids = np.array([[5]], np.int32)
-    monkeypatch.setattr("p2pfleet.adapters.models.hub.download", download)
+    monkeypatch.setattr("p2pfleet.models.hub.download", download)
     with pytest.warns(JobWarning, match="int32") as caught:
         futures = [client.submit("hf:org/tiny", input_ids=ids) for _ in range(3)]
     assert (len(caught), asked) == (1, ["hf:org/tiny"])

@@ -22,7 +22,7 @@ import numpy as np
 import psutil
 from pyarrow import parquet
 
-from p2pfleet.testnet.fork_server import PROGRAM
+from p2pfleet.local.fork_server import PROGRAM
 from tests.bench import line_loads as loads
 from tests.bench.embedders import MODEL, PEERS_PYTHON
 from tests.bench.line_network import home_line, offline, on_cores

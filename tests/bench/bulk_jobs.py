@@ -32,9 +32,9 @@ import numpy as np
 import onnx
 import psutil
 
+from p2pfleet.local.cluster import LocalNetwork, Seat
+from p2pfleet.local.fork_server import PROGRAM
 from p2pfleet.node.signals import Interruptions
-from p2pfleet.testnet.cluster import LocalNetwork, Seat
-from p2pfleet.testnet.fork_server import PROGRAM
 from p2pfleet.testnet.netns import Host, Internet, LinkConditions
 from tests.bench.line_network import bridged_hosts
 from tests.bench.loads import FEATURES, MINILM, Load

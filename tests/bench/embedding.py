@@ -24,11 +24,11 @@ import numpy as np
 import trio
 
 from p2pfleet import Client
-from p2pfleet.adapters.inputs.bundle_file import read_bundles
-from p2pfleet.adapters.sandbox import open_sandbox
 from p2pfleet.core.model.job import Limits, RunOptions
-from p2pfleet.jobs.tasks import prepare_task
-from p2pfleet.jobs.tasks.embed import Embed
+from p2pfleet.sandbox import open_sandbox
+from p2pfleet.tables.inputs.bundle_file import read_bundles
+from p2pfleet.tasks import prepare_task
+from p2pfleet.tasks.embed import Embed
 from tests.bench.accounting import SHARES, cpu_s
 from tests.bench.embedders import EMBEDDERS, MODEL, PEERS_PYTHON, sentences
 

@@ -20,7 +20,7 @@ from tempfile import TemporaryDirectory
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from p2pfleet.testnet.fork_server import PROGRAM
+from p2pfleet.local.fork_server import PROGRAM
 from tests.generation.tiny_model import write_model
 
 SIZES = 100_000, 1_100_000

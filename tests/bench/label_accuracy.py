@@ -25,20 +25,20 @@ from unittest.mock import patch
 
 import numpy as np
 
-from p2pfleet.adapters.inputs import arrays_from_bundle
-from p2pfleet.adapters.inputs.bundle_file import read_bundles
-from p2pfleet.adapters.sandbox.inside.generation.choices import ChoiceTree
-from p2pfleet.adapters.sandbox.inside.generation.tree_cache import Request
-from p2pfleet.adapters.sandbox.inside.generation.whole_choices import ChoiceScores
+from p2pfleet.convert import loading
 from p2pfleet.core.model.decoding import Decoding
-from p2pfleet.jobs.convert import loading
-from p2pfleet.jobs.submit.generation.decoder import store_decoder
-from p2pfleet.jobs.submit.generation.packing import with_masks
-from p2pfleet.jobs.submit.generation.trial import PRUNED_TOLERANCE
-from p2pfleet.jobs.tasks import prepare_task
-from p2pfleet.jobs.tasks.generate import Generate
+from p2pfleet.models.generation.decoder import store_decoder
+from p2pfleet.models.generation.packing import with_masks
+from p2pfleet.publisher.submit.generation.trial import PRUNED_TOLERANCE
 from p2pfleet.runtime.executor.comparison import verdict
 from p2pfleet.runtime.executor.drafts import PUBLISHER_GAPS, skippable_under
+from p2pfleet.sandbox.inside.generation.choices import ChoiceTree
+from p2pfleet.sandbox.inside.generation.tree_cache import Request
+from p2pfleet.sandbox.inside.generation.whole_choices import ChoiceScores
+from p2pfleet.tables.inputs import arrays_from_bundle
+from p2pfleet.tables.inputs.bundle_file import read_bundles
+from p2pfleet.tasks import prepare_task
+from p2pfleet.tasks.generate import Generate
 from tests.bench.sandboxed import as_sent
 from tests.generation.test_labelled_reviews import reviews
 

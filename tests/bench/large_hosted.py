@@ -17,8 +17,8 @@ from p2pfleet.adapters.store.database import read_only
 from tests.bench.host import family, limited
 from tests.bench.repeat import text
 from tests.e2e.hosted_locally import LocalProject, executed
-from tests.jobs.tasks.tiny import text_model
 from tests.reuse.commands import assert_right, vectors
+from tests.tasks.tiny import text_model
 
 LOOK_S = 10
 

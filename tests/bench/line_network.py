@@ -17,9 +17,9 @@ from typing import Any
 
 import psutil
 
+from p2pfleet.local.cluster import LocalNetwork, Seat
+from p2pfleet.local.fork_server import PROGRAM
 from p2pfleet.node.signals import Interruptions
-from p2pfleet.testnet.cluster import LocalNetwork, Seat
-from p2pfleet.testnet.fork_server import PROGRAM
 from p2pfleet.testnet.netns import Host, Internet
 from tests.e2e.local import wait_until
 

@@ -19,7 +19,7 @@ from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
-from p2pfleet.testnet.fork_server import PROGRAM
+from p2pfleet.local.fork_server import PROGRAM
 from tests.archives import extract
 from tests.bench.embedders import ORIGINAL, PEERS_PYTHON, sentences
 from tests.bench.local_start import CHECKOUT

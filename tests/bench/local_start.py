@@ -18,7 +18,7 @@ from pathlib import Path
 from pydoc_data.topics import topics
 from tempfile import TemporaryDirectory
 
-from p2pfleet.testnet.fork_server import PROGRAM
+from p2pfleet.local.fork_server import PROGRAM
 from tests.archives import extract
 
 CHECKOUT = Path(__file__).parents[2]

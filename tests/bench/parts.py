@@ -26,8 +26,8 @@ from rows import CPU_NOISE, WALL_NOISE, Row, Series, Target, percentile, ratios
 
 from p2pfleet import Client, Job
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.local.cluster import HERE, PROGRAM, LocalNetwork, Seat
 from p2pfleet.node.signals import Interruptions
-from p2pfleet.testnet.cluster import HERE, PROGRAM, LocalNetwork, Seat
 from tests.bench.accounting import SHARES
 from tests.bench.embedders import EMBEDDERS, PEERS_PYTHON
 

@@ -8,7 +8,7 @@ from contest import OURS, PEERS
 from parts import DATA_EFFICIENCY, MINILM_COST, TINY_RATE
 from rows import Row, Series, number
 
-from p2pfleet.jobs.report.markup import svg_text
+from p2pfleet.evidence.report.markup import svg_text
 
 PANELS = {
     TINY_RATE: ("Tiny items", "items a second; more is better"),

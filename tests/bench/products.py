@@ -17,8 +17,8 @@ os.environ["ORT_DISABLE_TELEMETRY"] = "1"
 import numpy as np
 import onnx
 
-from p2pfleet.adapters.sandbox.inside.model import open_session, products_overflow
-from p2pfleet.jobs.convert.quantiser import Rounding, write_model
+from p2pfleet.convert.quantiser import Rounding, write_model
+from p2pfleet.sandbox.inside.model import open_session, products_overflow
 
 WIDTH, INNER, ROUNDS = 2048, 11008, 7
 TWO_BYTES = """

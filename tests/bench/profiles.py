@@ -34,7 +34,7 @@ ITEMS = {"tiny": 100_000, "features": 400, "minilm": 400}
 TOP = 10
 LOOP = "trio's loop, waking threads, other libraries"
 AREAS = {
-    "p2pfleet/jobs/submit/": "cutting and trying the job, before it is announced",
+    "p2pfleet/publisher/submit/": "cutting and trying the job, before it is announced",
     "p2pfleet/core/state/": "the core: claims, commitments, votes, certificates",
     "p2pfleet/adapters/network/bulk/": "blobs on their way: TLS, hashes, files",
     "p2pfleet/runtime/executor/outputs": "making and opening commitments",
@@ -42,7 +42,7 @@ AREAS = {
     "p2pfleet/runtime/executor/inputs": "reading and checking inputs",
     "p2pfleet/runtime/inbound": "decoding, verifying signatures",
     "p2pfleet/adapters/store/": "SQLite, packs",
-    "p2pfleet/adapters/sandbox/": "calls of the sandbox",
+    "p2pfleet/sandbox/": "calls of the sandbox",
     "p2pfleet/adapters/network/": "libp2p",
     "p2pfleet/runtime/": "the rest of the runtime",
     "p2pfleet/api/": "the client",

@@ -9,7 +9,7 @@ from pathlib import Path
 import torch
 from safetensors.torch import save_file
 
-from tests.jobs.convert.library import transformers
+from tests.convert.library import transformers
 
 
 def write(folder):

@@ -22,8 +22,8 @@ from huggingface_hub import snapshot_download
 from msgspec.structs import asdict
 
 from p2pfleet.config.machine_share import share_of
-from p2pfleet.jobs.convert import Converter, proof
-from p2pfleet.jobs.convert.preflight import USUAL_MACHINE_MB
+from p2pfleet.convert import Converter, proof
+from p2pfleet.convert.preflight import USUAL_MACHINE_MB
 from tests.bench.host import family, limited
 from tests.bench.large_model import Watch
 from tests.e2e.local import COMMAND

@@ -20,8 +20,8 @@ import numpy as np
 import onnx
 from onnx import numpy_helper
 
-from p2pfleet.testnet.fork_server import PROGRAM
-from tests.jobs.tasks import tiny
+from p2pfleet.local.fork_server import PROGRAM
+from tests.tasks import tiny
 
 WIDTH, WORDS = 384, tiny.WORDS[5:10]
 LOOPBACK = 'listen = ["/ip4/127.0.0.1/tcp/0"]\nmdns = false\nupnp = false\n'

@@ -18,7 +18,7 @@ from tempfile import TemporaryDirectory
 
 import psutil
 
-from p2pfleet.testnet.fork_server import PROGRAM
+from p2pfleet.local.fork_server import PROGRAM
 from tests.archives import extract
 from tests.bench.embedders import sentences
 from tests.bench.local_start import CHECKOUT, MODEL

@@ -36,10 +36,10 @@ import psutil
 import trio
 from onnx import TensorProto, helper, numpy_helper
 
-from p2pfleet.adapters.sandbox import SandboxConfig, SandboxPool, open_sandbox
-from p2pfleet.adapters.sandbox.inside.model import Model, open_session
 from p2pfleet.core.model.job import Limits
 from p2pfleet.core.wire.tensors import Tensor, decode_bundle, encode_bundle
+from p2pfleet.sandbox import SandboxConfig, SandboxPool, open_sandbox
+from p2pfleet.sandbox.inside.model import Model, open_session
 
 LIMITS = Limits(memory_bytes=2**30, cpu_ms=60_000, output_bytes=2**28)
 TUNED_MS = 14.0
@@ -204,9 +204,7 @@ class Plain:
 async def measure_cold_start(config: SandboxConfig, rounds: int) -> Figure:
     """From nothing to a server that takes orders; plain: an interpreter that can open a session."""
     measured, plain = [], []
-    program = (
-        "import p2pfleet\nfrom p2pfleet.adapters.sandbox.inside.warm import warm_up\nwarm_up()\n"
-    )
+    program = "import p2pfleet\nfrom p2pfleet.sandbox.inside.warm import warm_up\nwarm_up()\n"
     for _ in range(rounds):
         began = time.perf_counter()
         async with open_sandbox(config):

@@ -21,22 +21,35 @@ import psutil
 import trio
 
 import p2pfleet
-from p2pfleet.adapters.inputs import arrays_from_bundle
-from p2pfleet.adapters.inputs.bundle_file import read_bundles
-from p2pfleet.adapters.sandbox import open_sandbox
-from p2pfleet.adapters.sandbox.config import SandboxConfig
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import Cid, cid_of
 from p2pfleet.core.model.job import Limits, RunOptions
 from p2pfleet.core.wire.generation import prompt_bundle, with_draft
-from p2pfleet.jobs.submit.generation import trial
-from p2pfleet.jobs.submit.generation.decoder import store_decoder
-from p2pfleet.jobs.submit.generation.packing import with_masks
-from p2pfleet.jobs.tasks import prepare_task
-from p2pfleet.jobs.tasks.builder import PreparedTask
-from p2pfleet.jobs.tasks.generate import Generate
 from p2pfleet.runtime.executor import drafts
 from tests.bench.generators import Answers, Work, wait_for_start
+
+if p2pfleet.__version__.startswith("0.5."):
+    from p2pfleet.adapters.inputs import arrays_from_bundle
+    from p2pfleet.adapters.inputs.bundle_file import read_bundles
+    from p2pfleet.adapters.sandbox import open_sandbox
+    from p2pfleet.adapters.sandbox.config import SandboxConfig
+    from p2pfleet.jobs.submit.generation import trial
+    from p2pfleet.jobs.submit.generation.decoder import store_decoder
+    from p2pfleet.jobs.submit.generation.packing import with_masks
+    from p2pfleet.jobs.tasks import prepare_task
+    from p2pfleet.jobs.tasks.builder import PreparedTask
+    from p2pfleet.jobs.tasks.generate import Generate
+else:
+    from p2pfleet.models.generation.decoder import store_decoder
+    from p2pfleet.models.generation.packing import with_masks
+    from p2pfleet.publisher.submit.generation import trial
+    from p2pfleet.sandbox import open_sandbox
+    from p2pfleet.sandbox.config import SandboxConfig
+    from p2pfleet.tables.inputs import arrays_from_bundle
+    from p2pfleet.tables.inputs.bundle_file import read_bundles
+    from p2pfleet.tasks import prepare_task
+    from p2pfleet.tasks.builder import PreparedTask
+    from p2pfleet.tasks.generate import Generate
 
 MOST_TOKENS = 112
 

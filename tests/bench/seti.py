@@ -32,7 +32,7 @@ import onnxruntime
 from cutting import Hit, cut, hits_of
 from observation import Observation, read_filterbank
 
-from p2pfleet.adapters.sandbox.inside.model import open_session
+from p2pfleet.sandbox.inside.model import open_session
 
 CHECKOUT = Path(__file__).parents[2]
 MODEL = CHECKOUT / "testnet" / "jobs" / "seti" / "seti.onnx"

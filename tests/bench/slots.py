@@ -24,13 +24,13 @@ from tempfile import TemporaryDirectory
 import psutil
 import trio
 
-from p2pfleet.adapters.sandbox import SandboxConfig, SandboxPool, open_sandbox
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import Cid, cid_of
 from p2pfleet.core.model.job import Limits, RunOptions
 from p2pfleet.core.wire.generation import prompt_bundle
-from p2pfleet.jobs.submit.generation.decoder import store_decoder
+from p2pfleet.models.generation.decoder import store_decoder
 from p2pfleet.ports.sandbox import SandboxJob
+from p2pfleet.sandbox import SandboxConfig, SandboxPool, open_sandbox
 from tests.generation.exports import exported
 from tests.generation.tiny_model import write_model
 

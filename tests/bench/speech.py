@@ -23,14 +23,14 @@ import soundfile
 import trio
 
 from p2pfleet import Client
-from p2pfleet.adapters.inputs.bundle_file import read_bundles
-from p2pfleet.adapters.models import store_model
-from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
+from p2pfleet.convert import Converter, find_model
 from p2pfleet.core.model.ids import Cid, cid_of
 from p2pfleet.core.model.job import Limits, RunOptions
-from p2pfleet.jobs.convert import Converter, find_model
-from p2pfleet.jobs.tasks import PreparedTask, prepare_task
-from p2pfleet.jobs.tasks.transcribe import Transcribe
+from p2pfleet.models import store_model
+from p2pfleet.sandbox import SandboxConfig, open_sandbox
+from p2pfleet.tables.inputs.bundle_file import read_bundles
+from p2pfleet.tasks import PreparedTask, prepare_task
+from p2pfleet.tasks.transcribe import Transcribe
 from tests.bench.accounting import SHARES, cpu_s
 from tests.sound import recordings, tiny
 

@@ -18,9 +18,9 @@ import numpy as np
 import soundfile
 
 from p2pfleet.adapters.network.bulk.compression import wire_bytes
-from p2pfleet.jobs.tasks import prepare_task
-from p2pfleet.jobs.tasks.transcribe import Transcribe
-from p2pfleet.jobs.tasks.transcribe.pauses import FRAME, Detector, _speech
+from p2pfleet.tasks import prepare_task
+from p2pfleet.tasks.transcribe import Transcribe
+from p2pfleet.tasks.transcribe.pauses import FRAME, Detector, _speech
 from tests.sound import recordings
 from tests.sound.tiny import RATE, arrays_from_bundle, computed, read_bundles
 

@@ -22,8 +22,8 @@ from p2pfleet.core.model.puzzle import DEFAULT_BITS
 from tests.adapters.browser import real_tab
 from tests.adapters.browser.gateway import MIB, gateway, loaded, work_of
 from tests.adapters.browser.scripted_tab import onnx_compute
-from tests.adapters.sandbox.models import arrays, bundle
 from tests.bench import machine, resnet
+from tests.sandbox.models import arrays, bundle
 
 RATE_MIN, SHARE_MAX = 0.9, 0.05
 BASE_POINT = bytes.fromhex("58" + "66" * 31)

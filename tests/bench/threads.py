@@ -19,12 +19,12 @@ import numpy as np
 import psutil
 import trio
 
-from p2pfleet.adapters.sandbox.unconfined import open_unconfined
 from p2pfleet.core.model.decoding import GROUP_UNITS, Decoding
 from p2pfleet.core.model.job import RunOptions
 from p2pfleet.core.wire.generation import draft_of, prompt_bundle
-from p2pfleet.jobs.submit.generation.decoder import store_decoder
+from p2pfleet.models.generation.decoder import store_decoder
 from p2pfleet.ports.sandbox import Execution, SandboxJob
+from p2pfleet.sandbox.unconfined import open_unconfined
 from tests.bench.slots import CONFIG, LIMITS, MB, figures
 from tests.weights.conftest import Store
 

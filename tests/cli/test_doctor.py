@@ -30,7 +30,7 @@ from p2pfleet.core.model.network import SignedRequirement
 from p2pfleet.node.app import open_node
 from p2pfleet.node.telemetry_setup import read_sources
 from p2pfleet.node.work_filter import WORK_FILE
-from p2pfleet.runtime.replies.node import STATUS
+from p2pfleet.ports.replies.node import STATUS
 from p2pfleet.system import readings
 from p2pfleet.system.channel import short_path
 from tests.cli.conftest import Invoke, document

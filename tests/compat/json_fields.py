@@ -37,9 +37,9 @@ from tests.adapters.browser.real_tab import CACHE
 from tests.adapters.browser.scripted_tab import ScriptedTab, onnx_compute
 from tests.e2e.local import affine_model, wait_until
 from tests.generation.tiny_model import write_model
-from tests.jobs.tasks.tiny import pair_model, picture_model, text_model
 from tests.ports import free_port
 from tests.sound.tiny import bursts, wav, whisper
+from tests.tasks.tiny import pair_model, picture_model, text_model
 
 PASSPHRASE = "a passphrase for tests"
 TEXTS = ("red cat", "blue dog", "", "green é dog", "cat", "dog red")
@@ -305,7 +305,8 @@ def quick(run: Session) -> None:
 def new_project(run: Session, name: str = "Birds") -> str:
     """Make the default data folder the owner of a project on loopback, and return its link."""
     run.names |= {"name": name, "port": str(free_port()), "page": str(free_port())}
-    with patch("p2pfleet.node.owner.description.DEFAULT_BITS", 8):  # a key would take a minute
+    # A key would take a minute.
+    with patch("p2pfleet.node.project.owner.description.DEFAULT_BITS", 8):
         made = run(
             "project new {name} --about about.md --contact birds@example.org --host 127.0.0.1 "
             "--port {port} --page-port {page} --no-upnp --agree"

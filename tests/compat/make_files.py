@@ -40,7 +40,7 @@ from tests.adapters.browser.scripted_tab import onnx_compute
 from tests.e2e.local import wait_until
 from tests.e2e.tabs.gateway import scripted_tabs
 from tests.generation import tiny
-from tests.jobs.tasks.tiny import picture_model
+from tests.tasks.tiny import picture_model
 from tests.training.test_fit import learn
 
 ROWS = "affine.onnx rows.csv --columns a,b --split 0:1"
@@ -101,7 +101,7 @@ def job_groups(run: Session) -> dict[str, Any]:
 
         client.call("cancel", job=wait_until("all parts are published", prepared)[0]["id"])
 
-    with run.running("run"), patch.multiple("p2pfleet.jobs.tasks.pictures.encoder", **small_parts):
+    with run.running("run"), patch.multiple("p2pfleet.tasks.pictures.encoder", **small_parts):
         whole = run(f"{classify} --output parts.csv")["job"]
         assert len(whole["parts"]) > 1
         jobs = {"parts": whole["id"]}

@@ -33,8 +33,8 @@ from tests.e2e.hosted_locally import LocalProject, configure
 from tests.e2e.local import STARTER, node, wait_until
 from tests.generation import tiny
 from tests.generation.tiny_model import END, TEMPLATE, write_model
-from tests.jobs.tasks.tiny import WORDS, text_model
 from tests.reuse.commands import command
+from tests.tasks.tiny import WORDS, text_model
 
 TEXTS = [" ".join(words) for words in product(WORDS[5:9], repeat=3)][:32]
 PROMPTS = [str(row) for row in range(8)]

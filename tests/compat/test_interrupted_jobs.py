@@ -12,13 +12,13 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pfleet.testnet.kept import KeptFolder
+from p2pfleet.local.cache import KeptFolder
 from tests.archives import extract
 from tests.compat import interrupted
 from tests.compat.interrupted import CASES, COLOURS, PLACEHOLDER, PROMPTS, TEXTS
 from tests.compat.released import DATA, command, machine_paths, set_clock
 from tests.generation.tiny_model import expected, tokenizer
-from tests.jobs.tasks.tiny import STEPS, softmax, tokens_of, unit
+from tests.tasks.tiny import STEPS, softmax, tokens_of, unit
 
 pytestmark = pytest.mark.e2e
 

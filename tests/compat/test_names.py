@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import pickle
 import subprocess
 import sys
 from pathlib import Path
@@ -10,6 +11,8 @@ from pathlib import Path
 import click
 import pytest
 
+import p2pfleet
+from p2pfleet._compat import MOVED
 from p2pfleet.cli.options import common
 from p2pfleet.cli.output import Output
 from tests.compat import surface
@@ -32,6 +35,23 @@ def test_every_released_import_works(file: Path) -> None:
     released = json.loads(file.read_text())["imports"]
     assert len(released) > 200
     assert [name for name in released if not surface.exists(name)] == []
+
+
+def test_every_old_path_leads_to_a_module() -> None:
+    assert [old for old in MOVED if not surface.exists(f"{old}:__name__")] == []
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "api.generation.Completion",
+        "jobs.results.error_bound.ErrorBound",
+        "jobs.tasks.sound.recordings.Recording",
+    ],
+)
+def test_a_pickle_of_a_release_finds_the_class_of_its_results(path: str) -> None:
+    module, _, name = path.rpartition(".")
+    assert pickle.loads(f"cp2pfleet.{module}\n{name}\n.".encode()) is getattr(p2pfleet, name)
 
 
 def test_an_old_path_gives_the_same_objects_and_is_loaded_on_demand() -> None:

@@ -13,7 +13,7 @@ from p2pfleet.adapters.store.database import read_only
 from tests.e2e.hosted_locally import LocalProject
 from tests.e2e.jobs.test_night import PARTS, await_line, collected, start_task
 from tests.e2e.local import p2pfleet, wait_until
-from tests.jobs.tasks.tiny import WORDS, text_model
+from tests.tasks.tiny import WORDS, text_model
 
 pytestmark = [
     pytest.mark.e2e, pytest.mark.long, pytest.mark.parametrize("old", ["0.5.0"], indirect=True),

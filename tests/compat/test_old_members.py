@@ -15,7 +15,7 @@ from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.adapters.store import load_or_create_identity
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
-from p2pfleet.node.project import read_project, sign_project
+from p2pfleet.node.project.description import read_project, sign_project
 from p2pfleet.runtime.crypto.signing import Signer
 from tests.compat.conftest import RELEASES, with_version
 from tests.compat.released import Release

@@ -16,7 +16,7 @@ from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.config.network_file import load_network, save_network
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
-from p2pfleet.jobs.results.reader import read_manifest
+from p2pfleet.evidence.reader import read_manifest
 from tests.adapters.browser.real_tab import CACHE
 from tests.compat.conftest import RELEASES, with_version
 from tests.compat.test_old_nodes import CHECKOUT, run

@@ -23,7 +23,7 @@ from click.testing import CliRunner
 from p2pfleet import Client
 from p2pfleet.cli.main import cli
 from p2pfleet.core.model.ids import peer_text
-from p2pfleet.jobs.results.reader import read_manifest
+from p2pfleet.evidence.reader import read_manifest
 from tests.compat.released import Release, command, folder_of, restricted, text_of
 
 RELEASE = Release("0.2.0")

@@ -20,8 +20,8 @@ from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.publisher.stalls import STALLED_MS
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Manifest
+from p2pfleet.node.restore import restore
 from p2pfleet.runtime.recording import SaveWithdrawn, replay
-from p2pfleet.runtime.restore import restore
 from p2pfleet.runtime.views import ended_view
 from tests.e2e.node.test_recording import config
 

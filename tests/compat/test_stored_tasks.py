@@ -39,7 +39,7 @@ from tests.compat.stored_tasks import (
 )
 from tests.e2e.local import wait_until
 from tests.generation.tiny_model import expected, tokenizer
-from tests.jobs.tasks.tiny import tokens_of, unit
+from tests.tasks.tiny import tokens_of, unit
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore:model has no modules")]
 

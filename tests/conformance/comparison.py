@@ -7,10 +7,10 @@ from typing import Literal, NamedTuple
 
 import trio
 
-from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
 from p2pfleet.core.model.job import Limits
 from p2pfleet.core.wire.tensors import decode_bundle
 from p2pfleet.ports.sandbox import ExecutionFault, Sandbox
+from p2pfleet.sandbox import SandboxConfig, open_sandbox
 from tests.conformance.cases import Case, bundle_of
 from tests.conformance.expected import rule_of
 from tests.conformance.plain import Plain

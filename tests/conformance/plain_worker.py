@@ -13,7 +13,7 @@ import sys
 from typing import Any
 
 import p2pfleet  # noqa: F401  (the environment that onnxruntime reads)
-from p2pfleet.adapters.sandbox.inside.model import open_session
+from p2pfleet.sandbox.inside.model import open_session
 
 
 def reply_to(model: bytes, feeds: dict[str, Any]) -> tuple[str, Any]:

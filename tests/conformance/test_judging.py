@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 from onnx import TensorProto, helper
 
-from tests.adapters.sandbox import models
 from tests.conformance.cases import Case, bundle_of
 from tests.conformance.comparison import MISTAKES, Sandboxed, judge
 from tests.conformance.expected import rule_of, surprises
 from tests.conformance.plain import Plain, run_all
+from tests.sandbox import models
 
 CASE = Case("test_it", b"", {}, ("Abs",), True, {}, 0, 0)
 MINUS_ZERO = bundle_of({"y": np.array([-0.0], np.float32)})

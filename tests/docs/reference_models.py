@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from p2pfleet.adapters.models.reading import MAX_WEIGHTS_BYTES
-from p2pfleet.jobs.convert.footprint import Footprint
-from p2pfleet.jobs.convert.precision import PRECISIONS, converted_bytes
-from tests.jobs.convert.families import FAMILIES, REFUSED, SIZES, TRACED, WITH_EXPERTS
+from p2pfleet.convert.footprint import Footprint
+from p2pfleet.convert.precision import PRECISIONS, converted_bytes
+from p2pfleet.models.reading import MAX_WEIGHTS_BYTES
+from tests.convert.families import FAMILIES, REFUSED, SIZES, TRACED, WITH_EXPERTS
 
 HEAD = """\
 # Tested models
@@ -32,8 +32,8 @@ with 16 GB allows about 8.
 | family | task | weights tried | model | float32 | int8 | int4 | notes |
 |---|---|---|---|---|---|---|---|
 """
-_MODELS, _TUNED = "jobs/convert/test_models.py", "jobs/convert/test_tuned_models.py"
-_SOUND, _REFUSALS = "sound/test_published.py", "jobs/convert/test_refusals.py"
+_MODELS, _TUNED = "convert/test_models.py", "convert/test_tuned_models.py"
+_SOUND, _REFUSALS = "sound/test_published.py", "convert/test_refusals.py"
 REAL = [
     ("SmolLM2", "generate", _MODELS, "SmolLM2-135M-Instruct", 135),
     ("GPT-2", "generate", _MODELS, "distilgpt2", 82),

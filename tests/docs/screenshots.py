@@ -23,9 +23,9 @@ from pathlib import Path
 from PIL import Image
 
 from p2pfleet.config.page import PageConfig
+from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.resources import resource_path
-from p2pfleet.testnet.cluster import LocalNetwork
 from p2pfleet.testnet.project import make_project, start_owner
 from p2pfleet.ui.fleet import Fleet
 from p2pfleet.ui.public import server as public
@@ -35,8 +35,8 @@ from tests.e2e.local import COMMAND, STARTER, document, wait_until
 from tests.e2e.node.test_replayed_day import MINUTE, T0, part
 from tests.e2e.tabs import gateway
 from tests.e2e.tabs.test_browsers import items
-from tests.jobs.tasks.tiny import WORDS, text_model
 from tests.sound.tiny import bursts, wav, whisper
+from tests.tasks.tiny import WORDS, text_model
 from tests.ui.browser import chromium
 
 PICTURE = Path(__file__).parents[2] / "docs" / "dashboard.png"

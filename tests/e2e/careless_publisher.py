@@ -21,11 +21,11 @@ from p2pfleet.core.model.ids import Digest, cid_of, sha256
 from p2pfleet.core.model.job import Exact, UnitInput, UnitTable
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.jobs.submit.model.job_model import Pin
-from p2pfleet.jobs.submit.prepare import PreparedJob, PublisherContext
-from p2pfleet.jobs.submit.submission import lease_ms, limits_of, stop_of
 from p2pfleet.node.app import RunningNode, SubmitRequest, open_node
 from p2pfleet.ports.bulk import Packs
+from p2pfleet.publisher.submit.model.job_model import Pin
+from p2pfleet.publisher.submit.prepare import PreparedJob, PublisherContext
+from p2pfleet.publisher.submit.submission import lease_ms, limits_of, stop_of
 
 
 async def prepare_unseen(

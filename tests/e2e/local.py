@@ -20,9 +20,9 @@ import psutil
 from onnx import TensorProto, helper, numpy_helper
 
 from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.local.cluster import LocalNetwork
+from p2pfleet.local.fork_server import PROGRAM, ForkedProcess, ForkServer
 from p2pfleet.node.signals import Interruptions
-from p2pfleet.testnet.cluster import LocalNetwork
-from p2pfleet.testnet.fork_server import PROGRAM, ForkedProcess, ForkServer
 
 COMMAND = list(PROGRAM)
 PATIENCE_S = 90.0

@@ -34,10 +34,10 @@ from p2pfleet.api import trio_client
 from p2pfleet.cli.main import cli
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
-from p2pfleet.jobs.results.verify import verify_results
-from p2pfleet.jobs.submit.fingerprint import Fingerprint
-from tests.adapters.sandbox import models
+from p2pfleet.evidence.verify import verify_results
+from p2pfleet.publisher.submit.fingerprint import Fingerprint
 from tests.e2e.local import real_priority, wait_until
+from tests.sandbox import models
 from tests.training.steps import LEAST_SQUARES, line, zeros
 
 pytestmark = pytest.mark.e2e

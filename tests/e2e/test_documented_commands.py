@@ -29,8 +29,8 @@ from tests.e2e.local import wait_until
 from tests.e2e.machine import Machine
 from tests.e2e.static_site import static_site
 from tests.generation.tiny_model import write_model
-from tests.jobs.tasks.tiny import picture_model, text_model
 from tests.sound.tiny import bursts, wav, whisper
+from tests.tasks.tiny import picture_model, text_model
 
 pytestmark = [pytest.mark.e2e, wants_hosts]
 

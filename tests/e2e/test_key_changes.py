@@ -15,8 +15,8 @@ from p2pfleet.config.network_file import load_network
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.wire.messages import SEQUENCE_MAX
-from p2pfleet.node.owner.records import folder_key
-from p2pfleet.node.project import sign_project
+from p2pfleet.node.project.description import sign_project
+from p2pfleet.node.project.owner.records import folder_key
 from tests.compat.released import command
 from tests.e2e import local
 from tests.e2e.local import NodeProcess, wait_until
@@ -110,7 +110,7 @@ def follow(key: str, owner: NodeProcess, *members: Any) -> None:
 
 
 def open_lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Lab]:
-    monkeypatch.setattr("p2pfleet.node.owner.description.DEFAULT_BITS", 4)
+    monkeypatch.setattr("p2pfleet.node.project.owner.description.DEFAULT_BITS", 4)
     with ExitStack() as stack:
         yield Lab(tmp_path, stack)
 

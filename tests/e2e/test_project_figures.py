@@ -15,16 +15,16 @@ from p2pfleet import Client
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkParameters
 from p2pfleet.core.rules.hosts import Host
-from p2pfleet.jobs.tasks.pictures import encoder as pictures
 from p2pfleet.node.data_dir import join_network
-from p2pfleet.node.owner.names import names_file
-from p2pfleet.node.owner.records import folder_key
-from p2pfleet.node.project import sign_project
+from p2pfleet.node.project.description import sign_project
+from p2pfleet.node.project.owner.names import names_file
+from p2pfleet.node.project.owner.records import folder_key
+from p2pfleet.tasks.pictures import encoder as pictures
 from tests.e2e import local
 from tests.e2e.local import own_jobs, wait_until
-from tests.jobs.tasks.tiny import WORDS, picture_model, text_model
 from tests.ports import free_port
 from tests.sound.tiny import bursts, wav, whisper
+from tests.tasks.tiny import WORDS, picture_model, text_model
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore::p2pfleet.JobWarning")]
 

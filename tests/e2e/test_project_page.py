@@ -16,10 +16,10 @@ import zxingcpp
 from PIL import Image
 from playwright.sync_api import expect
 
-from p2pfleet.node.owner.records import folder_key
-from p2pfleet.node.project import read_project
+from p2pfleet.local.cluster import LocalNetwork
+from p2pfleet.node.project.description import read_project
+from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.node.signals import Interruptions
-from p2pfleet.testnet.cluster import LocalNetwork
 from p2pfleet.testnet.project import make_project
 from tests import debian
 from tests.e2e import local

@@ -14,9 +14,9 @@ sys.path.append(str(Path(__file__).parents[2] / "testnet" / "jobs" / "embed"))
 
 from encoder import encoder
 
-from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
 from p2pfleet.core.model.job import Limits
-from tests.adapters.sandbox.models import arrays, bundle
+from p2pfleet.sandbox import SandboxConfig, open_sandbox
+from tests.sandbox.models import arrays, bundle
 
 WIDTH, HEADS, LAYERS, INNER, WORDS, PLACES = 8, 2, 2, 12, 30, 9
 Array = np.ndarray[Any, Any]

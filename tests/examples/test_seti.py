@@ -20,14 +20,14 @@ import numpy as np
 import pytest
 import trio
 
-from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
-from p2pfleet.adapters.sandbox.inside.model import open_session
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.job import Limits
-from p2pfleet.jobs.submit.conditioning import examine
+from p2pfleet.publisher.submit.conditioning import examine
 from p2pfleet.resources import resource_path
-from tests.adapters.sandbox.models import bundle
+from p2pfleet.sandbox import SandboxConfig, open_sandbox
+from p2pfleet.sandbox.inside.model import open_session
 from tests.masked_cpus.package import build
+from tests.sandbox.models import bundle
 
 sys.path.append(str(Path(__file__).parents[2] / "testnet" / "jobs"))
 sys.path.append(str(Path(__file__).parents[2] / "testnet" / "jobs" / "seti"))
@@ -173,7 +173,7 @@ def test_a_processor_without_avx_gives_the_same_bytes(tmp_path: Path) -> None:
     program = (
         "import hashlib, sys, numpy as np\n"
         "from pathlib import Path\n"
-        "from p2pfleet.adapters.sandbox.inside.model import open_session\n"
+        "from p2pfleet.sandbox.inside.model import open_session\n"
         "job = Path(sys.argv[1])\n"
         "session = open_session((job / 'seti.onnx').read_bytes())\n"
         "for file in sorted((job / 'sample').iterdir()):\n"

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from p2pfleet import fit_here
-from p2pfleet.jobs.submit.local_model import LocalModel
+from p2pfleet.models.local_model import LocalModel
 from tests.masked_cpus.package import build
 
 sys.path.append(str(Path(__file__).parents[2] / "testnet" / "jobs"))
@@ -80,7 +80,7 @@ def test_volunteers_with_other_processors_agree_about_gradients(tmp_path: Path) 
     program = (
         "import sys, numpy as np\n"
         "from pathlib import Path\n"
-        "from p2pfleet.jobs.submit.local_model import LocalModel\n"
+        "from p2pfleet.models.local_model import LocalModel\n"
         "step = LocalModel(Path(sys.argv[1]).read_bytes())\n"
         "for file in sys.argv[2:]:\n"
         "    np.savez(file + '.out', **step.run(dict(np.load(file))))\n"

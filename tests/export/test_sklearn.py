@@ -17,7 +17,7 @@ from sklearn.svm import SVC
 from sklearn.tree import DecisionTreeRegressor
 
 from p2pfleet import P2pfleetError, export
-from p2pfleet.jobs.submit.local_model import LocalModel
+from p2pfleet.models.local_model import LocalModel
 
 F32 = np.float32
 IMAGES, LABELS = load_digits(return_X_y=True)

@@ -14,7 +14,7 @@ from torch.nn import functional
 
 from p2pfleet import SGD, Client, P2pfleetError, export, fit_here
 from p2pfleet.export import training
-from p2pfleet.jobs.submit.local_model import LocalModel
+from p2pfleet.models.local_model import LocalModel
 
 
 class Reader(nn.Module):

@@ -32,7 +32,7 @@ def _move_records(guard):
 
 _PATCHES = {
     "p2pfleet.node.machine": _patch,
-    "p2pfleet.adapters.outputs.output_guard": _move_records,
+    "p2pfleet.tables.outputs.output_guard": _move_records,
 }
 
 

@@ -19,9 +19,9 @@ import numpy as np
 import psutil
 import trio
 
-from p2pfleet.adapters.sandbox import SandboxConfig, SandboxPool, open_sandbox
 from p2pfleet.core.model.job import Limits
 from p2pfleet.ports.sandbox import ExecutionFault, ModelSignature, TensorSpec
+from p2pfleet.sandbox import SandboxConfig, SandboxPool, open_sandbox
 from tests.conformance.cases import all_cases, bundle_of
 from tests.fuzz.mutants import Mutant, mutant
 

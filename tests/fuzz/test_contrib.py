@@ -9,12 +9,12 @@ import numpy as np
 import onnx
 import pytest
 
-from p2pfleet.adapters.sandbox.inside.admission import Refusal, admit
-from p2pfleet.adapters.sandbox.inside.admission.contrib import REVIEWED
-from p2pfleet.adapters.sandbox.inside.admission.onnx_graph import Reader
-from p2pfleet.adapters.sandbox.inside.admission.protobuf import Wire
-from p2pfleet.adapters.sandbox.inside.work import count, counted_graph, output_shapes
-from p2pfleet.jobs.submit.local_model import LocalModel
+from p2pfleet.models.local_model import LocalModel
+from p2pfleet.sandbox.inside.admission import Refusal, admit
+from p2pfleet.sandbox.inside.admission.contrib import REVIEWED
+from p2pfleet.sandbox.inside.admission.onnx_graph import Reader
+from p2pfleet.sandbox.inside.admission.protobuf import Wire
+from p2pfleet.sandbox.inside.work import count, counted_graph, output_shapes
 from tests.conformance.cases import Case, all_cases
 from tests.fuzz.contrib import contrib_cases, state_cases
 from tests.hostile.building import function, model, node

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import numpy as np
 
-from p2pfleet.jobs.submit.generation import packing
-from p2pfleet.jobs.tasks.masks import Masks
+from p2pfleet.models.generation import packing
+from p2pfleet.tasks.masks import Masks
 from tests.generation.tiny_model import END, tokenizer
 
 ENDS = (END, 300)

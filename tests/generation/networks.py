@@ -9,10 +9,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2pfleet.adapters.inputs.bundle_file import SUFFIX, BundleWriter
 from p2pfleet.core.wire.batches import decode_batch
 from p2pfleet.core.wire.generation import prompt_bundle
 from p2pfleet.runtime.crypto.private_jobs import UnitCipher
+from p2pfleet.tables.inputs.bundle_file import SUFFIX, BundleWriter
 from tests.e2e import small_network as small
 from tests.e2e.local import COMMAND
 from tests.generation import masked

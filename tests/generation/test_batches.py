@@ -17,16 +17,16 @@ from p2pfleet.core.wire.batches import encode_batch
 from p2pfleet.core.wire.generation import decode_drafts, draft_of, encode_drafts, prompt_bundle
 from p2pfleet.core.wire.tables import decode_table
 from p2pfleet.core.wire.tensors import decode_bundle
-from p2pfleet.jobs.submit.batching import Audience
-from p2pfleet.jobs.submit.generation.batching import prompts_per_batch
-from p2pfleet.jobs.submit.request import SubmitRequest
+from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.ports.sandbox import Execution
+from p2pfleet.publisher.submit.batching import Audience
+from p2pfleet.publisher.submit.generation.batching import prompts_per_batch
 from p2pfleet.runtime.crypto.private_jobs import encrypted_length
-from tests.adapters.sandbox.guarded import guarded
 from tests.runtime.conftest import packs  # noqa: F401
 from tests.runtime.executor.test_screening import AUDITED, CIPHER, answer, own_job, screen
 from tests.runtime.fake_sandbox import FakeChild
 from tests.runtime.workbench import JOB, bench, ref_to
+from tests.sandbox.guarded import guarded
 
 OPTIONS = RunOptions(3, 3, decoding=Decoding(3))
 PROMPTS = encode_batch([prompt_bundle([token]) for token in (10, 20, 30)])

@@ -3,9 +3,9 @@
 import pytest
 
 from p2pfleet.adapters.control.client import ControlClient
-from p2pfleet.jobs.convert import Converter, find_model
-from p2pfleet.jobs.convert.loss import PASSAGE
-from p2pfleet.jobs.tasks.generate import Generate
+from p2pfleet.convert import Converter, find_model
+from p2pfleet.convert.loss import PASSAGE
+from p2pfleet.tasks.generate import Generate
 from tests.bench.label_accuracy import loaded
 from tests.bench.real_sizes import MODELS, write_checkpoint
 from tests.e2e.local import finished

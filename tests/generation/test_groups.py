@@ -7,15 +7,15 @@ import onnx
 import pytest
 import trio
 
-from p2pfleet.adapters.sandbox.inside.generation.caches import PaddedCache, SharedCache
-from p2pfleet.adapters.sandbox.inside.generation.native import load
-from p2pfleet.adapters.sandbox.pool import open_sandbox
-from p2pfleet.adapters.sandbox.unconfined import open_unconfined
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import Limits, RunOptions, WeightBlob
 from p2pfleet.core.wire.generation import prompt_bundle, with_draft
-from p2pfleet.jobs.submit.generation.trial import SKETCH_TOLERANCE
+from p2pfleet.publisher.submit.generation.trial import SKETCH_TOLERANCE
 from p2pfleet.runtime.executor.comparison import verdict
+from p2pfleet.sandbox.inside.generation.caches import PaddedCache, SharedCache
+from p2pfleet.sandbox.inside.generation.native import load
+from p2pfleet.sandbox.pool import open_sandbox
+from p2pfleet.sandbox.unconfined import open_unconfined
 from tests.generation.test_loop import CONFIG, GREEDY, LIMITS, SAMPLED, Loop
 from tests.generation.tiny import LAYOUTS, VOCABULARY, Plain, decoder, prepared
 

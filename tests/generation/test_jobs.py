@@ -8,8 +8,8 @@ import itertools
 import numpy as np
 import pytest
 
-from p2pfleet.adapters.inputs import arrays_from_bundle
 from p2pfleet.core.model.decoding import Decoding
+from p2pfleet.tables.inputs import arrays_from_bundle
 from tests.e2e.local import document, finished, wait_until
 from tests.e2e.small_network import small_network
 from tests.generation import masked

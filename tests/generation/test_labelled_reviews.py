@@ -22,7 +22,7 @@ import outlines_core
 import pytest
 
 from p2pfleet import Client
-from p2pfleet.jobs.tasks.masks.schema import schema_regex
+from p2pfleet.tasks.masks.schema import schema_regex
 from tests.e2e.local import document, wait_until
 from tests.e2e.small_network import small_network
 from tests.generation.exports import FOLDER, MODEL, call, tools

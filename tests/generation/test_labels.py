@@ -7,23 +7,23 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from p2pfleet.adapters.sandbox.inside.generation import packer, whole_choices
-from p2pfleet.adapters.sandbox.inside.generation.masks import read_masks
-from p2pfleet.adapters.sandbox.inside.generation.tree_cache import Request, TreeCache
-from p2pfleet.adapters.sandbox.inside.generation.whole_choices import ChoiceScores
-from p2pfleet.adapters.sandbox.inside.units import ModelError
 from p2pfleet.core.wire.generation import prompt_bundle, with_draft
-from p2pfleet.jobs.submit.generation.trial import CHOICES_TOLERANCE
-from p2pfleet.jobs.tasks.masks import Masks
-from p2pfleet.jobs.tasks.masks.spellings import usual_spellings
+from p2pfleet.publisher.submit.generation.trial import CHOICES_TOLERANCE
 from p2pfleet.runtime.executor.comparison import verdict
+from p2pfleet.sandbox.inside.generation import packer, whole_choices
+from p2pfleet.sandbox.inside.generation.masks import read_masks
+from p2pfleet.sandbox.inside.generation.tree_cache import Request, TreeCache
+from p2pfleet.sandbox.inside.generation.whole_choices import ChoiceScores
+from p2pfleet.sandbox.inside.units import ModelError
+from p2pfleet.tasks.masks import Masks
+from p2pfleet.tasks.masks.spellings import usual_spellings
 from tests.generation import masked
 from tests.generation.masked import CHOICES, CHOSEN, ENDS, JSON, spelled, with_masks
 from tests.generation.test_groups import Grouped, steps  # noqa: F401
 from tests.generation.test_loop import Loop
 from tests.generation.test_masks import GREEDY, PROMPTS, SAMPLED, arrays, packed
 from tests.generation.tiny import LAYOUTS, Plain, decoder, prepared, tokens_of
-from tests.jobs.tasks.test_masks import trained
+from tests.tasks.test_masks import trained
 
 
 def model(layout="genai", prepare=prepared, **how):

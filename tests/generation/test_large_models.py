@@ -9,9 +9,6 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from p2pfleet.adapters.inputs import arrays_from_bundle
-from p2pfleet.adapters.inputs.bundle_file import SUFFIX, write_bundles
-from p2pfleet.adapters.sandbox.job import ChildJob
 from p2pfleet.cli.jobs import local_network
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.decoding import Decoding
@@ -22,15 +19,18 @@ from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.node.survey import JobNeeds
 from p2pfleet.core.wire.generation import prompt_bundle
-from p2pfleet.jobs.submit.estimate import figures
-from p2pfleet.jobs.submit.generation.timing import Pace, trial_tokens, usual_rows
-from p2pfleet.jobs.submit.limits import Usage, fitted, trial_cpu_ms
-from p2pfleet.jobs.submit.request import SubmitRequest
+from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.local import nodes
 from p2pfleet.node.signals import Interruptions
+from p2pfleet.publisher.submit.estimate import figures
+from p2pfleet.publisher.submit.generation.timing import Pace, trial_tokens, usual_rows
+from p2pfleet.publisher.submit.limits import Usage, fitted, trial_cpu_ms
+from p2pfleet.sandbox.job import ChildJob
 from p2pfleet.system import Memory
-from p2pfleet.testnet import local_nodes
+from p2pfleet.tables.inputs import arrays_from_bundle
+from p2pfleet.tables.inputs.bundle_file import SUFFIX, write_bundles
 from tests.generation.tiny import decoder
-from tests.jobs.submit.test_trial import publisher, running  # noqa: F401
+from tests.publisher.submit.test_trial import publisher, running  # noqa: F401
 
 MIB, HOUR_MS = 2**20, 3_600_000
 WEIGHTS = 2400 * MIB
@@ -143,11 +143,11 @@ def test_the_estimate_counts_shared_weights_once(draft, monkeypatch):
 @pytest.mark.parametrize(("quorum", "share_mb"), [(None, 16_384), (2, 8_192)])
 def test_local_volunteers_divide_the_memory(monkeypatch, tmp_path, quorum, share_mb):
     written = []
-    monkeypatch.setattr(local_nodes, "usable_memory", lambda: Memory(16_384 * MIB, 0))
-    monkeypatch.setattr(local_nodes, "usable_cores", lambda: 8)
+    monkeypatch.setattr(nodes, "usable_memory", lambda: Memory(16_384 * MIB, 0))
+    monkeypatch.setattr(nodes, "usable_cores", lambda: 8)
     monkeypatch.setattr(local_network, "_purpose", Mock())
     monkeypatch.setattr(local_network, "kept_folder", lambda *_: nullcontext(Mock(path=tmp_path)))
-    for module in local_network, local_nodes:
+    for module in local_network, nodes:
         monkeypatch.setattr(module, "write_file", lambda _, text: written.append(text))
     monkeypatch.setattr(local_network.LocalNetwork, "up", Mock())
     with local_network.local_run(Interruptions(), SubmitRequest(quorum=quorum)):

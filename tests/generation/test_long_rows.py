@@ -10,12 +10,12 @@ import pytest
 from msgspec.structs import replace
 
 from p2pfleet import Client
-from p2pfleet.adapters.inputs.bundle_file import SUFFIX, write_bundles
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import WeightBlob
 from p2pfleet.core.wire.generation import prompt_bundle, with_draft
-from p2pfleet.jobs.submit.generation import memory
-from p2pfleet.jobs.tasks import long_rows
+from p2pfleet.publisher.submit.generation import memory
+from p2pfleet.tables.inputs.bundle_file import SUFFIX, write_bundles
+from p2pfleet.tasks import long_rows
 from tests.e2e.local import p2pfleet
 from tests.e2e.small_network import small_network
 from tests.generation import tiny
@@ -25,7 +25,7 @@ from tests.generation.test_labels import calls, model  # noqa: F401
 from tests.generation.test_loop import Loop
 from tests.generation.tiny import Plain, decoder, prepared, tokens_of
 from tests.generation.tiny_model import expected, write_model
-from tests.jobs.submit.test_trial import publisher, running  # noqa: F401
+from tests.publisher.submit.test_trial import publisher, running  # noqa: F401
 
 LONG = np.random.default_rng(0).integers(0, 256, 900).tolist()
 

@@ -10,21 +10,21 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from p2pfleet.adapters.models import ModelSource
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.wire.generation import prompt_bundle, with_draft
-from p2pfleet.jobs.submit.fingerprint import SameJob
-from p2pfleet.jobs.submit.generation.decoder import store_decoder
-from p2pfleet.jobs.submit.generation.long_texts import repaired, usable_context
-from p2pfleet.jobs.submit.model import job_model
-from p2pfleet.jobs.tasks import prepare_task
-from p2pfleet.jobs.tasks.generate import Generate
-from p2pfleet.runtime.job_note import JobNote
+from p2pfleet.jobs.job_note import JobNote
+from p2pfleet.models import ModelSource
+from p2pfleet.models.generation.decoder import store_decoder
+from p2pfleet.models.generation.long_texts import repaired, usable_context
+from p2pfleet.publisher.submit.fingerprint import SameJob
+from p2pfleet.publisher.submit.model import job_model
+from p2pfleet.tasks import prepare_task
+from p2pfleet.tasks.generate import Generate
 from tests.generation.test_groups import Grouped, steps  # noqa: F401
 from tests.generation.test_loop import Loop
 from tests.generation.tiny import LAYOUTS, VOCABULARY, Plain, decoder, prompt_files, tokens_of
 from tests.generation.tiny_model import write_model
-from tests.jobs.submit.test_trial import publisher, running  # noqa: F401
+from tests.publisher.submit.test_trial import publisher, running  # noqa: F401
 
 SHORT_TOKENS, ANSWER = 300, Decoding(8)
 FACTORS = [1, 1, 1, 1, 1.1, 1.2, 1.3, 1.4], [1, 1.5, 2, 3, 5, 8, 12, 16]
@@ -203,7 +203,7 @@ def test_a_large_model_has_few_logits_and_a_releases_job_with_it_is_resumed(publ
     request, submitter = request_for(publisher, 20), publisher.submitter
     request = replace(request, model=publisher.request(decoder("genai")).model)
     small = publisher.run(submitter.draft, request)
-    monkeypatch.setattr("p2pfleet.jobs.submit.generation.decoder.FEW_LOGITS_BYTES", -1)
+    monkeypatch.setattr("p2pfleet.models.generation.decoder.FEW_LOGITS_BYTES", -1)
     large = publisher.run(submitter.draft, request)
     assert set(large.table.needs) - set(small.table.needs) == {"few_logits"}
     known = JobNote(fingerprint=small.fingerprint, request={"name": request.name})

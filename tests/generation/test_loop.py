@@ -8,13 +8,6 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from p2pfleet.adapters.inputs import arrays_from_bundle
-from p2pfleet.adapters.sandbox.config import SandboxConfig
-from p2pfleet.adapters.sandbox.inside.generation.loop import CHUNK_TOKENS
-from p2pfleet.adapters.sandbox.inside.generation.native import load
-from p2pfleet.adapters.sandbox.inside.units import ModelError
-from p2pfleet.adapters.sandbox.pool import open_sandbox
-from p2pfleet.adapters.sandbox.unconfined import open_unconfined
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import Limits, RunOptions
 from p2pfleet.core.wire.generation import (
@@ -23,9 +16,16 @@ from p2pfleet.core.wire.generation import (
     prompt_bundle,
     with_draft,
 )
-from p2pfleet.jobs.submit.generation.trial import SKETCH_TOLERANCE
 from p2pfleet.ports.sandbox import ExecutionFault
+from p2pfleet.publisher.submit.generation.trial import SKETCH_TOLERANCE
 from p2pfleet.runtime.executor.comparison import verdict
+from p2pfleet.sandbox.config import SandboxConfig
+from p2pfleet.sandbox.inside.generation.loop import CHUNK_TOKENS
+from p2pfleet.sandbox.inside.generation.native import load
+from p2pfleet.sandbox.inside.units import ModelError
+from p2pfleet.sandbox.pool import open_sandbox
+from p2pfleet.sandbox.unconfined import open_unconfined
+from p2pfleet.tables.inputs import arrays_from_bundle
 from tests.generation.tiny import LAYOUTS, VOCABULARY, Plain, decoder, tokens_of
 
 LIMITS = Limits(2**28, 60_000, 2**20)

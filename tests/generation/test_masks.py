@@ -10,24 +10,24 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from p2pfleet.adapters.inputs import arrays_from_bundle
-from p2pfleet.adapters.sandbox.inside.generation.choices import ChoiceTree
-from p2pfleet.adapters.sandbox.inside.generation.mask_format import MASKS_BYTES_MAX, MASKS_MAX
-from p2pfleet.adapters.sandbox.inside.units import ModelError
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.wire.generation import UnitDecoding, prompt_bundle
-from p2pfleet.jobs.submit.generation.decoder import FEW_LOGITS_ENTRY
-from p2pfleet.jobs.submit.generation.trial import CHOICES_TOLERANCE
+from p2pfleet.models.generation.decoder import FEW_LOGITS_ENTRY
+from p2pfleet.publisher.submit.generation.trial import CHOICES_TOLERANCE
 from p2pfleet.runtime.executor.comparison import verdict
 from p2pfleet.runtime.executor.signature import check_answer
+from p2pfleet.sandbox.inside.generation.choices import ChoiceTree
+from p2pfleet.sandbox.inside.generation.mask_format import MASKS_BYTES_MAX, MASKS_MAX
+from p2pfleet.sandbox.inside.units import ModelError
+from p2pfleet.tables.inputs import arrays_from_bundle
 from tests.generation import masked
 from tests.generation.masked import CHOICES, CHOSEN, ENDS, JSON, REASONED, spelled, with_masks
 from tests.generation.test_groups import Grouped
 from tests.generation.test_loop import Loop
 from tests.generation.tiny import LAYOUTS, Plain, decoder, prepared, prompt_files, tokens_of
 from tests.generation.tiny_model import END, tokenizer
-from tests.jobs.submit.test_trial import publisher, running  # noqa: F401
+from tests.publisher.submit.test_trial import publisher, running  # noqa: F401
 
 GREEDY = Decoding(40, ENDS)
 SAMPLED = replace(GREEDY, temperature_ppm=10**6, top_p_ppm=950_000, seed=3)

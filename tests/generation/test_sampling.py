@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from p2pfleet.adapters.sandbox.inside.generation.sampling import Sampling, _splitmix, sketch
+from p2pfleet.sandbox.inside.generation.sampling import Sampling, _splitmix, sketch
 
 GAP = 2e-3
 SAMPLINGS = [(0, 1), (1, 1), (0.7, 0.9), (1, 0.5), (1.5, 0.05), (1e-6, 0.3)]

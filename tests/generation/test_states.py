@@ -5,12 +5,12 @@ import onnx
 import pytest
 from msgspec.structs import replace
 
-from p2pfleet.adapters.sandbox.inside.generation import packer
-from p2pfleet.adapters.sandbox.inside.generation.state_tree import StateTree
-from p2pfleet.adapters.sandbox.inside.generation.tree_cache import Request
-from p2pfleet.adapters.sandbox.inside.units import ModelError
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.wire.generation import prompt_bundle, with_draft
+from p2pfleet.sandbox.inside.generation import packer
+from p2pfleet.sandbox.inside.generation.state_tree import StateTree
+from p2pfleet.sandbox.inside.generation.tree_cache import Request
+from p2pfleet.sandbox.inside.units import ModelError
 from tests.generation import masked
 from tests.generation.masked import CHOSEN, JSON
 from tests.generation.test_groups import Grouped, steps  # noqa: F401

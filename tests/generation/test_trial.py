@@ -9,9 +9,6 @@ import onnx
 import pytest
 from msgspec.structs import replace
 
-from p2pfleet.adapters.inputs.bundle_file import SUFFIX, write_bundles
-from p2pfleet.adapters.models import reading
-from p2pfleet.adapters.sandbox.config import ENGINE_SINCE
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import Exact
@@ -19,12 +16,15 @@ from p2pfleet.core.model.needs import accepted_needs
 from p2pfleet.core.rules.admission import table_fault
 from p2pfleet.core.rules.consent import unaccepted
 from p2pfleet.core.wire.generation import UnitDecoding, prompt_bundle
-from p2pfleet.jobs.submit.generation.trial import SKETCH_TOLERANCE
-from p2pfleet.jobs.submit.limits import Usage, fitted
-from p2pfleet.jobs.submit.request import SubmitRequest
-from tests.adapters.sandbox import models
+from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.models import reading
+from p2pfleet.publisher.submit.generation.trial import SKETCH_TOLERANCE
+from p2pfleet.publisher.submit.limits import Usage, fitted
+from p2pfleet.sandbox.config import ENGINE_SINCE
+from p2pfleet.tables.inputs.bundle_file import SUFFIX, write_bundles
 from tests.generation.tiny import VOCABULARY, decoder, prompt_files
-from tests.jobs.submit.test_trial import publisher, running  # noqa: F401
+from tests.publisher.submit.test_trial import publisher, running  # noqa: F401
+from tests.sandbox import models
 
 DECODING = Decoding(40, (2,), 700_000, 900_000, 5)
 PROMPTS = [[5, 6, 7], list(range(10, 40)), [9] * 12]
@@ -105,7 +105,7 @@ def test_other_jobs_regenerate_within_the_publishers_class(
 ):  # fmt: skip
     if hidden:
         monkeypatch.setattr(
-            "p2pfleet.jobs.submit.model.job_model.is_quantised", lambda model: False
+            "p2pfleet.publisher.submit.model.job_model.is_quantised", lambda model: False
         )
     found, own = (
         draft(decoder(dynamic=dynamic), **terms),

@@ -14,9 +14,9 @@ import numpy as np
 import onnxruntime as ort
 from onnx import TensorProto, helper, numpy_helper
 
-from p2pfleet.adapters.sandbox.inside.model import session_options
 from p2pfleet.core.wire.generation import draft_of
-from p2pfleet.jobs.submit.generation.decoder import store_decoder
+from p2pfleet.models.generation.decoder import store_decoder
+from p2pfleet.sandbox.inside.model import session_options
 
 VOCABULARY, LAYERS, HEADS, HEAD, POSITIONS = 320, 2, 2, 16, 1024
 WIDTH = HEADS * HEAD

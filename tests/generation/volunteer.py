@@ -19,16 +19,16 @@ import onnx
 import trio
 from msgspec.structs import replace
 
-from p2pfleet.adapters.inputs import arrays_from_bundle
-from p2pfleet.adapters.sandbox.inside.generation.mask_format import MASKS_KEY
-from p2pfleet.adapters.sandbox.inside.generation.sampling import sketch
 from p2pfleet.cli.main import main
 from p2pfleet.core.wire.generation import draft_of, with_draft
 from p2pfleet.core.wire.tensors import Tensor, decode_bundle, encode_bundle
-from p2pfleet.jobs.submit.generation.decoder import store_decoder
+from p2pfleet.models.generation.decoder import store_decoder
 from p2pfleet.node import machine
 from p2pfleet.ports.sandbox import Execution, ExecutionFault
 from p2pfleet.runtime.executor.pipeline.calls import NativeCalls
+from p2pfleet.sandbox.inside.generation.mask_format import MASKS_KEY
+from p2pfleet.sandbox.inside.generation.sampling import sketch
+from p2pfleet.tables.inputs import arrays_from_bundle
 from tests.generation.masked import CHOICES, CHOSEN, ENDS, SCHEMA, spelled, with_masks
 from tests.generation.tiny import Plain, decoder
 

@@ -6,12 +6,12 @@ from math import prod
 import numpy as np
 import onnx
 
-from p2pfleet.adapters.inputs import arrays_from_bundle
-from p2pfleet.adapters.sandbox.inside.generation.remote import load_remote
-from p2pfleet.adapters.sandbox.inside.generation.remote_graph import TABLE_ROWS
-from p2pfleet.adapters.sandbox.inside.model import open_session
-from p2pfleet.adapters.sandbox.inside.units import Result, Spec
 from p2pfleet.core.model.job import Limits, RunOptions
+from p2pfleet.sandbox.inside.generation.remote import load_remote
+from p2pfleet.sandbox.inside.generation.remote_graph import TABLE_ROWS
+from p2pfleet.sandbox.inside.model import open_session
+from p2pfleet.sandbox.inside.units import Result, Spec
+from p2pfleet.tables.inputs import arrays_from_bundle
 from tests.generation.test_groups import CONFIG, Grouped
 from tests.generation.tiny import POSITIONS
 

@@ -14,7 +14,7 @@ import onnx
 import psutil
 
 from p2pfleet.adapters.browser.site import SCRIPT
-from p2pfleet.jobs.convert import quantiser
+from p2pfleet.convert import quantiser
 from p2pfleet.node.tabs.gpu_probe import SOFTWARE_VARIABLE
 from tests.adapters.browser.real_tab import CACHE, needs_tabs
 from tests.e2e import small_network as small

@@ -10,25 +10,25 @@ import pytest
 from msgspec.structs import replace
 
 from p2pfleet.adapters.browser import admission
-from p2pfleet.adapters.models import reading
-from p2pfleet.adapters.sandbox import open_executors
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import cid_of
 from p2pfleet.core.model.job import Limits, RunOptions
 from p2pfleet.core.wire.generation import draft_of, prompt_bundle, with_draft
-from p2pfleet.jobs.submit.generation.decoder import store_decoder
-from p2pfleet.jobs.submit.generation.memory import with_one_cache
+from p2pfleet.models import reading
+from p2pfleet.models.generation.decoder import store_decoder
 from p2pfleet.ports.tabs import Unsuited
+from p2pfleet.publisher.submit.generation.memory import with_one_cache
+from p2pfleet.sandbox import open_executors
 from tests.adapters.browser.gateway import StoredBytes, fault_of, gateway, loaded, work_of
 from tests.adapters.browser.real_tab import ENGINE, threaded_browser
-from tests.adapters.sandbox import models
-from tests.adapters.sandbox.guarded import guarded
 from tests.generation import masked, tiny
 from tests.generation.test_groups import PROMPTS, Grouped
 from tests.generation.test_labels import same
 from tests.generation.test_long_texts import PHI, TEXT, phi, write
 from tests.generation.test_loop import CONFIG
 from tests.gpu.support import FAULTY_ATTENTION, VERBOSE, int4
+from tests.sandbox import models
+from tests.sandbox.guarded import guarded
 from tests.weights.models import chain, chained
 
 LIMITS = Limits(2**29, 200_000, 2**20)
@@ -133,7 +133,7 @@ ATTENTION = {"local_window_size": 42, "rotary_interleaved": 1, "smooth_softmax":
 async def test_other_decoders_give_the_native_answers(store, tmp_path, kind, monkeypatch):
     inputs = PLAIN
     if kind == "large":
-        monkeypatch.setattr("p2pfleet.jobs.submit.generation.decoder.FEW_LOGITS_BYTES", -1)
+        monkeypatch.setattr("p2pfleet.models.generation.decoder.FEW_LOGITS_BYTES", -1)
         kind = "optimum"
     if kind.startswith("longrope"):
         path = write(tmp_path, phi(kind.partition("-")[2]), config=PHI)

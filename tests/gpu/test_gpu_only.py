@@ -8,14 +8,14 @@ from msgspec.structs import replace
 
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.job import RunOptions
-from p2pfleet.jobs.tasks import prepare_task
-from p2pfleet.jobs.tasks.transcribe import Transcribe
 from p2pfleet.runtime.executor.comparison import verdict
+from p2pfleet.tasks import prepare_task
+from p2pfleet.tasks.transcribe import Transcribe
 from tests.adapters.browser.gateway import loaded
 from tests.adapters.browser.scripted_tab import onnx_compute
-from tests.adapters.sandbox import models
-from tests.adapters.sandbox.guarded import guarded
 from tests.gpu.test_decoder import rig
+from tests.sandbox import models
+from tests.sandbox.guarded import guarded
 from tests.sound import tiny
 from tests.weights.models import chain, chained
 

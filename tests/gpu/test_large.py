@@ -15,9 +15,9 @@ import psutil
 import pytest
 from onnx import helper, numpy_helper
 
-from p2pfleet.adapters.inputs import arrays_from_bundle
 from p2pfleet.config.machine_share import share_of
 from p2pfleet.core.model.decoding import Decoding
+from p2pfleet.tables.inputs import arrays_from_bundle
 from tests.e2e.local import document, finished, p2pfleet
 from tests.e2e.small_network import small_network
 from tests.generation import tiny

@@ -3,16 +3,15 @@
 import numpy as np
 import pytest
 
-from p2pfleet.adapters.models.editor import GraphEditor
-from p2pfleet.adapters.sandbox.inside.generation import packer, remote_engine
-from p2pfleet.adapters.sandbox.inside.generation.names import BIAS
-from p2pfleet.adapters.sandbox.inside.generation.remote_graph import TABLE_ROWS
-from p2pfleet.adapters.sandbox.inside.generation.tree_cache import Request, TreeCache
-from p2pfleet.adapters.sandbox.inside.units import ModelError
 from p2pfleet.core.wire.generation import prompt_bundle
+from p2pfleet.models.editor import GraphEditor
 from p2pfleet.node.tabs import gpu_probe
+from p2pfleet.sandbox.inside.generation import packer, remote_engine
+from p2pfleet.sandbox.inside.generation.names import BIAS
+from p2pfleet.sandbox.inside.generation.remote_graph import TABLE_ROWS
+from p2pfleet.sandbox.inside.generation.tree_cache import Request, TreeCache
+from p2pfleet.sandbox.inside.units import ModelError
 from tests.adapters.browser.gateway import fault_of, until_ready
-from tests.adapters.sandbox.guarded import guarded
 from tests.generation import masked, tiny
 from tests.generation.masked import CHOSEN, JSON
 from tests.generation.test_groups import Grouped
@@ -23,6 +22,7 @@ from tests.generation.test_masks import GREEDY
 from tests.gpu import attention
 from tests.gpu.fake_tab import FakeTab
 from tests.gpu.test_decoder import rig, together
+from tests.sandbox.guarded import guarded
 
 LABELS = [prompt_bundle([5, 6, 7, *range(n, n + 17)], mask=CHOSEN) for n in range(32)]
 MIXED = [

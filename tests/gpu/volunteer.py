@@ -14,16 +14,16 @@ from msgspec.structs import replace
 
 from p2pfleet import system
 from p2pfleet.adapters.browser import site
-from p2pfleet.adapters.inputs import arrays_from_bundle
-from p2pfleet.adapters.sandbox import selector
-from p2pfleet.adapters.sandbox.faulty import FaultySandbox
-from p2pfleet.adapters.sandbox.job import ChildJob
-from p2pfleet.adapters.sandbox.unconfined import UNCONFINED, UnconfinedSandbox
 from p2pfleet.cli.main import main
 from p2pfleet.config import node_file
 from p2pfleet.core.wire.generation import draft_of
 from p2pfleet.node import machine
 from p2pfleet.node.tabs import gpu_probe, own_browser
+from p2pfleet.sandbox import selector
+from p2pfleet.sandbox.faulty import FaultySandbox
+from p2pfleet.sandbox.job import ChildJob
+from p2pfleet.sandbox.unconfined import UNCONFINED, UnconfinedSandbox
+from p2pfleet.tables.inputs import arrays_from_bundle
 
 GPU_HAS_ANSWERED = trio.Event()
 VERDICTS = []

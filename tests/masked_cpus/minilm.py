@@ -23,9 +23,9 @@ from numpy.linalg import norm
 
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.runtime.executor.comparison import verdict
-from tests.adapters.sandbox.models import bundle
 from tests.masked_cpus.levels import LEVELS
 from tests.masked_cpus.package import build
+from tests.sandbox.models import bundle
 
 CHECKOUT = Path(__file__).parents[2]
 sys.path += [str(CHECKOUT / "testnet" / "jobs"), str(CHECKOUT / "testnet" / "jobs" / "embed")]
@@ -69,8 +69,8 @@ _RUN = """
 import sys
 import numpy as np
 import p2pfleet
-from p2pfleet.adapters.sandbox.inside.model import open_session
-from p2pfleet.adapters.sandbox.inside.numeric import numeric_class
+from p2pfleet.sandbox.inside.model import open_session
+from p2pfleet.sandbox.inside.numeric import numeric_class
 model, target, *units = sys.argv[1:]
 session = open_session(open(model, "rb").read())
 np.savez(target, *(session.run(None, dict(np.load(unit)))[0] for unit in units))

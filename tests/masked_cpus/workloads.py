@@ -24,9 +24,9 @@ assert p2pfleet.__version__
 
 import numpy as np  # noqa: E402
 
-from p2pfleet.adapters.sandbox.inside.onnx_writer import Array, Node, node, write_model  # noqa: E402
-from p2pfleet.adapters.sandbox.inside.probe_values import bytes_of, floats  # noqa: E402
 from p2pfleet.core.wire.tensors import Tensor, encode_bundle  # noqa: E402
+from p2pfleet.sandbox.inside.onnx_writer import Array, Node, node, write_model  # noqa: E402
+from p2pfleet.sandbox.inside.probe_values import bytes_of, floats  # noqa: E402
 
 RECORDED = Path(__file__).parent / "recorded"
 CHECKOUT = Path(__file__).parents[2]
@@ -112,7 +112,7 @@ def workloads() -> Iterator[Workload]:
 
 def run() -> dict[str, bytes]:
     """The bundle of each workload, computed by whichever onnxruntime this process finds."""
-    from p2pfleet.adapters.sandbox.inside.model import open_session
+    from p2pfleet.sandbox.inside.model import open_session
 
     answers = {}
     for one in workloads():
@@ -134,7 +134,7 @@ def _bundle(names: list[str], values: list[Array]) -> bytes:
 
 def probe_suite() -> dict[str, bytes]:
     """A bundle of each output of the suite that the numeric class is made of."""
-    from p2pfleet.adapters.sandbox.inside.numeric import probe_results
+    from p2pfleet.sandbox.inside.numeric import probe_results
 
     return {name: _bundle(["y"], [value]) for name, value in probe_results()}
 
@@ -143,7 +143,7 @@ def save(level: str, target: Path, suite: bool = False) -> None:
     """Run everything and write the recording of ``level``, with the probe suite on demand."""
     import onnxruntime
 
-    from p2pfleet.adapters.sandbox.inside.numeric import numeric_class
+    from p2pfleet.sandbox.inside.numeric import numeric_class
 
     provenance = {
         "level": level,

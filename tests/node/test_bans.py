@@ -12,8 +12,8 @@ from trio.testing import wait_all_tasks_blocked
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.node.ban_service import BanService
-from p2pfleet.node.owner.bans import parse_block
-from p2pfleet.node.owner.names import Names
+from p2pfleet.node.project.owner.bans import parse_block
+from p2pfleet.node.project.owner.names import Names
 from p2pfleet.node.tabs.ban_gate import BanGate
 from p2pfleet.ports.tabs import TabRefused
 from tests.adapters.network.harness import trio_test

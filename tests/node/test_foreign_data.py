@@ -14,8 +14,8 @@ from p2pfleet.core.effects import CloseJob, DeleteJob, ForgetJob, SaveUnits, Uni
 from p2pfleet.core.model.ids import cid_of, sha256
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.node.disk_use import open_packs
-from p2pfleet.node.figures.page import PublicFigures
 from p2pfleet.node.job_cleanup import FinishedJobs, ForeignData, delete_foreign_data
+from p2pfleet.node.project.figures.page import PublicFigures
 from p2pfleet.runtime.crypto.signing import stored_manifest
 from tests.node.test_job_cleanup import MODEL, TABLE, Publisher
 

@@ -19,8 +19,6 @@ from msgspec.structs import replace
 
 from p2pfleet import system
 from p2pfleet.adapters.browser import engine, find_chromium
-from p2pfleet.adapters.sandbox import selector
-from p2pfleet.adapters.sandbox.unconfined import UNCONFINED, UnconfinedSandbox
 from p2pfleet.cli.main import cli
 from p2pfleet.cli.node import agreement
 from p2pfleet.config import node_file
@@ -34,11 +32,12 @@ from p2pfleet.node.app import open_node
 from p2pfleet.node.tabs import devices, own_browser
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.views import idle_reason
+from p2pfleet.sandbox import selector
+from p2pfleet.sandbox.unconfined import UNCONFINED, UnconfinedSandbox
 from tests.adapters.browser.real_tab import CACHE, ENGINE
-from tests.adapters.sandbox import models
-from tests.adapters.sandbox.guarded import ended, guarded, until
-
-from .test_devices import completes, config, paired, submit
+from tests.node.tabs.test_devices import completes, config, paired, submit
+from tests.sandbox import models
+from tests.sandbox.guarded import ended, guarded, until
 
 DIGITS = Path(__file__).parents[2] / "testnet" / "jobs" / "digits" / "digits.onnx"
 LIMITS = Limits(2**29, 10_000, 2**20)

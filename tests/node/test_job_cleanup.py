@@ -21,8 +21,8 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import JobId, cid_of
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.core.wire.messages import job_id
-from p2pfleet.jobs.submit.rows.staging import StagedRows
 from p2pfleet.node.job_cleanup import FinishedJobs
+from p2pfleet.publisher.submit.rows.staging import StagedRows
 from tests.spec.folders import SIGNERS, Folder
 
 MODEL, TABLE = b"m" * 400, b"t" * 10

@@ -16,14 +16,14 @@ import p2pfleet
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.notes import Note
 from p2pfleet.node.ban_service import BanService
-from p2pfleet.node.figures.service import FiguresService
 from p2pfleet.node.job_service import JobService
+from p2pfleet.node.project.figures.service import FiguresService
+from p2pfleet.node.project.web.host_watch import HostWatch
 from p2pfleet.node.service import NodeService
-from p2pfleet.node.web.host_watch import HostWatch
 from p2pfleet.ports.control import ControlMethod
-from p2pfleet.runtime.replies.energy import ENERGY
-from p2pfleet.runtime.replies.node import STATUS, WORK
-from p2pfleet.runtime.replies.peers import PEERS
+from p2pfleet.ports.replies.energy import ENERGY
+from p2pfleet.ports.replies.node import STATUS, WORK
+from p2pfleet.ports.replies.peers import PEERS
 from tests.cli.fake_node import FakeNode
 from tests.compat.conftest import RELEASES
 from tests.compat.released import DATA

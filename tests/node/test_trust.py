@@ -14,12 +14,12 @@ from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node import abilities
 from p2pfleet.node.app import open_node
 from p2pfleet.node.data_dir import join_network
-from p2pfleet.node.project import put_project
-from p2pfleet.node.project.trust_file import read_trust, write_trust
-from tests.adapters.sandbox.guarded import guarded, until
+from p2pfleet.node.project.description import put_project
+from p2pfleet.node.project.description.trust_file import read_trust, write_trust
 from tests.core.samples import BOB
+from tests.node.tabs.test_devices import NETWORK, completes, config, submit
+from tests.sandbox.guarded import guarded, until
 
-from .test_devices import NETWORK, completes, config, submit
 from .test_in_browser import leave_linux  # noqa: F401
 from .trusting import Owner
 

@@ -9,7 +9,7 @@ from p2pfleet.adapters.store import load_or_create_identity
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node.data_dir import join_network, make_folder
-from p2pfleet.node.project import Project, sign_project
+from p2pfleet.node.project.description import Project, sign_project
 from p2pfleet.runtime.crypto.signing import Signer
 
 

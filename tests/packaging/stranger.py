@@ -19,7 +19,7 @@ from tests.ui.test_public_program import commands
 PATIENCE_S = 1800
 # The default puzzle takes a random time of up to a minute for each key.
 EASY = (
-    "import p2pfleet.node.owner.description as d, p2pfleet.cli.main as m; "
+    "import p2pfleet.node.project.owner.description as d, p2pfleet.cli.main as m; "
     "d.DEFAULT_BITS = 8; m.main()"
 )
 

@@ -76,7 +76,7 @@ def test_transformers_4_and_p2pfleet_work_in_one_program(tmp_path: Path) -> None
     assert cat @ kitten > 0.5 > cat @ rates
 
     roots = "test_each_client_uses_those_roots_and_explains_a_refusal[ask_hub]"
-    suites = "tests/adapters/models/test_resolving.py", f"tests/system/test_tls.py::{roots}"
+    suites = "tests/models/test_resolving.py", f"tests/system/test_tls.py::{roots}"
     assert " passed" in run(python, "-m", "pytest", "--basetemp", tmp_path / "tests", *suites)
 
 

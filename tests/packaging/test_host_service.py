@@ -37,7 +37,8 @@ echo '{{"pebble": {{"listenAddress": "127.0.0.1:14000", "certificate": "pem", "p
     "httpPort": 80, "tlsPort": 443}}}}' >pebble.json
 PEBBLE_VA_NOSLEEP=1 pebble -config pebble.json >pebble.log &
 echo About >about.md
-/opt/venv/bin/python -P -c 'from p2pfleet.node.owner import description as d; d.DEFAULT_BITS = 8
+/opt/venv/bin/python -P -c 'from p2pfleet.node.project.owner import description as d
+d.DEFAULT_BITS = 8
 from p2pfleet.cli.main import main; main()' project new Voices --about about.md --contact a@b.org \\
     --server {name} --data-dir /root/laptop >printed
 host() {{

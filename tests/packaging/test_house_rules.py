@@ -42,6 +42,9 @@ def _complaints(folder: Path, *command: str) -> str:
 # stand inside a function: a lazy import is an import.
 PLANTED = {
     "runtime/planted.py": ("import p2pfleet.adapters.store", "Package layers"),
+    "publisher/planted.py": ("import p2pfleet.client", "Package layers"),
+    "node/assembly/planted.py": ("import p2pfleet.client", "Package layers"),
+    "tables/planted.py": ("import p2pfleet.config", "Models, tables and the sandbox"),
     "ports_planted.py": ("", "Package layers"),
     "core/wire/planted.py": ("import p2pfleet.core.state", "Core layers"),
     "core/rules/planted.py": ("import p2pfleet.core.rules.planted_too", "Rules stand alone"),
@@ -58,8 +61,8 @@ PLANTED = {
     "node/planted_too.py": ("import p2pfleet.node.planted", None),
     "core/model/planted.py": ("def f() -> None:\n    import time", "The core is pure"),
     "core/state/voting/planted.py": ("import random", "The core is pure"),
-    "adapters/sandbox/planted.py": ("import nacl.signing", "The sandbox knows neither"),
-    "adapters/sandbox/inside/planted.py": ("import p2pfleet.core.model", "What runs inside"),
+    "sandbox/planted.py": ("import nacl.signing", "The sandbox knows neither"),
+    "sandbox/inside/planted.py": ("import p2pfleet.core.model", "What runs inside"),
 }
 
 

@@ -76,6 +76,6 @@ def test_a_hub_model_gives_the_same_vectors_as_with_the_pinned_versions(
 
 def test_settings_pictures_and_commands_pass_their_own_tests(oldest: Path, tmp_path: Path) -> None:
     """They use recent features of msgspec, Pillow and click, which embedding texts does not."""
-    suites = "tests/config", "tests/jobs/tasks/test_deep_pictures.py", "tests/cli/test_commands.py"
+    suites = "tests/config", "tests/tasks/test_deep_pictures.py", "tests/cli/test_commands.py"
     options = "-m", "not long", "-W", "ignore", "--basetemp", tmp_path
     assert " passed" in run(oldest / "python", "-m", "pytest", *options, *suites)

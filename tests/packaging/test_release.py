@@ -23,9 +23,9 @@ import httpx
 import pytest
 
 import p2pfleet
-from tests.adapters.sandbox.test_grades import REPORTING
 from tests.compat.conftest import old  # noqa: F401
 from tests.packaging import newest_python, wheels
+from tests.sandbox.test_grades import REPORTING
 
 pytestmark = pytest.mark.packaging
 

@@ -16,8 +16,8 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 import p2pfleet
+from p2pfleet.convert.environment import PEFT_REQUIREMENTS, REQUIREMENTS
 from p2pfleet.extras import PACKAGES
-from p2pfleet.jobs.convert.environment import PEFT_REQUIREMENTS, REQUIREMENTS
 
 CHECKOUT = Path(__file__).parents[2]
 PYPROJECT: dict[str, Any] = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())
@@ -164,7 +164,7 @@ def test_every_imported_package_is_declared() -> None:
     declared = {canonicalize_name(Requirement(one).name) for one in wanted}
     imported = set()
     # These run in the converter's environment.
-    converting = CHECKOUT.glob("p2pfleet/jobs/convert/**/*.py")
+    converting = CHECKOUT.glob("p2pfleet/convert/**/*.py")
     mark = re.compile("(?m)^import (torch|transformers)$")
     exporters = {path for path in converting if mark.search(path.read_text())}
     for path in set((CHECKOUT / "p2pfleet").rglob("*.py")) - exporters:

@@ -18,7 +18,7 @@ from p2pfleet.config.network_file import save_network
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.testnet.netns import obstacle
 from tests.adapters.browser.real_tab import ENGINE, needs_tabs
-from tests.node.test_devices import loaded
+from tests.node.tabs.test_devices import loaded
 
 CHECKOUT = Path(__file__).parents[2]
 BOOT = Path(__file__).with_name("boot_service.sh")

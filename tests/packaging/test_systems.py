@@ -12,7 +12,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 # The native sandbox and the emulated network. No other system runs their code.
 LINUX_ONLY = re.compile(
-    r"p2pfleet/(testnet/(netns/|fork_server)|cli/node/systemd_unit|adapters/sandbox/"
+    r"p2pfleet/(testnet/netns/|local/fork_server|cli/node/systemd_unit|sandbox/"
     r"(arena|fork_server|forked_child|images|inside/"
     r"(child|escapes|kernel|lockdown|merging|namespaces|self_test|server)))"
 )

@@ -30,7 +30,7 @@ from p2pfleet.installation.build import build_id, build_of, change_between
 from p2pfleet.installation.files import locked
 from p2pfleet.installation.layout import Installation
 from p2pfleet.installation.tools import Failure
-from p2pfleet.node.project.source import parse_source
+from p2pfleet.node.project.description.source import parse_source
 from p2pfleet.ui.public.command import install_command
 from tests.cli.fake_node import serving
 from tests.ui.test_public_program import git, hosted
@@ -275,7 +275,7 @@ def test_the_installer_neither_downgrades_nor_follows_a_second_page_unasked(
 
 
 def new_project(tmp_path, monkeypatch, *more):
-    monkeypatch.setattr("p2pfleet.node.owner.description.DEFAULT_BITS", 0)
+    monkeypatch.setattr("p2pfleet.node.project.owner.description.DEFAULT_BITS", 0)
     (tmp_path / "about.md").write_text("We count birds.")
     texts = ("--about", "about.md", "--contact", "a@example.org")
     fleet("project", "new", "Birds", *texts, "--no-upnp", "--no-visitors", *more)

@@ -11,11 +11,11 @@ import pyarrow as pa
 import pytest
 from pandas.testing import assert_frame_equal
 
-from p2pfleet.adapters.inputs.apostrophes import guarded, unguarded
-from p2pfleet.adapters.inputs.tables import write_table_input
-from p2pfleet.jobs.tasks.medium import TEXTS
-from tests.jobs.tasks.echo import echo, score
+from p2pfleet.tables.inputs.apostrophes import guarded, unguarded
+from p2pfleet.tables.inputs.formats import write_table_input
+from p2pfleet.tasks.medium import TEXTS
 from tests.properties.frames import random_frame
+from tests.tasks.echo import echo, score
 
 
 @pytest.mark.parametrize("seed", range(22))

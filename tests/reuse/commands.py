@@ -11,7 +11,7 @@ import pyarrow.parquet as pq
 from click.testing import CliRunner
 
 from p2pfleet.cli.main import cli
-from tests.jobs.tasks import tiny
+from tests.tasks import tiny
 
 TEXTS = [" ".join(words) for words in product(tiny.WORDS[5:9], repeat=5)]
 

@@ -14,20 +14,20 @@ import pytest
 import trio
 
 from p2pfleet import Client
+from p2pfleet.client import completion
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.events import TaskStarted
-from p2pfleet.jobs.parts import completion
-from p2pfleet.jobs.results.failures import VOID
-from p2pfleet.jobs.submit import submitter
-from p2pfleet.jobs.tasks.medium import TEXTS as MEDIUM
-from p2pfleet.jobs.tasks.text.encoder import TextEncoder
-from p2pfleet.runtime.job_note import JobNote
-from p2pfleet.runtime.replies.jobs import JOB, with_retries
+from p2pfleet.evidence.failures import VOID
+from p2pfleet.jobs.job_note import JobNote
+from p2pfleet.ports.replies.jobs import JOB, with_retries
+from p2pfleet.publisher.submit import submitter
+from p2pfleet.tasks.medium import TEXTS as MEDIUM
+from p2pfleet.tasks.text.encoder import TextEncoder
 from tests.e2e.local import affine_model, finished, node, publisher, running_testnet
 from tests.generation import tiny_model
-from tests.jobs.tasks import tiny
 from tests.reuse.commands import command, invoke
 from tests.reuse.test_tasks import TEXTS, assert_right, embed, vectors
+from tests.tasks import tiny
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore:model has no modules")]
 
@@ -83,7 +83,7 @@ def fleet(net, tmp_path, monkeypatch):
     monkeypatch.setenv("P2PFLEET_DATA_DIR", str(tmp_path / "data"))
     monkeypatch.setattr(TextEncoder, "window", 16)
     monkeypatch.setattr(TextEncoder, "rows_per_unit", lambda *_: 2)
-    monkeypatch.setattr("p2pfleet.jobs.tasks.builder.part_is_full", lambda _, size, *__: size > 0)
+    monkeypatch.setattr("p2pfleet.tasks.builder.part_is_full", lambda _, size, *__: size > 0)
     tiny.text_model(Path("model"))
     chunk = MEDIUM.chunk
     object.__setattr__(MEDIUM, "chunk", 16)
@@ -250,7 +250,7 @@ def test_answers_of_a_private_task_are_generated_again(fleet):
 
 def test_a_changed_input_is_not_read_again(fleet):
     fleet.publisher.stop()
-    fleet.patch.setattr("p2pfleet.jobs.parts.publisher.KEPT_INPUT_BYTES", 0)
+    fleet.patch.setattr("p2pfleet.publisher.parts.publisher.KEPT_INPUT_BYTES", 0)
     fleet.only("liar", "--liar")
     fleet.at_the_end(lambda: (fleet.catch("liar"), Path("in.csv").write_text("id,text\n1,red\n")))
     assert embed(ROWS, *UNCHECKED, code=1)["rows"] == {"total": 48, "failed": 48}
@@ -267,8 +267,8 @@ def test_a_budget_is_not_exceeded_for_void_rows(fleet):
 @pytest.mark.parametrize("kind", [list, iter])
 def test_deleted_inputs_are_read_again_and_those_of_an_iterator_are_kept(fleet, kind, capsys):
     fleet.publisher.stop()
-    fleet.patch.setattr("p2pfleet.jobs.parts.publisher.KEPT_INPUT_BYTES", 0)
-    fleet.patch.setattr("p2pfleet.jobs.parts.publisher.SPARE_DISK_BYTES", 0)
+    fleet.patch.setattr("p2pfleet.publisher.parts.publisher.KEPT_INPUT_BYTES", 0)
+    fleet.patch.setattr("p2pfleet.publisher.parts.publisher.SPARE_DISK_BYTES", 0)
     fleet.only("liar", "--liar")
     fleet.at_the_end(lambda: fleet.catch("liar"))
     events = recorded_plans(fleet.patch)

@@ -9,11 +9,11 @@ from pandas.testing import assert_frame_equal
 from pyarrow.dataset import dataset
 
 from p2pfleet import Client, JobWarning, P2pfleetError
-from p2pfleet.adapters.outputs.output_guard import claimed
+from p2pfleet.tables.outputs.output_guard import claimed
 from tests.generation.tiny_model import write_model
-from tests.jobs.tasks import tiny
 from tests.properties.frames import random_frame
 from tests.reuse.commands import assert_right, command
+from tests.tasks import tiny
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore::p2pfleet.JobWarning")]
 

@@ -11,20 +11,20 @@ import pytest
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.model.comparison import OutputTolerance
 from p2pfleet.core.rules.terms import TASK_STOP
-from p2pfleet.jobs.results.row_text import missed_bound
-from p2pfleet.jobs.reuse.terms import terms_hash, weaker_term
-from p2pfleet.jobs.submit.request import TERMS, SubmitRequest
-from p2pfleet.jobs.submit.submission import comparable, stop_of
-from p2pfleet.jobs.tasks import prepare_task, row_keys
-from p2pfleet.jobs.tasks.classify import Classify
-from p2pfleet.jobs.tasks.embed import Embed
-from p2pfleet.jobs.tasks.generate import Generate
-from p2pfleet.jobs.tasks.row_keys import ModelKey, Reuse
-from p2pfleet.jobs.tasks.transcribe import Transcribe
+from p2pfleet.evidence.row_text import missed_bound
+from p2pfleet.jobs.request import TERMS, SubmitRequest
 from p2pfleet.jobs.usage import KEY_ENTRY, WHOLE_UNIT, Usage, most_rows, packed
+from p2pfleet.publisher.reuse.terms import terms_hash, weaker_term
+from p2pfleet.publisher.submit.submission import comparable, stop_of
+from p2pfleet.tasks import prepare_task, row_keys
+from p2pfleet.tasks.classify import Classify
+from p2pfleet.tasks.embed import Embed
+from p2pfleet.tasks.generate import Generate
+from p2pfleet.tasks.row_keys import ModelKey, Reuse
+from p2pfleet.tasks.transcribe import Transcribe
 from tests.generation import tiny_model
-from tests.jobs.tasks import tiny
 from tests.sound import tiny as sound
+from tests.tasks import tiny
 
 
 def keys(task, model, items, limited=False):

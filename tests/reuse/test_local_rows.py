@@ -10,11 +10,11 @@ import pandas as pd
 import pytest
 
 from p2pfleet import Client
-from p2pfleet.jobs.tasks.text.encoder import TextEncoder
-from p2pfleet.testnet.kept import homes, row_folders
+from p2pfleet.local.cache import homes, row_folders
+from p2pfleet.tasks.text.encoder import TextEncoder
 from tests.generation import tiny_model
-from tests.jobs.tasks import tiny
 from tests.reuse.commands import TEXTS, assert_right, causes, command, embed, invoke, vectors
+from tests.tasks import tiny
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore:model has no modules")]
 
@@ -36,8 +36,8 @@ def generate(prompts, *options, name="in.parquet"):
 
 def test_the_command_and_two_open_clients_share_their_rows(capsys, monkeypatch):
     monkeypatch.setattr(TextEncoder, "window", 256)
-    monkeypatch.setattr("p2pfleet.jobs.tasks.builder.part_is_full", lambda _, size, *__: size > 0)
-    monkeypatch.setattr("p2pfleet.jobs.reuse.copies.JOB_ITEMS", 5)
+    monkeypatch.setattr("p2pfleet.tasks.builder.part_is_full", lambda _, size, *__: size > 0)
+    monkeypatch.setattr("p2pfleet.client.reuse.copies.JOB_ITEMS", 5)
     embed(TEXTS[:600], "--local")
     with Client.local() as first, Client.local() as second:
         for client, texts, reused in (first, TEXTS[:700:2], 300), (second, TEXTS[699::-1], 650):
@@ -101,7 +101,7 @@ def test_a_whole_answer_is_reused_under_each_limit_that_it_fits(capsys):
 def test_a_template_keeps_its_date_until_anew(monkeypatch, capsys):
     def day(number):
         clock = Mock(now=lambda: datetime(2027, 3, number, 12, tzinfo=UTC))
-        monkeypatch.setattr("p2pfleet.jobs.tasks.text.chat_template.datetime", clock)
+        monkeypatch.setattr("p2pfleet.tasks.text.chat_template.datetime", clock)
 
     tiny_model.write_model(Path("chat"), "{{ strftime_now('%d') }}" + tiny_model.TEMPLATE)
     day(1)

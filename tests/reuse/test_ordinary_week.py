@@ -27,16 +27,16 @@ import pytest
 from onnx import numpy_helper
 
 from p2pfleet import Client
-from p2pfleet.adapters.inputs.row_index import read_row_index
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.jobs.tasks.medium import TEXTS
-from p2pfleet.jobs.tasks.text.encoder import TextEncoder
-from p2pfleet.runtime.job_note import JobNote
+from p2pfleet.jobs.job_note import JobNote
+from p2pfleet.tables.inputs.row_index import read_row_index
+from p2pfleet.tasks.medium import TEXTS
+from p2pfleet.tasks.text.encoder import TextEncoder
 from tests.e2e.local import publisher, running_testnet, wait_until
 from tests.generation import tiny_model
 from tests.generation.tiny import decoder
-from tests.jobs.tasks import tiny
 from tests.reuse.commands import command, invoke
+from tests.tasks import tiny
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore::p2pfleet.JobWarning")]
 
@@ -210,7 +210,7 @@ class Week:
     def calendar(self):
         """A model's first run is in January, and its others in June."""
         now = datetime(2027, 6 if self.version in self.begun else 1, 15, tzinfo=UTC)
-        with patch("p2pfleet.jobs.tasks.text.chat_template.datetime", now=lambda: now):
+        with patch("p2pfleet.tasks.text.chat_template.datetime", now=lambda: now):
             yield
         self.begun.add(self.version)
 
@@ -300,7 +300,7 @@ def node(net, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("P2PFLEET_DATA_DIR", str(tmp_path / "data"))
     monkeypatch.setattr(TextEncoder, "window", WINDOW)
-    monkeypatch.setattr("p2pfleet.jobs.tasks.builder.part_is_full", lambda _, size, *__: size > 0)
+    monkeypatch.setattr("p2pfleet.tasks.builder.part_is_full", lambda _, size, *__: size > 0)
     Path("drive").mkdir()
     chunk = TEXTS.chunk
     object.__setattr__(TEXTS, "chunk", WINDOW)
@@ -338,7 +338,7 @@ def test_the_same_command_completes_the_table(seed, node):
 
 
 def test_a_key_without_the_token_limit_is_noticed(node, monkeypatch):
-    from p2pfleet.jobs.tasks.generate import units
+    from p2pfleet.tasks.generate import units
 
     def without_limit(text, key_of=units.key_of):
         tokens, (limit, *settings), noise = json.loads(text)

@@ -8,7 +8,6 @@ from typing import Any
 
 import trio
 
-from p2pfleet.adapters.sandbox.pool import LINUX
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.ports.sandbox import (
@@ -20,6 +19,7 @@ from p2pfleet.ports.sandbox import (
     SandboxReport,
     TensorSpec,
 )
+from p2pfleet.sandbox.pool import LINUX
 
 LIMITS = Limits(memory_bytes=2**26, cpu_ms=1000, output_bytes=2**20)
 REPORT = SandboxReport(Capability("A", b"", "1.0.0"), (), "", "", LINUX)

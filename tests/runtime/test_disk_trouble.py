@@ -24,12 +24,12 @@ from p2pfleet.durable_file import explain_os_error
 from p2pfleet.runtime.crypto.signing import open_sealed
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.driver import Driver
-from tests.adapters.sandbox.guarded import guarded
 from tests.core import samples
 from tests.core.state.replication.test_hosts import hosting
 from tests.runtime.signed_bodies import NETWORK, PAULA, WALL_MS, manifest
 from tests.runtime.test_receipts import StandingClock
 from tests.runtime.workbench import JOB, bench, job_of
+from tests.sandbox.guarded import guarded
 
 FAULTS = {errno.ENOSPC: "full", errno.EDQUOT: "full", errno.EROFS: "read-only", errno.EIO: "failed"}
 

@@ -13,9 +13,9 @@ from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.runtime import driver
-from tests.adapters.sandbox.guarded import guarded, until
 from tests.runtime.signed_bodies import PAULA, manifest
 from tests.runtime.workbench import JOB, ref_to
+from tests.sandbox.guarded import guarded, until
 
 HEARD = ef.SaveFrame(JOB, manifest(1))
 

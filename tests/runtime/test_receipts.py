@@ -29,12 +29,11 @@ from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.messages import Deliver, Message, Receipt, Sealed
 from p2pfleet.core.wire.names import MAX_ANNOUNCEMENT_BYTES, MAX_MESSAGE_BYTES
 from p2pfleet.core.wire.verified import VerifiedReceipt
+from p2pfleet.node.restore import restore
 from p2pfleet.ports.network import Received
 from p2pfleet.runtime.crypto.signing import Signer, open_sealed
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.inbound import announcement_validator, interpret
-from p2pfleet.runtime.restore import restore
-from tests.adapters.sandbox.guarded import guarded
 from tests.runtime.signed_bodies import (
     BOB,
     CAROL,
@@ -45,6 +44,7 @@ from tests.runtime.signed_bodies import (
     closure,
     manifest,
 )
+from tests.sandbox.guarded import guarded
 
 OWN, FOREIGN = manifest(1), manifest(2, publisher=CAROL)
 OWN_JOB, FOREIGN_JOB = JobId(OWN.hash), JobId(FOREIGN.hash)

@@ -16,7 +16,6 @@ from p2pfleet.core.wire.codec import decode
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.recording import Recorder, replay
 from p2pfleet.runtime.unlisted import UnlistedFilter, forwards
-from tests.adapters.sandbox.guarded import guarded
 from tests.core.bench import Bench
 from tests.core.samples import (
     BOB,
@@ -34,6 +33,7 @@ from tests.core.samples import (
 )
 from tests.core.state.node.test_project import DESCRIBED, meet
 from tests.runtime import signed_bodies
+from tests.sandbox.guarded import guarded
 
 EMPTY = ms.JobsSummary((), ())
 

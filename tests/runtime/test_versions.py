@@ -26,7 +26,7 @@ from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.crypto.signing import Signer
 from p2pfleet.runtime.inbound import interpret, receive
 from p2pfleet.runtime.views import upgrade_reason
-from tests.adapters.sandbox.guarded import PATIENCE_S
+from tests.sandbox.guarded import PATIENCE_S
 
 VECTORS = Path(__file__).parents[2] / "protocol" / "vectors" / "speaking.json"
 NETWORK = NetworkId(sha256(b"a network"))

@@ -9,7 +9,6 @@ from typing import Any, TypeVar
 import msgspec
 import trio
 
-from p2pfleet.adapters.sandbox.faulty import FaultySandbox
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.effects import OpenJob
 from p2pfleet.core.events import Event, InputsKnown, JobOpened
@@ -23,6 +22,7 @@ from p2pfleet.ports.sandbox import DeclaredOutput
 from p2pfleet.runtime.executor.executor import Executor
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
+from p2pfleet.sandbox.faulty import FaultySandbox
 from tests.runtime.fake_sandbox import LIMITS, FakeSandbox
 
 JOB = JobId(b"\7" * 32)

@@ -4,7 +4,7 @@ from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Certificate
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.verified import VerifiedFrame
-from p2pfleet.jobs.results.error_bound import JobPart, error_bound_of
+from p2pfleet.evidence.error_bound import JobPart, error_bound_of
 from p2pfleet.runtime.basis import basis_view
 from p2pfleet.sim.checkers.bound import PrintedBound
 from p2pfleet.sim.signatures import opened

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from p2pfleet.adapters.network.bulk import pieces, super_seeding, tls_socket
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.core.model.ids import cid_of
-from p2pfleet.jobs.submit import packing
+from p2pfleet.publisher.submit import packing
 from p2pfleet.runtime import uploads
 from p2pfleet.runtime.executor import cached_weights, input_cache, input_search
 from p2pfleet.sim import network

@@ -98,7 +98,7 @@ def rival_python() -> Path:
 
 def rival_model(name: str) -> Path:
     """Return ``openai/NAME`` in faster-whisper's format, converting it if necessary."""
-    from p2pfleet.jobs.convert import Converter
+    from p2pfleet.convert import Converter
 
     if not (FOLDER / name / "model.bin").exists():
         packages = next(rival_python().parents[1].glob("lib/*/site-packages"))

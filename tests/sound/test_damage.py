@@ -11,10 +11,10 @@ import numpy as np
 import pytest
 import soxr
 
-from p2pfleet.jobs.tasks.sound.findings import Findings
-from p2pfleet.jobs.tasks.sound.reader import read_sound
-from p2pfleet.jobs.tasks.sound.recordings import Recording, listen_warnings
-from p2pfleet.jobs.tasks.sources import BadItem
+from p2pfleet.tasks.sound.findings import Findings
+from p2pfleet.tasks.sound.reader import read_sound
+from p2pfleet.tasks.sound.recordings import Recording, listen_warnings
+from p2pfleet.tasks.sources import BadItem
 from tests.sound.test_reader import needs_ffmpeg
 from tests.sound.tiny import wav
 

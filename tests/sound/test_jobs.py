@@ -13,26 +13,26 @@ import pysubs2
 import pytest
 
 from p2pfleet import Client
-from p2pfleet.adapters.inputs.evidence import stated_of
-from p2pfleet.adapters.outputs.output_guard import sha256_of
+from p2pfleet.convert import Converter, find_model
 from p2pfleet.core.model.comparison import Tolerance
-from p2pfleet.jobs.convert import Converter, find_model
-from p2pfleet.jobs.tasks import prepare_task
-from p2pfleet.jobs.tasks.classify import Classify
-from p2pfleet.jobs.tasks.transcribe import Transcribe
+from p2pfleet.local.fork_server import ForkServer
 from p2pfleet.runtime.executor.comparison import verdict
-from p2pfleet.testnet.fork_server import ForkServer
+from p2pfleet.tables.inputs.evidence import stated_of
+from p2pfleet.tables.outputs.output_guard import sha256_of
+from p2pfleet.tasks import prepare_task
+from p2pfleet.tasks.classify import Classify
+from p2pfleet.tasks.transcribe import Transcribe
 from tests.e2e import local
 from tests.e2e.jobs.test_numeric_classes import CHECKOUT, MaskedNode, Network, masked_network
 from tests.e2e.tabs import gateway
 from tests.e2e.tabs.test_browsers import LOOP, items, meanwhile, tabs
 from tests.generation.test_long import older_cpu  # noqa: F401
-from tests.jobs.tasks.tiny import text_model
 from tests.masked_cpus.package import build
 from tests.masked_cpus.test_masked_cpus import here
 from tests.sound import recordings, tiny
 from tests.sound.test_waveforms import NAMES, SIZE, noise, plain
 from tests.sound.tiny import bursts, computed, wav
+from tests.tasks.tiny import text_model
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore::p2pfleet.JobWarning")]
 

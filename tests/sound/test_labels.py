@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from p2pfleet import P2pfleetError
-from p2pfleet.jobs.tasks.class_scores import listed_labels
+from p2pfleet.tasks.class_scores import listed_labels
 
 BIRDNET = "idx;id;sci_name;com_name;class;order\n"
 OWL = "0;9;Strix aluco;Tawny Owl;Aves;Strigiformes\n"

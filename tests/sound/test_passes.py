@@ -13,14 +13,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 from onnx import helper
 
-from p2pfleet.adapters.inputs.row_index import ROW_ERROR, OutputRow
-from p2pfleet.adapters.sandbox.inside.model import open_session
-from p2pfleet.jobs.convert.whisper_graph import PASSES, schedule
-from p2pfleet.jobs.convert.whisper_graph.builder import BOOL, INT, Builder
-from p2pfleet.jobs.tasks.model_config import packed_tokenizer
-from p2pfleet.jobs.tasks.sound.recordings import recordings
-from p2pfleet.jobs.tasks.transcribe import passes
-from p2pfleet.jobs.tasks.transcribe.segments import SegmentDecoder
+from p2pfleet.convert.whisper_graph import PASSES, schedule
+from p2pfleet.convert.whisper_graph.builder import BOOL, INT, Builder
+from p2pfleet.sandbox.inside.model import open_session
+from p2pfleet.tables.inputs.row_index import ROW_ERROR, OutputRow
+from p2pfleet.tasks.model_config import packed_tokenizer
+from p2pfleet.tasks.sound.recordings import recordings
+from p2pfleet.tasks.transcribe import passes
+from p2pfleet.tasks.transcribe.segments import SegmentDecoder
 from tests.sound import tiny
 from tests.sound.tiny import END, FRENCH, NO_STAMPS, RATE, STAMP, TRANSCRIBE
 

@@ -18,13 +18,13 @@ import soundfile
 import soxr
 
 from p2pfleet import P2pfleetError
+from p2pfleet.convert import Converter, find_model
 from p2pfleet.core.rules.comparison import TIED_CHOICES
-from p2pfleet.jobs.convert import Converter, find_model
-from p2pfleet.jobs.tasks import prepare_task
-from p2pfleet.jobs.tasks.classify import Classify
-from p2pfleet.jobs.tasks.embed import Embed
-from p2pfleet.jobs.tasks.transcribe import Transcribe
-from p2pfleet.jobs.tasks.transcribe.pauses import Detector, SpeechCutter
+from p2pfleet.tasks import prepare_task
+from p2pfleet.tasks.classify import Classify
+from p2pfleet.tasks.embed import Embed
+from p2pfleet.tasks.transcribe import Transcribe
+from p2pfleet.tasks.transcribe.pauses import Detector, SpeechCutter
 from tests.sound import recordings
 from tests.sound.recordings import RATE, words
 from tests.sound.tiny import UNLIMITED, LoadedModel, arrays_from_bundle, computed, read_bundles, wav

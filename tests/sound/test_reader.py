@@ -12,10 +12,10 @@ import numpy as np
 import pytest
 import soundfile
 
-from p2pfleet.jobs.tasks.sound.findings import Findings
-from p2pfleet.jobs.tasks.sound.reader import read_sound
-from p2pfleet.jobs.tasks.sources import BadItem
 from p2pfleet.system.console import c_stderr_muted
+from p2pfleet.tasks.sound.findings import Findings
+from p2pfleet.tasks.sound.reader import read_sound
+from p2pfleet.tasks.sources import BadItem
 from tests.sound.tiny import RATE, wav
 
 needs_ffmpeg = pytest.mark.skipif(not shutil.which("ffmpeg"), reason="ffmpeg is not installed")

@@ -13,9 +13,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pfleet.jobs.tasks.sound.windows import NAME, RECORDING
-from p2pfleet.jobs.tasks.transcribe.cues import cues
-from p2pfleet.jobs.tasks.transcribe.subtitles import write_subtitles
+from p2pfleet.tasks.sound.windows import NAME, RECORDING
+from p2pfleet.tasks.transcribe.cues import cues
+from p2pfleet.tasks.transcribe.subtitles import write_subtitles
 
 PIECES = [
     "a ", "river ", "Yes. ", "well, ", "« oui » ? ", "x" * 50, "e\u0323\u0301" * 30, "\n",

@@ -7,12 +7,12 @@ import subprocess
 import numpy as np
 import pytest
 
-from p2pfleet.jobs.tasks import prepare_task
-from p2pfleet.jobs.tasks.embed import Embed
-from p2pfleet.jobs.tasks.listing import resolved
-from p2pfleet.jobs.tasks.medium import SOUNDS, TEXTS
-from p2pfleet.jobs.tasks.sound.findings import Findings, Remark
-from p2pfleet.jobs.tasks.sources import BadItem
+from p2pfleet.tasks import prepare_task
+from p2pfleet.tasks.embed import Embed
+from p2pfleet.tasks.listing import resolved
+from p2pfleet.tasks.medium import SOUNDS, TEXTS
+from p2pfleet.tasks.sound.findings import Findings, Remark
+from p2pfleet.tasks.sources import BadItem
 from tests.sound.test_reader import chord, needs_ffmpeg, read
 from tests.sound.tiny import RATE, birds, computed, wav
 

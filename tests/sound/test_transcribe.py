@@ -11,24 +11,24 @@ import pytest
 from tokenizers import Tokenizer, pre_tokenizers
 
 from p2pfleet import P2pfleetError
-from p2pfleet.adapters.models import ModelSource, read_parts
-from p2pfleet.adapters.outputs.output_guard import OutputGuard
+from p2pfleet.client import task_request
+from p2pfleet.client.unfinished import EarlierTasks
+from p2pfleet.convert import Converter, whisper_graph
+from p2pfleet.convert.proof import Mismatch, _same_tokens
 from p2pfleet.core.rules.comparison import TIE_MARGINS, TIED_CHOICES
-from p2pfleet.jobs import task_request
-from p2pfleet.jobs.convert import Converter, whisper_graph
-from p2pfleet.jobs.convert.proof import Mismatch, _same_tokens
-from p2pfleet.jobs.results.unfinished import EarlierTasks
-from p2pfleet.jobs.submit.fitting_bench import DEFAULT_NODE, FittingBench
-from p2pfleet.jobs.submit.limits import Usage, fitted
-from p2pfleet.jobs.submit.model.job_model import JobModel
-from p2pfleet.jobs.submit.request import SubmitRequest
-from p2pfleet.jobs.tasks import prepare_task
-from p2pfleet.jobs.tasks.sound.windows import NAME, RECORDING
-from p2pfleet.jobs.tasks.transcribe import Transcribe, graph_format
-from p2pfleet.jobs.tasks.transcribe.features import FeatureEncoder
-from p2pfleet.jobs.tasks.transcribe.pauses import GAP_OF_FORMAT_1, Detector, SpeechCutter
-from p2pfleet.jobs.tasks.transcribe.subtitles import write_subtitles
-from p2pfleet.jobs.tasks.transcribe.vocabulary import prompt_tokens, vocabulary_text
+from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.models import ModelSource, read_parts
+from p2pfleet.publisher.submit.fitting_bench import DEFAULT_NODE, FittingBench
+from p2pfleet.publisher.submit.limits import Usage, fitted
+from p2pfleet.publisher.submit.model.job_model import JobModel
+from p2pfleet.tables.outputs.output_guard import OutputGuard
+from p2pfleet.tasks import prepare_task
+from p2pfleet.tasks.sound.windows import NAME, RECORDING
+from p2pfleet.tasks.transcribe import Transcribe, graph_format
+from p2pfleet.tasks.transcribe.features import FeatureEncoder
+from p2pfleet.tasks.transcribe.pauses import GAP_OF_FORMAT_1, Detector, SpeechCutter
+from p2pfleet.tasks.transcribe.subtitles import write_subtitles
+from p2pfleet.tasks.transcribe.vocabulary import prompt_tokens, vocabulary_text
 from tests.sound import tiny
 from tests.sound.tiny import FRENCH, RATE, TRANSCRIBE, bursts, computed, wav
 
@@ -128,7 +128,7 @@ def test_wrong_options_and_models_are_refused(model, tmp_path):
 
 
 def test_only_a_large_model_keeps_its_weights_outside(model, tmp_path, monkeypatch):
-    monkeypatch.setattr("p2pfleet.adapters.models.reading.MAX_FOLDED_DECODER_BYTES", 1)
+    monkeypatch.setattr("p2pfleet.models.reading.MAX_FOLDED_DECODER_BYTES", 1)
     monkeypatch.setattr(whisper_graph, "SEPARATE_BYTES", 1)
     large, path = tiny.whisper(tmp_path / "large"), wav(tmp_path / "a.wav", bursts(9))
     outside = [bool(read_parts(one / "model.onnx", separate=True)[1]) for one in (model, large)]

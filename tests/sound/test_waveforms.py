@@ -13,11 +13,11 @@ import pytest
 
 from p2pfleet import P2pfleetError
 from p2pfleet.core.errors import for_caller
-from p2pfleet.jobs.tasks import prepare_task
-from p2pfleet.jobs.tasks.classify import Classify
-from p2pfleet.jobs.tasks.embed import Embed
-from tests.jobs.tasks.tiny import text_model, write
+from p2pfleet.tasks import prepare_task
+from p2pfleet.tasks.classify import Classify
+from p2pfleet.tasks.embed import Embed
 from tests.sound.tiny import birds, computed, wav
+from tests.tasks.tiny import text_model, write
 
 RATE, SIZE = 1_000, 3_000
 NAMES = ["robin", "wren", "=owl", "crow, hooded", "Grünfink"]

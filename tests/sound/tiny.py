@@ -10,15 +10,15 @@ import soundfile
 from onnx import TensorProto, helper, numpy_helper, save
 from tokenizers import Tokenizer, models
 
-from p2pfleet.adapters.inputs import arrays_from_bundle
-from p2pfleet.adapters.inputs.bundle_file import read_bundles
-from p2pfleet.adapters.inputs.row_index import read_row_index
-from p2pfleet.adapters.outputs.joined import joined_table, write_joined
-from p2pfleet.adapters.outputs.result_rows import JobInputs
-from p2pfleet.jobs.convert.loading import UNLIMITED, LoadedModel
-from p2pfleet.jobs.convert.whisper_graph import write_whisper
-from p2pfleet.jobs.tasks import prepare_task, task_results
-from tests.jobs.tasks.tiny import write
+from p2pfleet.convert.loading import UNLIMITED, LoadedModel
+from p2pfleet.convert.whisper_graph import write_whisper
+from p2pfleet.tables.inputs import arrays_from_bundle
+from p2pfleet.tables.inputs.bundle_file import read_bundles
+from p2pfleet.tables.inputs.row_index import read_row_index
+from p2pfleet.tables.outputs.joined import joined_table, write_joined
+from p2pfleet.tables.outputs.result_rows import JobInputs
+from p2pfleet.tasks import prepare_task, task_results
+from tests.tasks.tiny import write
 
 RATE, MELS, WIDTH, WORDS = 16_000, 8, 16, 40
 END, START, ENGLISH, FRENCH, TRANSLATE, TRANSCRIBE, NO_SPEECH, NO_STAMPS, STAMP = range(40, 49)

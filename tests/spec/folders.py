@@ -31,16 +31,10 @@ from p2pfleet.core.wire.messages import (
 )
 from p2pfleet.core.wire.tensors import Tensor, digest_of, encode_bundle
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedSnapshot
-from p2pfleet.jobs.results.batches import Batching
-from p2pfleet.jobs.results.reader import read_manifest
-from p2pfleet.jobs.results.verify import Verification, verify_results
-from p2pfleet.jobs.results.writer import (
-    REPORT,
-    SIGNATURE,
-    PublishedJob,
-    SignatureText,
-    write_results,
-)
+from p2pfleet.evidence.batches import Batching
+from p2pfleet.evidence.reader import read_manifest
+from p2pfleet.evidence.verify import Verification, verify_results
+from p2pfleet.evidence.writer import REPORT, SIGNATURE, PublishedJob, SignatureText, write_results
 from p2pfleet.ports.store import StoredJob
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.crypto.signing import Signer

@@ -13,7 +13,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from p2pfleet.adapters.outputs.unit_file import outputs_path, read_outputs_file, write_outputs
 from p2pfleet.core.effects import Effect, Report, SaveFrame, SaveRequirement, Send
 from p2pfleet.core.errors import Accept, Ignore, Malformed, Reject, Verdict
 from p2pfleet.core.events import (
@@ -109,6 +108,7 @@ from p2pfleet.core.wire.verified import (
 from p2pfleet.runtime.crypto.signing import Signer, open_bytes, open_sealed
 from p2pfleet.runtime.executor.executor import checked_table
 from p2pfleet.runtime.inbound import announcement_validator
+from p2pfleet.tables.outputs.unit_file import outputs_path, read_outputs_file, write_outputs
 
 VECTORS = Path(__file__).parents[2] / "protocol" / "vectors"
 NOW = Millis(1000)

@@ -138,7 +138,7 @@ ASK = """
 import json, sys
 from pathlib import Path
 from p2pfleet.node.data_dir import DEFAULT_NETWORK, join_network
-from p2pfleet.node.owner import entry_points, hosting
+from p2pfleet.node.project.owner import entry_points, hosting
 from p2pfleet.system.routes import main_host
 
 folder = Path(sys.argv[1])

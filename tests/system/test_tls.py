@@ -153,7 +153,7 @@ def ask_registry(url: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> Non
 def ask_hub(url: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from huggingface_hub import constants, utils
 
-    from p2pfleet.adapters.models import hub
+    from p2pfleet.models import hub
 
     close_session = getattr(utils, "close_session", None) or utils.reset_sessions  # before 1.0
     monkeypatch.setattr("p2pfleet.system.owns_process", True)
@@ -189,7 +189,7 @@ def test_the_command_line_keeps_a_customised_hub_client(monkeypatch: pytest.Monk
     from huggingface_hub import get_session
     from huggingface_hub.utils import _http
 
-    from p2pfleet.adapters.models import hub
+    from p2pfleet.models import hub
 
     monkeypatch.setattr("p2pfleet.system.owns_process", True)
     own = _http.default_client_factory()
@@ -205,7 +205,7 @@ def test_the_command_line_keeps_a_customised_hub_client(monkeypatch: pytest.Monk
 HUB_CLIENT = """
 import sys
 from huggingface_hub import get_session
-from p2pfleet.adapters.models import hub
+from p2pfleet.models import hub
 from p2pfleet.cli.main import main
 
 def listing(_):
@@ -236,7 +236,7 @@ _CONNECTS = re.compile(
 _OWN_CONTEXTS = {
     "system/tls.py",
     "adapters/browser/http.py",  # a server
-    "node/web/certificate.py",  # checks that a server can load its certificate
+    "node/project/web/certificate.py",  # checks that a server can load its certificate
     "adapters/network/bulk/certificate.py",  # nodes know each other by key
 }
 

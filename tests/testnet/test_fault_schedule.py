@@ -11,10 +11,10 @@ import onnx
 import pytest
 
 from p2pfleet.cli.dev.testnet_publication import enlarge_model
+from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.resources import resource_path
 from p2pfleet.sim.scenario import ScenarioError
-from p2pfleet.testnet.cluster import LocalNetwork
 from p2pfleet.testnet.netns import LinkConditions
 from p2pfleet.testnet.scenarios.fault_schedule import FaultSchedule
 from p2pfleet.testnet.scenarios.groups import members

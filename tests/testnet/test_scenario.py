@@ -10,7 +10,7 @@ import pytest
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.job import Confidence
 from p2pfleet.core.rules.certificate import holds
-from p2pfleet.jobs.submit.submission import stop_of
+from p2pfleet.publisher.submit.submission import stop_of
 from p2pfleet.resources import resource_path
 from p2pfleet.sim.fleet.assumptions import is_fleet
 from p2pfleet.sim.scenario import MAX_FILE_BYTES, ScenarioError, is_simulation

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from onnx import TensorProto, helper
 
-from tests.adapters.sandbox import models
+from tests.sandbox import models
 
 F32 = np.float32
 FLOAT = TensorProto.FLOAT

@@ -14,7 +14,7 @@ from onnx import helper
 from p2pfleet import SGD, Adam, Fitted, P2pfleetError, Round, fit_here
 from p2pfleet.export import TrainStep
 from p2pfleet.training import Step
-from tests.adapters.sandbox import models
+from tests.sandbox import models
 from tests.training.steps import (
     CONSTANTS,
     F32,

@@ -21,8 +21,8 @@ import numpy as np
 import psutil
 
 from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.node.signals import Interruptions
-from p2pfleet.testnet.cluster import LocalNetwork
 from p2pfleet.ui.fleet import Fleet
 from p2pfleet.ui.server import serving
 from tests.e2e.local import affine_model

@@ -26,9 +26,9 @@ from pathlib import Path
 import numpy as np
 import psutil
 
+from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.system import usable_cores
-from p2pfleet.testnet.cluster import LocalNetwork
 from p2pfleet.testnet.project import make_project
 from tests.e2e import local
 from tests.e2e.small_network import cpu_s

@@ -4,7 +4,7 @@ import json
 from contextlib import contextmanager
 
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
-from p2pfleet.node.projects import make_place
+from p2pfleet.node.project.folders import make_place
 from p2pfleet.ui.fleet import Fleet
 from p2pfleet.ui.server import serving
 from p2pfleet.ui.upkeep import Upkeep

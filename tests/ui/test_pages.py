@@ -7,7 +7,7 @@ import pytest
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node.data_dir import join_network
-from p2pfleet.node.owner.records import folder_key, issued_file
+from p2pfleet.node.project.owner.records import folder_key, issued_file
 from p2pfleet.ui import members, pages
 from p2pfleet.ui.fleet import Member
 from p2pfleet.ui.pages import machine_page, peer_names

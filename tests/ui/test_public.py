@@ -16,9 +16,9 @@ import pytest
 from p2pfleet.config.page import PageConfig
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.network import NetworkParameters
-from p2pfleet.node.project import sign_project
+from p2pfleet.node.project.description import sign_project
+from p2pfleet.ports.replies.public import Leader, Progress, Work
 from p2pfleet.runtime.crypto.signing import Signer
-from p2pfleet.runtime.replies.public import Leader, Progress, Work
 from p2pfleet.ui.public import app, limits, server
 from p2pfleet.ui.public.content import Figures
 from p2pfleet.ui.public.export import export_page

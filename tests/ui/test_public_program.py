@@ -22,10 +22,10 @@ import pytest
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.rules.required import Required
-from p2pfleet.node.project import source
-from p2pfleet.node.project.links import parse_link
-from p2pfleet.node.project.source import Source, named_source, own_origin, parse_source
-from p2pfleet.runtime.replies.public import Tabs
+from p2pfleet.node.project.description import source
+from p2pfleet.node.project.description.links import parse_link
+from p2pfleet.node.project.description.source import Source, named_source, own_origin, parse_source
+from p2pfleet.ports.replies.public import Tabs
 from p2pfleet.ui.public import archive, server
 from p2pfleet.ui.public.archive import own_archive, pack
 from p2pfleet.ui.public.command import SYSTEMS, install_command

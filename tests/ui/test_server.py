@@ -11,7 +11,7 @@ import pytest
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node.data_dir import DEFAULT_NETWORK, join_network
-from p2pfleet.node.projects import make_place
+from p2pfleet.node.project.folders import make_place
 from p2pfleet.ui.access import Access, PublicUrl
 from p2pfleet.ui.app import STATIC
 from p2pfleet.ui.fleet import Fleet

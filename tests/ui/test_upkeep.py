@@ -10,7 +10,7 @@ import httpx
 import psutil
 import pytest
 
-from p2pfleet.testnet.cluster import LocalNetwork
+from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.ui import server
 from p2pfleet.ui.fleet import Fleet
 from tests.e2e.local import wait_until

@@ -2,9 +2,9 @@ from __future__ import annotations
 
 import pytest
 
-from p2pfleet.adapters.models import reading, store_model, weights
 from p2pfleet.core.model.ids import cid_of
 from p2pfleet.core.model.job import RunOptions
+from p2pfleet.models import reading, store_model, weights
 
 
 class Store(dict):

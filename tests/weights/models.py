@@ -16,7 +16,7 @@ WIDTH = 2048
 MATRIX = WIDTH * WIDTH // 2
 """The width of :func:`int4_stack`, and the bytes of each of its matrices."""
 LOWERED = """
-from p2pfleet.adapters.models import reading, weights
+from p2pfleet.models import reading, weights
 reading.MAX_FOLDED_BYTES, weights.MAX_WEIGHT_BLOB_BYTES = 0, 2**16
 from p2pfleet.cli.main import main
 main()

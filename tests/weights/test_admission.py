@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 from onnx import helper, numpy_helper
 
-from p2pfleet.adapters.sandbox.inside.admission import Refusal, admit
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.sandbox.inside.admission import Refusal, admit
 from tests.weights.models import external, model_of
 
 NEGATE = [helper.make_node("Neg", ["w"], ["y"])]

@@ -13,11 +13,11 @@ from p2pfleet.adapters.store.packs import FilePacks
 from p2pfleet.core.model.ids import cid_from_sha256, cid_of, sha256
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.wire.weights_range import TRAILER_BYTES, trailer, without_trailer
-from p2pfleet.jobs.tasks import prepare_task
-from p2pfleet.jobs.tasks.embed import Embed
 from p2pfleet.ports.bulk import BlobNotFound
 from p2pfleet.runtime.executor.cached_weights import WEIGHTS_AT_ONCE, fetch_model, fetch_weights
-from tests.jobs.tasks.tiny import text_model, tokens_of, unit
+from p2pfleet.tasks import prepare_task
+from p2pfleet.tasks.embed import Embed
+from tests.tasks.tiny import text_model, tokens_of, unit
 
 MIB = 2**20
 WEIGHTS = np.random.default_rng(0).bytes(5 * MIB)

@@ -19,7 +19,7 @@ from tests.e2e.local import document, finished, wait_until
 from tests.e2e.small_network import small_network
 from tests.generation.networks import answers, publish, volunteer
 from tests.generation.tiny import Plain, decoder
-from tests.jobs.tasks.tiny import text_model, tokens_of, unit
+from tests.tasks.tiny import text_model, tokens_of, unit
 from tests.weights.models import (
     WIDTH,
     chain,

@@ -12,17 +12,17 @@ import pytest
 import trio
 from onnx import helper, numpy_helper
 
-from p2pfleet.adapters.sandbox import images
-from p2pfleet.adapters.sandbox.inside.terms import BLOCK
 from p2pfleet.core.model.ids import JobId, PeerId, cid_of
 from p2pfleet.core.model.job import Limits
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.worker_pool import WarmChildFault, WorkerPool
+from p2pfleet.sandbox import images
+from p2pfleet.sandbox.inside.terms import BLOCK
 from p2pfleet.system.descriptors import pid_of
-from tests.adapters.sandbox.conftest import nothing_left_behind, warm_pool  # noqa: F401
-from tests.adapters.sandbox.guarded import guarded
-from tests.adapters.sandbox.warm import warm_sandbox
+from tests.sandbox.conftest import nothing_left_behind, warm_pool  # noqa: F401
+from tests.sandbox.guarded import guarded
+from tests.sandbox.warm import warm_sandbox
 from tests.weights.models import model_of
 from tests.weights.test_sandbox import LIMITS, MIB, run
 

@@ -12,14 +12,14 @@ import pytest
 import trio
 from onnx import helper, numpy_helper
 
-from p2pfleet.adapters.inputs import arrays_from_bundle, bundle_from_arrays
-from p2pfleet.adapters.models import weights
-from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
-from p2pfleet.adapters.sandbox import weights as shared
-from p2pfleet.adapters.sandbox.selector import BACKENDS
 from p2pfleet.core.model.job import Limits, WeightBlob
 from p2pfleet.core.model.needs import WEIGHTS
+from p2pfleet.models import weights
 from p2pfleet.ports.sandbox import ExecutionFault
+from p2pfleet.sandbox import SandboxConfig, open_sandbox
+from p2pfleet.sandbox import weights as shared
+from p2pfleet.sandbox.selector import BACKENDS
+from p2pfleet.tables.inputs import arrays_from_bundle, bundle_from_arrays
 from tests.weights.models import chain, chained, model_of, with_side_file
 
 MIB = 2**20

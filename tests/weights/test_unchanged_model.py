@@ -9,18 +9,18 @@ import onnx
 import pytest
 from pyarrow import parquet
 
-from p2pfleet.adapters.models import skeleton
-from p2pfleet.adapters.models.protobuf import text
 from p2pfleet.adapters.store.blob_files import link_equal
 from p2pfleet.adapters.store.packs import FilePacks
+from p2pfleet.client import task_request
 from p2pfleet.core.model.ids import sha256
-from p2pfleet.jobs import task_request
-from p2pfleet.jobs.tasks import prepare_task
-from p2pfleet.jobs.tasks.embed import Embed
-from p2pfleet.jobs.tasks.row_keys import ModelKey, Reuse
-from p2pfleet.testnet import kept
+from p2pfleet.local import cache
+from p2pfleet.models import skeleton
+from p2pfleet.models.protobuf import text
+from p2pfleet.tasks import prepare_task
+from p2pfleet.tasks.embed import Embed
+from p2pfleet.tasks.row_keys import ModelKey, Reuse
 from tests.compat.released import command
-from tests.jobs.tasks.tiny import TABLE, tokens_of, unit
+from tests.tasks.tiny import TABLE, tokens_of, unit
 from tests.weights.test_cached_weights import large_text_model
 
 
@@ -117,7 +117,7 @@ def test_a_local_task_writes_its_model_only_if_the_stored_one_differs(
     with monkeypatch.context() as without_links:
         without_links.setattr(Path, "hardlink_to", refuse)
         assert is_written(unit(mean))
-    (blob,) = (one for one in kept.homes()[0].rglob("*") if one.stat().st_size > 5_000_000)
+    (blob,) = (one for one in cache.homes()[0].rglob("*") if one.stat().st_size > 5_000_000)
     negate(blob)
     assert is_written(unit(mean), "--anew")
     assert is_written(mean, "--no-normalize")

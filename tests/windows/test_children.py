@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from tests.adapters.sandbox import models
+from tests.sandbox import models
 from tests.windows import wine
 
 pytestmark = pytest.mark.usefixtures("windows")
@@ -13,8 +13,8 @@ pytestmark = pytest.mark.usefixtures("windows")
 NODE = """
 import sys, trio
 from contextlib import aclosing
-from p2pfleet.adapters.sandbox.config import SandboxConfig
-from p2pfleet.adapters.sandbox.unconfined import UnconfinedSandbox
+from p2pfleet.sandbox.config import SandboxConfig
+from p2pfleet.sandbox.unconfined import UnconfinedSandbox
 from p2pfleet.core.model.job import PLAIN, Limits
 from p2pfleet.ports.sandbox import ExecutionFault
 

@@ -25,7 +25,7 @@ from tests.compat.test_old_nodes import run as run_release
 from tests.e2e import local as linux
 from tests.e2e.jobs.test_crashes import ledger
 from tests.e2e.local import Testnet, affine_model, finished, inputs, wait_until
-from tests.jobs.tasks.tiny import text_model, tokens_of, unit
+from tests.tasks.tiny import text_model, tokens_of, unit
 from tests.windows import commands as windows
 from tests.windows import wine
 from tests.windows.commands import PATIENCE_S, Publisher

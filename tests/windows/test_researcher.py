@@ -14,7 +14,7 @@ import pytest
 from PIL import Image
 
 from tests.e2e.local import affine_model, inputs
-from tests.jobs.tasks.tiny import picture_model
+from tests.tasks.tiny import picture_model
 from tests.windows import commands, wine
 from tests.windows.commands import PATIENCE_S, Publisher
 

@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.long, pytest.mark.usefixtures("windows")]
 
 PROGRAM = """
 import io, numpy, soundfile
-from p2pfleet.jobs.tasks.sound.reader import read_sound
+from p2pfleet.tasks.sound.reader import read_sound
 
 noise = numpy.random.default_rng(0).normal(0, 0.1, 160_000)
 soundfile.write(file := io.BytesIO(), noise, 16_000, format="MP3")

@@ -10,7 +10,7 @@ import pytest
 
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.data_dir import join_network
-from p2pfleet.node.project import put_project
+from p2pfleet.node.project.description import put_project
 from tests.e2e import local
 from tests.generation.tiny_model import expected, tokenizer, write_model
 from tests.node.trusting import Owner, key_in

@@ -20,15 +20,15 @@ from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.cli.ui import open_browser
 from p2pfleet.config.network_file import load_network
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
-from p2pfleet.jobs.submit.request import SubmitRequest
+from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.local.cluster import MAX_NODES, LocalNetwork
+from p2pfleet.local.temporary import temporary_network
 from p2pfleet.node.data_dir import DataDir, join_network
 from p2pfleet.node.own_publishers import remember_publisher
 from p2pfleet.node.signals import Interruptions
+from p2pfleet.ports.replies.jobs import JOBS, JobView
+from p2pfleet.ports.replies.public import PUBLIC
 from p2pfleet.resources import resource_path
-from p2pfleet.runtime.replies.jobs import JOBS, JobView
-from p2pfleet.runtime.replies.public import PUBLIC
-from p2pfleet.testnet.cluster import MAX_NODES, LocalNetwork
-from p2pfleet.testnet.temporary import temporary_network
 
 DIGITS = resource_path("testnet", "jobs", "digits")
 UNIT_IMAGES = 50
@@ -210,7 +210,7 @@ def _judge(
 ) -> tuple[dict[str, Any], list[str]]:
     """What the demo showed: as a document, and for people."""
     from p2pfleet.cli.dev.demo_answers import compare
-    from p2pfleet.jobs.results.verify import verify_results
+    from p2pfleet.evidence.verify import verify_results
 
     job = published.job
     verification = verify_results(results)

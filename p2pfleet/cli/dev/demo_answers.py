@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
-from p2pfleet.adapters.inputs import Array, arrays_from_bundle
+from p2pfleet.tables.inputs import Array, arrays_from_bundle
 from p2pfleet.testnet.scenarios.reference_model import kept_answer, right_answers
 
 

@@ -13,15 +13,15 @@ from p2pfleet.cli.jobs.session import with_running_node
 from p2pfleet.cli.jobs.waiting import poll, wait_for_job
 from p2pfleet.cli.output import Output
 from p2pfleet.config.node_file import load_config
+from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.logs import log_to_file
 from p2pfleet.ports.control import Link
-from p2pfleet.runtime.replies.jobs import JOB, SUBMIT, JobView
-from p2pfleet.runtime.replies.peers import PEERS, REPUTATION, RecordView
-from p2pfleet.testnet.cluster import LocalNetwork
+from p2pfleet.ports.replies.jobs import JOB, SUBMIT, JobView
+from p2pfleet.ports.replies.peers import PEERS, REPUTATION, RecordView
 
 if TYPE_CHECKING:
-    from p2pfleet.jobs.submit.request import SubmitRequest
+    from p2pfleet.jobs.request import SubmitRequest
 
 CONNECT_TIMEOUT_S = 20.0
 VOLUNTEER_TIMEOUT_S = 60.0

@@ -14,12 +14,12 @@ from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.config.node_file import default_data_dir
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import parse_peer
+from p2pfleet.local.cluster import MAX_NODES, LocalNetwork, NodeRecord
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.system import HAS_NAMESPACES
 from p2pfleet.system.console import quote
 from p2pfleet.system.sessions import is_alive
-from p2pfleet.testnet.cluster import MAX_NODES, LocalNetwork, NodeRecord
 
 _directory = click.option(
     "--dir", "directory", metavar="DIR", type=FOLDER,

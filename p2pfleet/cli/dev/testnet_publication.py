@@ -9,21 +9,21 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from p2pfleet.adapters.sandbox.inside.admission.protobuf import varint
 from p2pfleet.cli.dev.local_publication import Published, collect, submit, wait_for_volunteers
 from p2pfleet.cli.jobs.session import with_running_node
 from p2pfleet.cli.progress import JobProgress
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import parse_job
-from p2pfleet.jobs.submit.no_volunteer_timeout import is_over
+from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.ports.control import Link
-from p2pfleet.runtime.replies.jobs import JOB
-from p2pfleet.testnet.cluster import LocalNetwork
+from p2pfleet.ports.replies.jobs import JOB
+from p2pfleet.publisher.submit.no_volunteer_timeout import is_over
+from p2pfleet.sandbox.inside.admission.protobuf import varint
 from p2pfleet.testnet.scenarios.fault_schedule import FaultSchedule
 
 if TYPE_CHECKING:
     from p2pfleet.cli.output import Output
-    from p2pfleet.jobs.submit.request import SubmitRequest
+    from p2pfleet.jobs.request import SubmitRequest
 
 _POLL_S = 0.2
 _COLLECT_S = 60.0

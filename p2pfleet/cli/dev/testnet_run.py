@@ -22,10 +22,11 @@ from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.model.ids import parse_peer
 from p2pfleet.core.model.record import MILLI, Record
 from p2pfleet.core.rules.reputation import score
+from p2pfleet.local.cluster import HERE, PEERS_WANTED, LocalNetwork
+from p2pfleet.local.temporary import temporary_network
 from p2pfleet.node.data_dir import join_network, make_folder
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.system import require_linux
-from p2pfleet.testnet.cluster import HERE, PEERS_WANTED, LocalNetwork
 from p2pfleet.testnet.scenarios.condition import Condition
 from p2pfleet.testnet.scenarios.fault_schedule import FaultSchedule
 from p2pfleet.testnet.scenarios.groups import PUBLISHER
@@ -37,10 +38,9 @@ from p2pfleet.testnet.scenarios.scenario import (
     find_scenario,
     load_network_scenario,
 )
-from p2pfleet.testnet.temporary import temporary_network
 
 if TYPE_CHECKING:
-    from p2pfleet.jobs.results.verify import Verification
+    from p2pfleet.evidence.verify import Verification
 
 
 @click.command(epilog=exit_codes(ExitCode.NO_PEERS))
@@ -224,7 +224,7 @@ def _judge(
     seen: list[Condition],
 ) -> tuple[dict[str, Any], list[str]]:
     """What the run showed: as a document, and for people."""
-    from p2pfleet.jobs.results.verify import verify_results
+    from p2pfleet.evidence.verify import verify_results
 
     verification = verify_results(results)
     wrong = _wrong_settled(plan, results)
@@ -271,7 +271,7 @@ def _judge(
 
 def _wrong_settled(plan: NetworkScenario, results: Path) -> list[int]:
     """The settled units whose answer is not onnxruntime's."""
-    from p2pfleet.jobs.results.reader import read_manifest
+    from p2pfleet.evidence.reader import read_manifest
     from p2pfleet.testnet.scenarios.reference_model import right_answers, wrong_units
 
     comparison = read_manifest(results).manifest.comparison

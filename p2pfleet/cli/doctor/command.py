@@ -17,10 +17,10 @@ from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NODE_FILE, NodeConfig, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.node.data_dir import DataDir
-from p2pfleet.node.projects import project_configs
+from p2pfleet.node.project.folders import project_configs
+from p2pfleet.ports.replies.node import STATUS, Status
+from p2pfleet.ports.replies.sandbox import SandboxView
 from p2pfleet.ports.sandbox import BackendView
-from p2pfleet.runtime.replies.node import STATUS, Status
-from p2pfleet.runtime.replies.sandbox import SandboxView
 
 ANSWER_S = 5.0
 
@@ -217,9 +217,9 @@ async def _obstacles(context: CheckContext, folder: Finding) -> list[Finding]:
 
 
 async def _look(context: CheckContext) -> SandboxView:
-    from p2pfleet.adapters.sandbox import open_executors
     from p2pfleet.node.machine import in_tabs, report_for
     from p2pfleet.runtime.views import sandbox_view
+    from p2pfleet.sandbox import open_executors
 
     async with open_executors(in_tabs=in_tabs(context.config)) as executors:
         return sandbox_view(report_for(context.config, executors.strangers))

@@ -9,7 +9,7 @@ import msgspec
 
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import Advice
-from p2pfleet.runtime.replies.node import Status
+from p2pfleet.ports.replies.node import Status
 
 Level = Literal["ok", "warning", "problem", "unknown"]
 

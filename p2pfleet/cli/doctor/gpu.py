@@ -7,13 +7,13 @@ from typing import Final
 
 import trio
 
-from p2pfleet.adapters.sandbox import SandboxConfig, open_executors
 from p2pfleet.cli.doctor.finding import Finding
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.node.tabs.gpu_probe import measure, probe
 from p2pfleet.node.tabs.own_pages import gpu_tab
 from p2pfleet.ports.sandbox import ExecutionFault, Sandbox
 from p2pfleet.ports.tabs import Tab, Unsuited
+from p2pfleet.sandbox import SandboxConfig, open_executors
 
 PATIENCE_S: Final = 600.0
 _ADVICE: Final = (

@@ -7,13 +7,13 @@ import trio
 from p2pfleet.cli.doctor.finding import CheckContext, Finding
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import parse_peer, peer_text
-from p2pfleet.node.project import read_project
-from p2pfleet.node.project.page_routes import page_routes
+from p2pfleet.node.project.description import read_project
+from p2pfleet.node.project.description.page_routes import page_routes
+from p2pfleet.node.project.web.host_probe import Probe, probe
+from p2pfleet.node.project.web.host_views import probed
 from p2pfleet.node.renewal import current_peer
-from p2pfleet.node.web.host_probe import Probe, probe
-from p2pfleet.node.web.host_views import probed
 from p2pfleet.ports.network import PageRoute
-from p2pfleet.runtime.replies.node import HostStatus
+from p2pfleet.ports.replies.node import HostStatus
 
 
 async def hosts(context: CheckContext) -> list[Finding]:

@@ -55,7 +55,7 @@ def _stored_admission(config: NodeConfig) -> Finding:
     from p2pfleet.adapters.store.identity import load_identity, peer_of
     from p2pfleet.adapters.store.sqlite_store import stored_membership
     from p2pfleet.node.app import own_admission
-    from p2pfleet.runtime.restore import restored_roster
+    from p2pfleet.node.restore import restored_roster
 
     name, folder, now_ms = "membership", config.data_dir, time.time_ns() // 10**6
     me = peer_of(load_identity(folder / "identity.key"))

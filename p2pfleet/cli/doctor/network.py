@@ -16,8 +16,8 @@ from p2pfleet.core.errors import suggest
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.notices import UNREACHED, join_remedy
-from p2pfleet.node.project import PROJECT_FILE
-from p2pfleet.node.projects import home_of
+from p2pfleet.node.project.description import PROJECT_FILE
+from p2pfleet.node.project.folders import home_of
 from p2pfleet.ports.network import PageRoute
 from p2pfleet.system.proxy import configured_proxy
 
@@ -144,7 +144,7 @@ async def dial(addresses: Sequence[str], encrypted: bool) -> list[str]:
 async def dial_pages(context: CheckContext, encrypted: bool) -> dict[str, str]:
     """Why no node answers through each of the project's pages; empty if one does."""
     from p2pfleet.adapters.network.websocket import open_websocket
-    from p2pfleet.node.project.page_routes import stored_page_routes
+    from p2pfleet.node.project.description.page_routes import stored_page_routes
     from p2pfleet.system.tls import client_context
 
     if used := _pages_in_use(context):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from p2pfleet.cli.doctor.finding import CheckContext, Finding, Level
 from p2pfleet.cli.output import duration
 from p2pfleet.core.rules.energy.missing_sensors import lacking
-from p2pfleet.runtime.replies.node import Status
+from p2pfleet.ports.replies.node import Status
 
 JUST_S = 20.0
 

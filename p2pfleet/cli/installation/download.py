@@ -24,8 +24,8 @@ from p2pfleet.installation.build import (
     version_of,
 )
 from p2pfleet.installation.installer import origin_of_copy
-from p2pfleet.node.project.page_fetch import REDIRECTS_MAX, is_local
-from p2pfleet.node.project.source import Source, parse_source
+from p2pfleet.node.project.description.page_fetch import REDIRECTS_MAX, is_local
+from p2pfleet.node.project.description.source import Source, parse_source
 from p2pfleet.system import files
 from p2pfleet.system.tls import client_context
 from p2pfleet.ui.public.archive import ARCHIVE_FILE

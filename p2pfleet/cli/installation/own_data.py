@@ -17,7 +17,7 @@ from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.config.node_file import default_data_dir
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.installation.layout import Installation
-from p2pfleet.node.projects import PROJECT_FILES
+from p2pfleet.node.project.folders import PROJECT_FILES
 from p2pfleet.system import files
 from p2pfleet.system.shared_folders import holder_of
 

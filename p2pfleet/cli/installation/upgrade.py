@@ -25,7 +25,7 @@ from p2pfleet.installation.files import locked
 from p2pfleet.installation.layout import Installation
 from p2pfleet.installation.removal import exclusive
 from p2pfleet.installation.tools import Failure
-from p2pfleet.node.project.source import parse_source
+from p2pfleet.node.project.description.source import parse_source
 
 _UNPROTECTED: Final = (
     "The source uses plain http, so anybody on the network can replace the program. Go on only on "

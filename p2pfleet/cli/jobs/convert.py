@@ -18,8 +18,8 @@ from p2pfleet.core.errors import usage_error
 from p2pfleet.durable_file import os_errors_explained
 
 if TYPE_CHECKING:
-    from p2pfleet.jobs.convert import Converter
-    from p2pfleet.jobs.convert.footprint import Footprint
+    from p2pfleet.convert import Converter
+    from p2pfleet.convert.footprint import Footprint
 
 REPEAT_S = 20
 
@@ -42,7 +42,7 @@ def converter(
     warn: Callable[[str], None] | None = None,
 ) -> Converter:
     """Return a converter that asks on the terminal, unless ``yes``, and prints its steps."""
-    from p2pfleet.jobs.convert import Converter
+    from p2pfleet.convert import Converter
 
     current, since, due = "", 0.0, 0.0
 
@@ -92,8 +92,8 @@ def convert(output: Output, model: str, folder: Path, precision: str | None, yes
     \b
     p2pfleet convert hf:sentence-transformers/all-mpnet-base-v2 mpnet
     """
-    from p2pfleet.adapters.models import open_repository
-    from p2pfleet.jobs.convert import conversion
+    from p2pfleet.convert import conversion
+    from p2pfleet.models import open_repository
 
     folder = folder.expanduser()
     with os_errors_explained(folder):

@@ -13,7 +13,7 @@ from p2pfleet.cli.output import Output, exit_codes, flop, table
 from p2pfleet.core.errors import ExitCode, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.node.data_dir import DataDir
-from p2pfleet.runtime.replies.peers import CREDIT, CreditSum, CreditView, did_text
+from p2pfleet.ports.replies.peers import CREDIT, CreditSum, CreditView, did_text
 
 COLUMNS = ("publisher", "kind", "job", "units", "work", "credit", "receipts", "issued_ms")
 

@@ -10,15 +10,15 @@ from msgspec.structs import replace
 from p2pfleet.cli.jobs.custody import date_text
 from p2pfleet.cli.jobs.session import with_job_node
 from p2pfleet.cli.output import Output, duration
+from p2pfleet.client.destination import Destination
+from p2pfleet.client.disk_need import disk_needs, disk_warnings, need_text
 from p2pfleet.core.errors import ExitCode
-from p2pfleet.jobs.destination import Destination
-from p2pfleet.jobs.disk_need import disk_needs, disk_warnings, need_text
-from p2pfleet.jobs.submit.request import Series, SubmitRequest
+from p2pfleet.jobs.request import Series, SubmitRequest
 from p2pfleet.node.data_dir import DataDir
-from p2pfleet.runtime.replies.jobs import CAPACITY, ESTIMATE, Capacity, Figures, Forecast
+from p2pfleet.ports.replies.jobs import CAPACITY, ESTIMATE, Capacity, Figures, Forecast
 
 if TYPE_CHECKING:
-    from p2pfleet.jobs.parts.preparation import Preparation
+    from p2pfleet.client.preparation import Preparation
 
 
 def show_estimate(
@@ -33,8 +33,8 @@ def show_estimate(
     """Print a job's estimated cost. ``known`` are further fields of ``EstimateRequest``."""
     sample, cut = None, False
     if not isinstance(job, SubmitRequest):
-        from p2pfleet.jobs.parts.preparation import with_task
-        from p2pfleet.jobs.task_request import in_parts
+        from p2pfleet.client.preparation import with_task
+        from p2pfleet.client.task_request import in_parts
 
         sample = job.first
         whole = Series(round((sample.count - sample.failed) * sample.scale), scale=sample.scale)

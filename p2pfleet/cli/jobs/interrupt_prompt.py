@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
 from p2pfleet.cli.output import Output, can_ask
-from p2pfleet.runtime.replies.jobs import JobView
+from p2pfleet.ports.replies.jobs import JobView
 from p2pfleet.system.console import read_line
 
 if TYPE_CHECKING:

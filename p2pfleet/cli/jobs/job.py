@@ -7,7 +7,6 @@ from pathlib import Path
 
 import click
 
-from p2pfleet.adapters.outputs.output_guard import claimed
 from p2pfleet.cli.hints import command
 from p2pfleet.cli.jobs import reattach
 from p2pfleet.cli.jobs.custody import custody_text, date_text
@@ -26,14 +25,15 @@ from p2pfleet.cli.jobs.session import is_embedded, with_job_node
 from p2pfleet.cli.jobs.waiting import outcome, succeeded, wait_for_job
 from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import CommandFailed, Output, duration, exit_codes, table
+from p2pfleet.client.destination import checked_destination
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.jobs.destination import checked_destination
+from p2pfleet.evidence.row_text import RowCount, expected_units
 from p2pfleet.jobs.output_names import FORMAT_NAMES, FORMATS
-from p2pfleet.jobs.results.row_text import RowCount, expected_units
-from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S, is_over
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import Link
-from p2pfleet.runtime.replies.jobs import JOB, JobView, SpentView, fold_retries, with_retries
+from p2pfleet.ports.replies.jobs import JOB, JobView, SpentView, fold_retries, with_retries
+from p2pfleet.publisher.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S, is_over
+from p2pfleet.tables.outputs.output_guard import claimed
 
 _EXIT_CODES = exit_codes(ExitCode.NO_NODE, ExitCode.NO_PEERS)
 _job_argument = click.argument("job_id", metavar="ID", type=parse_job_text)
@@ -107,7 +107,7 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
     The name, purpose, subject and licence come from the publisher and are not verified.
     """
     from p2pfleet.cli.jobs.summary_text import account_lines
-    from p2pfleet.jobs.results.summary import ACCOUNT, Account  # imports trio, which is slow
+    from p2pfleet.evidence.summary import ACCOUNT, Account  # imports trio, which is slow
 
     async def body(link: Link) -> tuple[JobView, Account | None]:
         found = await reattach.current_job(link, output, job_id)
@@ -225,7 +225,7 @@ def results(
     with only the publisher's identity.key is enough to find what volunteers store. The input names
     (replaced by numbers) and the list of hidden test units are then lost.
     """
-    from p2pfleet.jobs.parts.messages import split_part_name
+    from p2pfleet.jobs.part_messages import split_part_name
 
     target = checked_destination(to, (), asked, stack, job="", transcript=True)
 

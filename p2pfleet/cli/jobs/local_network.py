@@ -31,23 +31,17 @@ from p2pfleet.config.toml_file import write_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.model.notes import OTHER_JOB, STOPPED_JOB, Note
-from p2pfleet.jobs.submit import legacy
-from p2pfleet.jobs.submit.request import SubmitRequest
+from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.local.cache import UNSAVED_DAYS, KeptFolder, Purpose, kept_folder, key_of
+from p2pfleet.local.cached_jobs import cancel_others, is_finished, trim
+from p2pfleet.local.cluster import LocalNetwork
+from p2pfleet.local.nodes import local_terms, node_limits, set_up_alone, size_here, wants_volunteers
 from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.ports.control import Link
-from p2pfleet.runtime.replies.jobs import JobView, SubmitReply, with_retries
+from p2pfleet.ports.replies.jobs import JobView, SubmitReply, with_retries
+from p2pfleet.publisher.submit import legacy
 from p2pfleet.system.signals import KILL
-from p2pfleet.testnet.cluster import LocalNetwork
-from p2pfleet.testnet.kept import UNSAVED_DAYS, KeptFolder, Purpose, kept_folder, key_of
-from p2pfleet.testnet.kept_jobs import cancel_others, is_finished, trim
-from p2pfleet.testnet.local_nodes import (
-    local_terms,
-    node_limits,
-    set_up_alone,
-    size_here,
-    wants_volunteers,
-)
 
 EXPIRES_H = 14 * 24.0
 """The lifetime for ``submit``, and for tasks up to 0.4.0. Only an equal one resumes their jobs."""

@@ -14,13 +14,13 @@ from p2pfleet.cli.jobs.saving import Saved, saved_lines
 from p2pfleet.cli.jobs.session import with_job_node
 from p2pfleet.cli.jobs.waiting import succeeded
 from p2pfleet.cli.output import Output
+from p2pfleet.client.destination import Destination, unused_path
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.destination import Destination, unused_path
-from p2pfleet.jobs.results.row_text import ROW, RowCount, counted
+from p2pfleet.evidence.row_text import ROW, RowCount, counted
+from p2pfleet.local.cache import KeptFolder, key_of
+from p2pfleet.local.cached_jobs import is_finished
 from p2pfleet.ports.control import Link
-from p2pfleet.runtime.replies.jobs import JOB, with_retries
-from p2pfleet.testnet.kept import KeptFolder, key_of
-from p2pfleet.testnet.kept_jobs import is_finished
+from p2pfleet.ports.replies.jobs import JOB, with_retries
 
 
 def rescue_results(

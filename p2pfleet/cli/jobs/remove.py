@@ -13,7 +13,7 @@ from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import CommandFailed, Output, can_ask, exit_codes
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.node.data_dir import DataDir
-from p2pfleet.runtime.replies.jobs import REMOVE, Removal
+from p2pfleet.ports.replies.jobs import REMOVE, Removal
 
 
 @click.command(epilog=exit_codes(ExitCode.NO_NODE))

@@ -13,7 +13,7 @@ from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import ExitCode, suggest, usage_error
 from p2pfleet.durable_file import os_errors_explained
-from p2pfleet.jobs.results.folder import check_writable
+from p2pfleet.evidence.folder import check_writable
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.scratch import scratch_folder
 from p2pfleet.ports.control import Link
@@ -49,14 +49,14 @@ def report(
     if file.suffix.lower() not in (".html", ".htm"):
         raise usage_error(f"{file} does not end in .html.", "Choose a name that does.")
     check_writable(file)
-    from p2pfleet.adapters.outputs.output_guard import OutputGuard
-    from p2pfleet.jobs.job_report import page_of_job
-    from p2pfleet.jobs.report.build import make_page
+    from p2pfleet.client.job_report import page_of_job
+    from p2pfleet.evidence.report.build import make_page
+    from p2pfleet.tables.outputs.output_guard import OutputGuard
 
     async def body(link: Link) -> str:
         import trio
 
-        from p2pfleet.jobs.results.single_file import ThreadLink
+        from p2pfleet.client.single_file import ThreadLink
 
         job = await collectable_job(link, output, job_id or "")
         with scratch_folder(place.folder) as scratch, output.while_busy(lambda: f"writing {file}"):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from p2pfleet.cli.jobs.saving import Saved
 from p2pfleet.core.model.bound_words import worded
-from p2pfleet.jobs.results.row_text import ROW, RowCount, counted, one_signature_text
-from p2pfleet.runtime.replies.jobs import JobView, with_retries
+from p2pfleet.evidence.row_text import ROW, RowCount, counted, one_signature_text
+from p2pfleet.ports.replies.jobs import JobView, with_retries
 
 REASONS_SHOWN = 3
 UNUSED_FACTOR = 1.1

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pfleet.adapters.control.socket_path import SOCKET_NAME
-from p2pfleet.adapters.outputs.output_guard import claimed
 from p2pfleet.cli.jobs.convert import converter, yes_option
 from p2pfleet.cli.jobs.estimate import ask_capacity, show_estimate
 from p2pfleet.cli.jobs.publication import Outcome, Submission, finish, publish
@@ -28,29 +27,26 @@ from p2pfleet.cli.jobs.terms import (
 )
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output
+from p2pfleet.client.destination import Destination, checked_destination, unused_path
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.core.errors import usage_error
-from p2pfleet.jobs.destination import (
-    Destination,
-    checked_destination,
-    unused_path,
-)
+from p2pfleet.evidence.folder import clear_staging
+from p2pfleet.jobs.input_files import input_files, watched
+from p2pfleet.jobs.keywords import check_complete, request_from, with_files
 from p2pfleet.jobs.output_names import FORMAT_NAMES
 from p2pfleet.jobs.own_outputs import OwnOutputs
-from p2pfleet.jobs.results.folder import clear_staging
-from p2pfleet.jobs.submit.input_files import input_files, watched
-from p2pfleet.jobs.submit.keywords import check_complete, request_from, with_files
-from p2pfleet.jobs.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
-from p2pfleet.jobs.submit.request import TERMS, SubmitRequest, refused_by_strict
+from p2pfleet.jobs.request import TERMS, SubmitRequest, refused_by_strict
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.signals import Interruptions
-from p2pfleet.runtime.replies.jobs import SUBMIT
+from p2pfleet.ports.replies.jobs import SUBMIT
+from p2pfleet.publisher.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.system.sleep import staying_awake
+from p2pfleet.tables.outputs.output_guard import claimed
 
 if TYPE_CHECKING:
-    from p2pfleet.jobs.convert import Converter
-    from p2pfleet.jobs.parts.preparation import Preparation
+    from p2pfleet.client.preparation import Preparation
+    from p2pfleet.convert import Converter
 
 LOCAL_TIMEOUT_S = 120.0
 """Local volunteers are known to be there, but a busy machine may delay their first claim."""
@@ -141,7 +137,7 @@ def submit(
     def prepare(
         _: ExitStack, __: Path, request: SubmitRequest, convert: Converter
     ) -> SubmitRequest:
-        from p2pfleet.jobs.convert import find_model
+        from p2pfleet.convert import find_model
 
         found = find_model(model, None, convert)
         return with_files(request, found.onnx, inputs if files == everything else files, found.name)
@@ -212,7 +208,7 @@ def launch(
             held.callback(_remove_unfinished, made)  # once the nodes have ended
             run = held.enter_context(local_run(interruptions, request, source.always_saves))
             place, request = run.place, run.terms(request)
-        from p2pfleet.jobs.convert.preflight import Preflight
+        from p2pfleet.convert.preflight import Preflight
 
         ask = None if local else partial(ask_capacity, output, place, upload_mbit)
         announce = Preflight(request, ask, partial(made.tell, output), wait_for_peers)

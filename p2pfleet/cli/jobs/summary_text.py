@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from p2pfleet.cli.output import table
-from p2pfleet.jobs.report.markup import moment, span
-from p2pfleet.jobs.results.summary import Account, Course
+from p2pfleet.evidence.report.markup import moment, span
+from p2pfleet.evidence.summary import Account, Course
 
 OWN = "only the publisher's"
 SHOWN = 20

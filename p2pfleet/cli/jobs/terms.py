@@ -14,10 +14,10 @@ import click
 from p2pfleet.cli.options import Command, stacked
 from p2pfleet.cli.output import exit_codes
 from p2pfleet.core.errors import ExitCode, option, suggest, usage_error
-from p2pfleet.jobs.submit.input_files import check_file
-from p2pfleet.jobs.submit.keywords import NUMBER
-from p2pfleet.jobs.submit.request import TERMS
-from p2pfleet.jobs.task_options import GROUPS, INPUT
+from p2pfleet.jobs.input_files import check_file
+from p2pfleet.jobs.keywords import NUMBER
+from p2pfleet.jobs.request import TERMS
+from p2pfleet.tasks.options import GROUPS, INPUT
 
 EXIT_CODES = exit_codes(ExitCode.NO_PEERS, ExitCode.DAMAGED, ExitCode.UNKEPT)
 _TOLERANCE_TEXT = re.compile(rf"(.+)={NUMBER},{NUMBER}", re.ASCII)

@@ -14,7 +14,7 @@ from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import Link
-from p2pfleet.runtime.replies.sandbox import RUN_UNIT, LimitView, TensorView, UnitRun
+from p2pfleet.ports.replies.sandbox import RUN_UNIT, LimitView, TensorView, UnitRun
 
 _FAULTS = {
     "model": "the model failed",

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfleet.core.model.bound_words import worded
 from p2pfleet.core.model.ids import peer_text
-from p2pfleet.jobs.results.row_text import counted, one_signature_text
+from p2pfleet.evidence.row_text import counted, one_signature_text
 
 if TYPE_CHECKING:
-    from p2pfleet.jobs.results.verify_file import CheckedFile
+    from p2pfleet.evidence.verify_file import CheckedFile
 
 
 def file_document(file: CheckedFile) -> dict[str, Any]:

@@ -15,20 +15,20 @@ from p2pfleet.cli.jobs.verified_file import file_document, file_lines
 from p2pfleet.cli.node.control import check_peer
 from p2pfleet.cli.options import data_dir_option, with_output
 from p2pfleet.cli.output import Output, exit_codes
+from p2pfleet.client.destination import unused_path
 from p2pfleet.config.node_file import NODE_FILE, default_data_dir, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.bound_words import worded
 from p2pfleet.core.model.ids import PeerId, peer_text
-from p2pfleet.jobs.destination import unused_path
+from p2pfleet.evidence.row_text import counted, one_signature_text
 from p2pfleet.jobs.output_names import EVIDENCE_SUFFIX, evidence_path, format_of
-from p2pfleet.jobs.results.row_text import counted, one_signature_text
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.own_publishers import is_remembered
 
 if TYPE_CHECKING:
-    from p2pfleet.jobs.report.build import CheckedPage
-    from p2pfleet.jobs.results.verify import Verification
-    from p2pfleet.jobs.results.verify_file import CheckedFile
+    from p2pfleet.evidence.report.build import CheckedPage
+    from p2pfleet.evidence.verify import Verification
+    from p2pfleet.evidence.verify_file import CheckedFile
 
 
 @click.command(epilog=exit_codes(ExitCode.UNTRUSTED, ExitCode.DAMAGED))
@@ -73,8 +73,8 @@ def verify(
     the exit code is 3 at best.
     """
     named = check_peer(publisher) if publisher is not None else None
-    from p2pfleet.jobs.results.reader import read_trust
-    from p2pfleet.jobs.results.writer import RETRY
+    from p2pfleet.evidence.reader import read_trust
+    from p2pfleet.evidence.writer import RETRY
 
     own_trust = None if trust is None else read_trust(trust)
     page: CheckedPage | None = None
@@ -87,7 +87,7 @@ def verify(
             "--results applies only to a report: leave it out.",
         )
     if is_file:
-        from p2pfleet.jobs.results.verify_file import check_file
+        from p2pfleet.evidence.verify_file import check_file
 
         evidence = evidence or evidence_path(results_dir)
         with output.while_busy(lambda: f"checking {results_dir}"):
@@ -95,13 +95,13 @@ def verify(
         found = file.job
         problems += file.problems
     elif results_dir.is_file():
-        from p2pfleet.jobs.report.build import check_page
-        from p2pfleet.jobs.report.page import FORMAT as REPORT_FORMAT
+        from p2pfleet.evidence.report.build import check_page
+        from p2pfleet.evidence.report.page import FORMAT as REPORT_FORMAT
 
         page = check_page(results_dir, outputs, own_trust)
         found = page.verification
     else:
-        from p2pfleet.jobs.results.verify import verify_results
+        from p2pfleet.evidence.verify import verify_results
 
         found = verify_results(results_dir, own_trust)
     problems += found.problems
@@ -177,7 +177,7 @@ def _is_results_file(path: Path, evidence: Path | None) -> bool:
 
 def _unsigned(found: Verification, problems: list[str]) -> list[str]:
     """Return the paths that no signature covers. Those that look like results are problems."""
-    from p2pfleet.adapters.inputs.row_index import printable
+    from p2pfleet.tables.inputs.row_index import printable
 
     problems += [
         f"{printable(path)} is not signed, but could be taken for a result: move it out of the "

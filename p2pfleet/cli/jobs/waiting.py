@@ -10,12 +10,12 @@ from p2pfleet.cli.hints import command
 from p2pfleet.cli.output import CommandFailed, Output
 from p2pfleet.cli.progress import JobProgress
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.results.failures import failure_text
-from p2pfleet.jobs.results.row_text import ROW
-from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout, is_over, says_alone
+from p2pfleet.evidence.failures import failure_text
+from p2pfleet.evidence.row_text import ROW
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import ControlMethod, Link, Reply
-from p2pfleet.runtime.replies.jobs import JOB, JobView, with_retries
+from p2pfleet.ports.replies.jobs import JOB, JobView, with_retries
+from p2pfleet.publisher.submit.no_volunteer_timeout import NoVolunteerTimeout, is_over, says_alone
 
 POLL_S = 0.25
 EARLY_POLLS = 100

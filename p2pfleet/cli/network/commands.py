@@ -39,8 +39,8 @@ from p2pfleet.core.model.swarm_key import (
 )
 from p2pfleet.core.rules.required import Required
 from p2pfleet.node.data_dir import DataDir, folder_option, is_on
-from p2pfleet.node.owner.entry_points import running_addresses
-from p2pfleet.node.owner.records import folder_key
+from p2pfleet.node.project.owner.entry_points import running_addresses
+from p2pfleet.node.project.owner.records import folder_key
 
 
 @click.group(commands=[new, members, invite, join])
@@ -145,8 +145,8 @@ def require(output: Output, folder: Path, file: Path | None, onnxruntime: str) -
     require' also takes a release and a reason.
     """
     from p2pfleet.cli.project.require import publish
-    from p2pfleet.node.project import read_project
-    from p2pfleet.node.projects import reload_network
+    from p2pfleet.node.project.description import read_project
+    from p2pfleet.node.project.folders import reload_network
     from p2pfleet.runtime.crypto.requirements import with_requirement
 
     file = network_file(file, folder)

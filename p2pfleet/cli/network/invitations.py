@@ -47,10 +47,15 @@ from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.core.model.swarm_key import SWARM_KEY_BYTES
 from p2pfleet.node.data_dir import folder_option, join_network, remembered_network, set_up
-from p2pfleet.node.owner.entry_points import FIRST_PORT, free_port
-from p2pfleet.node.owner.invitations import MAX_HOURS, MAX_USES, address_warning, issue_invitation
-from p2pfleet.node.owner.records import folder_key, issued_file
-from p2pfleet.node.projects import home_of
+from p2pfleet.node.project.folders import home_of
+from p2pfleet.node.project.owner.entry_points import FIRST_PORT, free_port
+from p2pfleet.node.project.owner.invitations import (
+    MAX_HOURS,
+    MAX_USES,
+    address_warning,
+    issue_invitation,
+)
+from p2pfleet.node.project.owner.records import folder_key, issued_file
 from p2pfleet.system.console import quote
 
 _hours = click.option(

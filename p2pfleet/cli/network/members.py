@@ -20,15 +20,15 @@ from p2pfleet.cli.output import Output, duration, exit_codes
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.core.errors import ExitCode, suggest, usage_error
 from p2pfleet.node.data_dir import remembered_network
-from p2pfleet.node.owner.members import (
+from p2pfleet.node.project.owner.members import (
     Change,
     add_members,
     issued_invitations,
     known_members,
     remove_members,
 )
-from p2pfleet.node.owner.records import Issued
-from p2pfleet.runtime.replies.peers import MEMBERS, Member
+from p2pfleet.node.project.owner.records import Issued
+from p2pfleet.ports.replies.peers import MEMBERS, Member
 
 _RELOADED = "the running node is sending the updated list to the other members"
 _TELL = "start a node with this file to send the updated list to the other members"

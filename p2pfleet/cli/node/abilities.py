@@ -12,7 +12,7 @@ from p2pfleet.cli.node.consent_screen import row
 from p2pfleet.cli.output import Output
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.node.data_dir import folder_option
-from p2pfleet.runtime.replies.node import AbilitiesView
+from p2pfleet.ports.replies.node import AbilitiesView
 
 _REMEDIES: Final = {
     "gpu": "to turn the GPU on: p2pfleet work gpu on",

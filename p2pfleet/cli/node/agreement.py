@@ -29,8 +29,8 @@ from p2pfleet.core.model.network import plain_name
 from p2pfleet.core.rules.energy.limits import below_critical
 from p2pfleet.core.rules.energy.metering import cpu_w
 from p2pfleet.node.data_dir import DataDir, folder_option, make_folder, pool_of
-from p2pfleet.node.projects import PROJECTS, project_folders
-from p2pfleet.runtime.replies.node import STATUS
+from p2pfleet.node.project.folders import PROJECTS, project_folders
+from p2pfleet.ports.replies.node import STATUS
 from p2pfleet.system import HAS_NAMESPACES, usable_cores, usable_memory
 from p2pfleet.system.browsers import browser_name
 from p2pfleet.system.console import quote

@@ -16,16 +16,10 @@ from p2pfleet.core.errors import Advice, ExitCode, Malformed, find_commands, sug
 from p2pfleet.core.model.ids import PeerId, parse_peer
 from p2pfleet.installation.build import described
 from p2pfleet.node.data_dir import DataDir
-from p2pfleet.runtime.replies.energy import FINISH, PAUSE, RESUME
-from p2pfleet.runtime.replies.node import MEASURING, MORE_DISK, STATUS, Grants, WorkedJob
-from p2pfleet.runtime.replies.peers import BANS, PEERS
-from p2pfleet.runtime.replies.sandbox import (
-    BrowserView,
-    DeviceView,
-    GpuWork,
-    ProbeView,
-    SandboxView,
-)
+from p2pfleet.ports.replies.energy import FINISH, PAUSE, RESUME
+from p2pfleet.ports.replies.node import MEASURING, MORE_DISK, STATUS, Grants, WorkedJob
+from p2pfleet.ports.replies.peers import BANS, PEERS
+from p2pfleet.ports.replies.sandbox import BrowserView, DeviceView, GpuWork, ProbeView, SandboxView
 
 NEEDS_NODE = exit_codes(ExitCode.NO_NODE)
 
@@ -40,9 +34,9 @@ def client_of(place: DataDir) -> ControlClient:
 def status(output: Output, place: DataDir) -> None:
     """Show what the running node is doing, or why it is idle."""
     from p2pfleet.core.model.network import plain_name
-    from p2pfleet.jobs.results.row_text import counted
-    from p2pfleet.node.owner.recovery_file import left_behind
-    from p2pfleet.node.project.document import key_change_text
+    from p2pfleet.evidence.row_text import counted
+    from p2pfleet.node.project.description.document import key_change_text
+    from p2pfleet.node.project.owner.recovery_file import left_behind
 
     if pools := selected_pools(place.folder):
         show_workers(output, pools)
@@ -172,7 +166,7 @@ def device_text(device: DeviceView | BrowserView) -> str:
 
 def gpu_work_text(work: GpuWork) -> str:
     """Give the GPU's share of the work, or say why it has none."""
-    from p2pfleet.jobs.results.row_text import counted
+    from p2pfleet.evidence.row_text import counted
 
     if not work["units"]:
         return f"none: {work['reason']}"

@@ -16,8 +16,8 @@ from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.node.data_dir import DataDir
-from p2pfleet.node.projects import home_of
-from p2pfleet.runtime.replies.sandbox import DEVICE_PAIR, DEVICE_REMOVE, DEVICES, PairedView
+from p2pfleet.node.project.folders import home_of
+from p2pfleet.ports.replies.sandbox import DEVICE_PAIR, DEVICE_REMOVE, DEVICES, PairedView
 
 
 @click.group(cls=Listing)

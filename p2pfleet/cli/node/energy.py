@@ -18,7 +18,7 @@ from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.metering import WITHOUT_GPU
 from p2pfleet.node.data_dir import DataDir
-from p2pfleet.runtime.replies.energy import ENERGY, LedgerRow, LedgerView
+from p2pfleet.ports.replies.energy import ENERGY, LedgerRow, LedgerView
 
 # Copied from p2pfleet.energy.usage, which need not be imported if a node is running.
 DAYS_MAX = 1000

@@ -23,7 +23,7 @@ from p2pfleet.core.errors import ExitCode, usage_error
 from p2pfleet.core.model.ids import NetworkId, peer_text
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.node.data_dir import DataDir, folder_option, join_network
-from p2pfleet.node.projects import project_folders
+from p2pfleet.node.project.folders import project_folders
 
 if TYPE_CHECKING:
     from p2pfleet.runtime.crypto.membership import OpenedInvitation

@@ -54,7 +54,7 @@ def is_admitted(folder: Path, network: NetworkFile) -> bool:
     """Whether the identity in ``folder`` is a member of ``network``, as far as the folder knows."""
     from p2pfleet.adapters.store.identity import load_identity, peer_of
     from p2pfleet.adapters.store.sqlite_store import stored_membership
-    from p2pfleet.runtime.restore import restored_roster
+    from p2pfleet.node.restore import restored_roster
 
     known = remembered_network(folder)
     if known is None or known.id != network.id or not (folder / "identity.key").exists():
@@ -77,7 +77,7 @@ def with_known(network: NetworkFile, folder: Path) -> NetworkFile:
 def store_admission(folder: Path, opened: OpenedInvitation, peer: PeerId) -> None:
     """Write the proof with which ``peer`` asks for admission, and the pages to ask at."""
     from p2pfleet.core.wire.codec import encode
-    from p2pfleet.node.project.page_routes import invited_pages
+    from p2pfleet.node.project.description.page_routes import invited_pages
     from p2pfleet.runtime.crypto.membership import ADMISSION_FILE, use_invitation
 
     with os_errors_explained(folder / ADMISSION_FILE):

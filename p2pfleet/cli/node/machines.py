@@ -13,7 +13,7 @@ from p2pfleet.cli.output import Output, duration, exit_codes, flop, table
 from p2pfleet.core.errors import Advice, ExitCode, suggest
 from p2pfleet.core.model.metering import WITHOUT_GPU
 from p2pfleet.node.data_dir import DataDir
-from p2pfleet.runtime.replies.node import MACHINE_ADD, MACHINES, MachineView, ReportView
+from p2pfleet.ports.replies.node import MACHINE_ADD, MACHINES, MachineView, ReportView
 
 JOULES_A_KWH = 3_600_000
 _CODES = exit_codes(ExitCode.DAMAGED)

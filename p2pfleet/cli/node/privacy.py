@@ -17,7 +17,7 @@ from p2pfleet.config.node_file import NODE_FILE, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError, find_commands
 from p2pfleet.core.wire.disclosures import AUDIENCES, DISCLOSURES, NEVER
 from p2pfleet.node.data_dir import DataDir
-from p2pfleet.runtime.replies.node import STATUS
+from p2pfleet.ports.replies.node import STATUS
 
 _WIDTH = 100
 _TABS = (

@@ -34,7 +34,7 @@ from p2pfleet.node.data_dir import (
     profile_file,
 )
 from p2pfleet.node.logs import log_to_stderr
-from p2pfleet.node.projects import finish_leaving, project_folders
+from p2pfleet.node.project.folders import finish_leaving, project_folders
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.node.workers.lifetime import Lifetime
 from p2pfleet.system.console import wait_for_end_of_input

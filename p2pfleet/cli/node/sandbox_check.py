@@ -86,7 +86,7 @@ def warn_of_sandbox(
     """
     check = check_sandbox(config)
     if check.problem:
-        from p2pfleet.node.projects import project_folders
+        from p2pfleet.node.project.folders import project_folders
         from p2pfleet.node.trust import trust_obstacle, trusted_in
 
         offered = HAS_NAMESPACES and not trust_obstacle(config, native_grade())
@@ -124,7 +124,7 @@ def with_browser(config: NodeConfig) -> NodeConfig:
 def _native_report() -> SandboxReport:
     import trio
 
-    from p2pfleet.adapters.sandbox import open_executors
+    from p2pfleet.sandbox import open_executors
 
     async def look() -> SandboxReport:
         # At normal priority, since the user waits for it.

@@ -33,7 +33,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest, usage_error
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.installation.layout import stable_python
 from p2pfleet.node.data_dir import DataDir, folder_option, make_folder
-from p2pfleet.node.projects import LEFT, home_of, project_folders
+from p2pfleet.node.project.folders import LEFT, home_of, project_folders
 from p2pfleet.system.files import user_id
 from p2pfleet.system.login import run_tool
 from p2pfleet.system.processes import is_root

@@ -19,9 +19,9 @@ from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode, usage_error
 from p2pfleet.node.data_dir import DataDir
+from p2pfleet.ports.replies.energy import PolicyLimit
+from p2pfleet.ports.replies.node import STATUS
 from p2pfleet.ports.telemetry import SourceState
-from p2pfleet.runtime.replies.energy import PolicyLimit
-from p2pfleet.runtime.replies.node import STATUS
 
 EVERY_S = 1.0
 _USES = {

@@ -18,7 +18,7 @@ from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.energy import Order
 from p2pfleet.durable_file import os_errors_explained, replace_file
 from p2pfleet.node.data_dir import WORKERS, folder_option
-from p2pfleet.node.projects import LEAVING, finish_leaving, project_folders
+from p2pfleet.node.project.folders import LEAVING, finish_leaving, project_folders
 from p2pfleet.node.workers.pool import (
     is_running,
     joined_folders,

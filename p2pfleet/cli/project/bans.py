@@ -17,8 +17,8 @@ from p2pfleet.cli.project.servers import DELIVER_S
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.data_dir import folder_option
-from p2pfleet.node.owner.records import folder_key
-from p2pfleet.runtime.replies.peers import (
+from p2pfleet.node.project.owner.records import folder_key
+from p2pfleet.ports.replies.peers import (
     HOSTS_WITHOUT_BANS,
     PROJECT_BAN,
     PROJECT_UNBAN,
@@ -30,7 +30,7 @@ from p2pfleet.runtime.replies.peers import (
 )
 
 if TYPE_CHECKING:
-    from p2pfleet.node.owner.bans import Ban, Bans
+    from p2pfleet.node.project.owner.bans import Ban, Bans
 
 
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
@@ -78,7 +78,7 @@ def ban(output: Output, folder: Path, who: str, reason: str) -> None:
     publishers. Another publisher's hold in its own jobs. A ban does not stop a person who comes
     back with a new key or from another network.
     """
-    from p2pfleet.node.owner.bans import with_ban
+    from p2pfleet.node.project.owner.bans import with_ban
 
     me, now_ms = _check_publisher(folder), time.time_ns() // 10**6
     client = ControlClient(folder)
@@ -99,7 +99,7 @@ def ban(output: Output, folder: Path, who: str, reason: str) -> None:
 @owners_folder
 def unban(output: Output, folder: Path, who: str) -> None:
     """Lift the ban of WHO: a peer id, a name or an IP address."""
-    from p2pfleet.node.owner.bans import without_ban
+    from p2pfleet.node.project.owner.bans import without_ban
 
     _check_publisher(folder)
     client = ControlClient(folder)
@@ -144,7 +144,7 @@ def _pass_on(output: Output, folder: Path) -> list[str]:
     from p2pfleet.cli.embedded import supervise
     from p2pfleet.config.node_file import load_config
     from p2pfleet.node.logs import logged_aside
-    from p2pfleet.node.project import read_project
+    from p2pfleet.node.project.description import read_project
 
     project, client = read_project(folder), ControlClient(folder)
     if project is None or project.description.owner != folder_key(folder, existing=True).peer:
@@ -175,7 +175,7 @@ def _pass_on(output: Output, folder: Path) -> list[str]:
 
 def _check_publisher(folder: Path) -> str:
     """Return the folder's peer id. Raises unless it is a project's owner or publisher."""
-    from p2pfleet.node.project import read_project
+    from p2pfleet.node.project.description import read_project
 
     project = read_project(folder)
     if project is None:
@@ -194,7 +194,7 @@ def _check_publisher(folder: Path) -> str:
 
 
 def _listing(folder: Path) -> tuple[bool, VolunteersView]:
-    from p2pfleet.node.owner.bans import bans_file
+    from p2pfleet.node.project.owner.bans import bans_file
 
     client = ControlClient(folder)
     if client.alive():
@@ -218,8 +218,8 @@ def _owners(folder: Path) -> Bans:
     from p2pfleet.core.wire.codec import decode
     from p2pfleet.core.wire.messages import BanList
     from p2pfleet.core.wire.names import MAX_FRAME_BYTES
-    from p2pfleet.node.owner.bans import bans_in, owner_bans_file
-    from p2pfleet.node.project import read_project
+    from p2pfleet.node.project.description import read_project
+    from p2pfleet.node.project.owner.bans import bans_in, owner_bans_file
 
     sealed, project = owner_bans_file(folder).load(), read_project(folder)
     if sealed is None or project is None or not load_config(None, data_dir=folder).owner_bans:
@@ -234,7 +234,7 @@ def _owners(folder: Path) -> Bans:
 def _edit(folder: Path, change: Callable[[Bans], tuple[Bans, Ban]]) -> ProjectBan:
     """Change the saved bans of a node that is not running."""
     from p2pfleet.adapters.store import lock_data_dir
-    from p2pfleet.node.owner.bans import bans_file
+    from p2pfleet.node.project.owner.bans import bans_file
 
     with lock_data_dir(folder):
         changed, one = change(bans_file(folder).load() or ())
@@ -243,7 +243,7 @@ def _edit(folder: Path, change: Callable[[Bans], tuple[Bans, Ban]]) -> ProjectBa
 
 
 def _names(folder: Path) -> dict[str, str]:
-    from p2pfleet.node.owner.names import names_file
+    from p2pfleet.node.project.owner.names import names_file
 
     return names_file(folder).load()
 

@@ -41,15 +41,20 @@ from p2pfleet.core.wire.messages import (
     CONTACT_MAX,
     PROJECT_NAME_MAX,
 )
-from p2pfleet.node import projects
 from p2pfleet.node.data_dir import PROFILES, DataDir, folder_option, remembered_network, set_up
-from p2pfleet.node.owner import description, hosting, hosts
-from p2pfleet.node.owner.entry_points import FIRST_PORT, own_addresses
-from p2pfleet.node.owner.records import folder_key
-from p2pfleet.node.owner.recovery_file import Recovery, check_place, left_behind, write_recovery
-from p2pfleet.node.project import Project, check_owner, read_project, sign_project
-from p2pfleet.node.project.links import parse_page
-from p2pfleet.node.project.source import PAGE_ITSELF, named_source, source_of
+from p2pfleet.node.project import folders
+from p2pfleet.node.project.description import Project, check_owner, read_project, sign_project
+from p2pfleet.node.project.description.links import parse_page
+from p2pfleet.node.project.description.source import PAGE_ITSELF, named_source, source_of
+from p2pfleet.node.project.owner import description, hosting, hosts
+from p2pfleet.node.project.owner.entry_points import FIRST_PORT, own_addresses
+from p2pfleet.node.project.owner.records import folder_key
+from p2pfleet.node.project.owner.recovery_file import (
+    Recovery,
+    check_place,
+    left_behind,
+    write_recovery,
+)
 
 DOWNLOAD_MB = 500
 MEMORY_MB = 1024
@@ -203,7 +208,7 @@ def new(
     swarm_key = secrets.token_bytes(SWARM_KEY_BYTES) if closed else None
     network = NetworkFile(parameters, swarm_key=swarm_key)
     recovery_file = write_recovery(Recovery(secret, network, (), fields), recovery_file, folder)
-    projects.make_place(folder, network)
+    folders.make_place(folder, network)
     put_identity(folder / "identity.key", seed)
     if not (folder / NODE_FILE).exists():
         set_up(folder, profile, network)
@@ -361,9 +366,9 @@ def update(
         servers.admit(folder, holder, made, ())
     project = sign_project(folder, network.parameters, signer, time.time_ns() // 10**6, **fields)
 
-    running = projects.reload_network(folder)
+    running = folders.reload_network(folder)
     if running and settings:
-        projects.apply_projects(folder)
+        folders.apply_projects(folder)
     if known is None:
         output.note("Volunteers will run only the jobs of the publishers below; see --publisher.")
     if known is None or host or "page" in fields or plan.gone:

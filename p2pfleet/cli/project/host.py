@@ -27,21 +27,28 @@ from p2pfleet.config.page import DEFAULT_PAGE_PORT, DIRECTORY, PageConfig
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.rules.hosts import Host
-from p2pfleet.node import projects
 from p2pfleet.node.data_dir import DataDir, folder_option
-from p2pfleet.node.owner.host_texts import COPY, KEY_MAX, HostKey, Token, read_key, read_token
-from p2pfleet.node.owner.hosts import is_certifiable, name_of, needs_proxy
-from p2pfleet.node.project import read_project
-from p2pfleet.node.project.source import named_source
-from p2pfleet.node.web import host_folder
-from p2pfleet.node.web.certificate import (
+from p2pfleet.node.project import folders
+from p2pfleet.node.project.description import read_project
+from p2pfleet.node.project.description.source import named_source
+from p2pfleet.node.project.owner.host_texts import (
+    COPY,
+    KEY_MAX,
+    HostKey,
+    Token,
+    read_key,
+    read_token,
+)
+from p2pfleet.node.project.owner.hosts import is_certifiable, name_of, needs_proxy
+from p2pfleet.node.project.web import host_folder
+from p2pfleet.node.project.web.certificate import (
     HTTP_PORT,
     LETS_ENCRYPT,
     LETS_ENCRYPT_TERMS,
     Renewal,
     moment,
 )
-from p2pfleet.node.web.health import HEALTH_PATH
+from p2pfleet.node.project.web.health import HEALTH_PATH
 from p2pfleet.system import listen
 from p2pfleet.system.processes import is_root
 
@@ -160,7 +167,7 @@ def host(
     if serviced:
         unit, _ = service.install_unit(output, DataDir(folder, None), None, False, False)
     elif running:
-        projects.apply_projects(folder)
+        folders.apply_projects(folder)
     if started := serviced or running:
         client, waiting = ControlClient(folder), folder / NEXT_FILE
         _await(output, "node", lambda: not waiting.exists() and client.alive(), unit)

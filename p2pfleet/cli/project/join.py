@@ -63,7 +63,6 @@ from p2pfleet.core.model.network import NetworkFile, plain_name
 from p2pfleet.core.rules.consent import STRANGERS_GRADES
 from p2pfleet.core.rules.required import is_newer
 from p2pfleet.core.wire.messages import DISPLAY_NAME_MAX
-from p2pfleet.node import projects
 from p2pfleet.node.data_dir import (
     PROFILES,
     WORKER,
@@ -74,9 +73,8 @@ from p2pfleet.node.data_dir import (
     remembered_network,
     set_up,
 )
-from p2pfleet.node.owner.hosting import is_reachable
-from p2pfleet.node.owner.hosts import name_of
-from p2pfleet.node.project import (
+from p2pfleet.node.project import folders
+from p2pfleet.node.project.description import (
     MAX_DOCUMENT_BYTES,
     Project,
     keep_project,
@@ -85,13 +83,20 @@ from p2pfleet.node.project import (
     put_project,
     read_project,
 )
-from p2pfleet.node.project.links import Link, fetch_project, parse_fingerprint, parse_link
-from p2pfleet.node.project.source import is_public_name
+from p2pfleet.node.project.description.links import (
+    Link,
+    fetch_project,
+    parse_fingerprint,
+    parse_link,
+)
+from p2pfleet.node.project.description.source import is_public_name
+from p2pfleet.node.project.owner.hosting import is_reachable
+from p2pfleet.node.project.owner.hosts import name_of
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.node.trust import give_trust, publishers_of, trust_obstacle, trusted_in
 from p2pfleet.node.workers.lifetime import Lifetime
 from p2pfleet.node.workers.pool import pool_for
-from p2pfleet.runtime.replies.node import AbilitiesView
+from p2pfleet.ports.replies.node import AbilitiesView
 
 if TYPE_CHECKING:
     from p2pfleet.runtime.crypto.membership import OpenedInvitation
@@ -221,14 +226,14 @@ def join(
 
         home = context.with_resource(worker_folder(pool, output.note))
         output.place = DataDir(home, None)
-        projects.finish_leaving(home)
+        folders.finish_leaving(home)
     offer = _checked(output, home, offer)
     config = _preview(home, offer.network, profile)
     if (home / NODE_FILE).exists():
         if not worker and context.get_parameter_source("profile") is ParameterSource.COMMANDLINE:
             output.note(f"--profile does not apply: {home / NODE_FILE} exists and is kept.")
         profile = "volunteer" if config.slots else "publisher"
-    member = any(is_on(one, offer.network) for one in projects.project_folders(home))
+    member = any(is_on(one, offer.network) for one in folders.project_folders(home))
     chosen = with_browser(config) if browser else config
     if browser and (problem := check_sandbox(chosen).problem):
         raise usage_error(f"--browser does not work here, because {problem}", _UNCHANGED)
@@ -276,7 +281,7 @@ def join(
     invited = offer.invitation is not None and before != _joined_state(home, offer.network)
     restart = not member or invited or (name, share) != (None, None)
     restart = restart or chosen != config or bool(keys)
-    running = projects.apply_projects(home) if restart else projects.reload_network(folder)
+    running = folders.apply_projects(home) if restart else folders.reload_network(folder)
 
     if running and start:
         runs = f"A node is already running in {home}, so no other was started."
@@ -309,7 +314,7 @@ def join(
             "network": {"name": offer.network.parameters.name, "id": offer.network.id.hex()},
             "data_dir": str(home),
             "folder": str(folder),
-            "share": projects.share_of(folder),
+            "share": folders.share_of(folder),
             "running": running,
             "sandbox": check.view() if config.slots else None,
             "abilities": able,
@@ -368,7 +373,7 @@ def _joined_state(home: Path, network: NetworkFile) -> list[bytes]:
     """Return what an invitation changes, and a node reads only at its start."""
     from p2pfleet.runtime.crypto.membership import ADMISSION_FILE
 
-    files = [projects.place_for(home, network) / name for name in (NETWORK_FILE, ADMISSION_FILE)]
+    files = [folders.place_for(home, network) / name for name in (NETWORK_FILE, ADMISSION_FILE)]
     return [one.read_bytes() for one in files if one.is_file()]
 
 
@@ -384,7 +389,7 @@ def _abilities(offer: _Offer, config: NodeConfig, keys: frozenset[PeerId]) -> Ab
         backend_for(config),
         offer.project,
         offer.network,
-        trusted=keys | trusted_in(projects.project_folders(config.data_dir)),
+        trusted=keys | trusted_in(folders.project_folders(config.data_dir)),
         confines=not check_sandbox(config).problem,
         grade=native_grade(),
     )
@@ -484,8 +489,8 @@ def _names_a_file(text: str) -> bool:
 def _checked(output: Output, home: Path, offer: _Offer) -> _Offer:
     """Compare an offer with what this machine knows. Raises :class:`P2pfleetError`."""
     if offer.invitation is not None:
-        folder = projects.place_for(home, offer.network)
-        places = (folder, projects.left_folder(home, offer.network))
+        folder = folders.place_for(home, offer.network)
+        places = (folder, folders.left_folder(home, offer.network))
         if not (admitted := any(is_admitted(one, offer.network) for one in places)):
             check_expiry(offer.invitation)
         offer = replace(offer, network=with_known(offer.network, folder), admitted=admitted)
@@ -506,7 +511,7 @@ def _checked(output: Output, home: Path, offer: _Offer) -> _Offer:
     if project is None:
         return offer
     place = (offer.link or Link(project.description.page, "")).place
-    for folder in projects.project_folders(home):
+    for folder in folders.project_folders(home):
         if place in pins(folder).load():
             pinned = load_network(folder / NETWORK_FILE)
             if pinned.id != network.id:
@@ -518,7 +523,7 @@ def _checked(output: Output, home: Path, offer: _Offer) -> _Offer:
                     ExitCode.UNTRUSTED,
                 )
             protected = True
-    folder = projects.place_for(home, network)
+    folder = folders.place_for(home, network)
     if is_on(folder, network):
         known = read_project(folder)
         if known is not None and _conflict(known, project):
@@ -544,7 +549,7 @@ def _checked(output: Output, home: Path, offer: _Offer) -> _Offer:
             f"Ask {project.description.contact or 'its owner'} for an invitation, and give that to "
             "'p2pfleet join'.",
         )
-    for kept in sorted((home / projects.LEFT).glob("*")):
+    for kept in sorted((home / folders.LEFT).glob("*")):
         with suppress(P2pfleetError):
             known = read_project(kept)
             if known and known.parameters == project.parameters and not _conflict(known, project):
@@ -663,9 +668,9 @@ def _set_up(
     from p2pfleet.adapters.store import peer_of
     from p2pfleet.config.editing import set_keys
 
-    member = is_on(projects.place_for(home, offer.network), offer.network)
-    separate = projects.separate_folder(home, offer.network)
-    folder = projects.make_place(home, offer.network)
+    member = is_on(folders.place_for(home, offer.network), offer.network)
+    separate = folders.separate_folder(home, offer.network)
+    folder = folders.make_place(home, offer.network)
     if separate is not None and not separate.exists():
         output.note("This machine takes part with the identity that you imported.")
     elif separate is not None:
@@ -678,7 +683,7 @@ def _set_up(
     if offer.link is not None and offer.link.place not in (known := pins(folder).load()):
         pins(folder).save((*known, offer.link.place))
     if share is not None:
-        projects.set_share(folder, share)
+        folders.set_share(folder, share)
     peer = peer_of(make_identity(output, folder, offer.network))
     if offer.invitation is not None:
         store_admission(folder, offer.invitation, peer)

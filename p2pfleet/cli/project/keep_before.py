@@ -11,7 +11,7 @@ from pathlib import Path
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import usage_error
 from p2pfleet.node.data_dir import folder_option
-from p2pfleet.node.project import Project
+from p2pfleet.node.project.description import Project
 from p2pfleet.system.clocks import utc_text
 
 _UNCHANGED = "Nothing was changed."

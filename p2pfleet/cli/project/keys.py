@@ -31,21 +31,27 @@ from p2pfleet.core.rules.hosts import KEPT_PREFIX, hosts_in, kept_before
 from p2pfleet.core.state.peers.succession import appointed
 from p2pfleet.core.wire.messages import SEQUENCE_MAX, MemberEntry
 from p2pfleet.installation.build import described
-from p2pfleet.node import projects
 from p2pfleet.node.data_dir import DataDir, folder_option, is_on, remembered_network, set_up
-from p2pfleet.node.owner import description, hosting, hosts
-from p2pfleet.node.owner.entry_points import own_addresses
-from p2pfleet.node.owner.records import folder_key
-from p2pfleet.node.owner.recovery_file import (
+from p2pfleet.node.project import folders
+from p2pfleet.node.project.description import (
+    PROJECT_FILE,
+    Project,
+    check_owner,
+    put_project,
+    read_project,
+)
+from p2pfleet.node.project.description.links import Link, fetch_project, parse_link
+from p2pfleet.node.project.owner import description, hosting, hosts
+from p2pfleet.node.project.owner.entry_points import own_addresses
+from p2pfleet.node.project.owner.records import folder_key
+from p2pfleet.node.project.owner.recovery_file import (
     TEXTS,
     Recovery,
     check_place,
     read_recovery,
     write_recovery,
 )
-from p2pfleet.node.project import PROJECT_FILE, Project, check_owner, put_project, read_project
-from p2pfleet.node.project.links import Link, fetch_project, parse_link
-from p2pfleet.runtime.replies.node import STATUS
+from p2pfleet.ports.replies.node import STATUS
 
 if TYPE_CHECKING:
     from p2pfleet.runtime.crypto.signing import Signer
@@ -67,7 +73,7 @@ def add_recovery(
     Keep the file away from this machine. A project has one recovery key for good. It protects the
     members that learn of it before the project's key is stolen.
     """
-    from p2pfleet.node.owner.key_changes import with_recovery_key
+    from p2pfleet.node.project.owner.key_changes import with_recovery_key
     from p2pfleet.runtime.crypto.signing import Signer
 
     network, known, owner = _owned(folder, key_dir)
@@ -84,7 +90,7 @@ def add_recovery(
     file = write_recovery(Recovery(seed, network, project.changes, texts), recovery_file, folder)
     put_project(folder, project, folder_key(folder, existing=True).peer)
     if running:
-        projects.reload_network(folder)
+        folders.reload_network(folder)
     output.note(recovery_advice(file))
     output.note("It protects each member from the moment that the member has heard of it.")
     note_spread(output, folder, project, running)
@@ -108,8 +114,8 @@ def replace_key(output: Output, folder: Path, abandon_jobs: bool, key_dir: Path 
     stolen, use 'p2pfleet project recover' instead.
     """
     from p2pfleet.adapters.store.sqlite_store import active_own_jobs
-    from p2pfleet.node.owner import key_changes
-    from p2pfleet.node.owner.members import add_members
+    from p2pfleet.node.project.owner import key_changes
+    from p2pfleet.node.project.owner.members import add_members
 
     holder = DataDir(key_dir or folder, None).folder
     network, known, old = _owned(folder, key_dir)
@@ -184,9 +190,9 @@ def recover(
     description, it starts again from the texts in the recovery file, and from the page of LINK.
     """
     from p2pfleet.config.editing import set_keys
-    from p2pfleet.node.owner import key_changes
-    from p2pfleet.node.owner.kept import adopted_file
-    from p2pfleet.node.owner.requirement import recovered_requirement
+    from p2pfleet.node.project.owner import key_changes
+    from p2pfleet.node.project.owner.kept import adopted_file
+    from p2pfleet.node.project.owner.requirement import recovered_requirement
 
     recovery, place = read_recovery(recovery_file), parse_link(link)
     network, before_ms = recovery.network, parse_date(keep_before)
@@ -219,7 +225,7 @@ def recover(
         settings = hosting.new_settings(folder, host, first=True, page=fields["page"])
 
     if not is_on(folder, network):
-        projects.make_place(folder, network)
+        folders.make_place(folder, network)
     network, old = load_network(folder / NETWORK_FILE), _key_in(folder)
     if fresh:
         set_up(folder, profile, network)
@@ -362,10 +368,10 @@ def _finish(
     """Spread the change, make the new key the identity in ``holder``, and print the result."""
     had_key, restarted = (holder / "identity.key").exists(), False
     if running:
-        projects.reload_network(folder)
+        folders.reload_network(folder)
     if running and holder == folder:
         time.sleep(SPREAD_S)
-        restarted = restart_node(output, projects.home_of(folder))
+        restarted = restart_node(output, folders.home_of(folder))
     else:
         _settle_identity(holder)
     if had_key:

@@ -12,8 +12,8 @@ from p2pfleet.cli.project.servers import deliver
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.node.data_dir import folder_option
-from p2pfleet.node.owner import hosting
-from p2pfleet.node.project import Project
+from p2pfleet.node.project.description import Project
+from p2pfleet.node.project.owner import hosting
 
 
 def note_unreachable(output: Output, folder: Path, project: Project) -> None:

@@ -10,7 +10,7 @@ from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, table
 from p2pfleet.core.model.record import TASK_PREFIX
 from p2pfleet.node.data_dir import DataDir
-from p2pfleet.runtime.replies.peers import REPUTATION, RecordView
+from p2pfleet.ports.replies.peers import REPUTATION, RecordView
 
 
 @click.command(epilog=NEEDS_NODE)
@@ -25,7 +25,7 @@ def reputation(output: Output, place: DataDir, peer: str | None) -> None:
     event that changed its reputation is listed with its unit. Once you have published a job, this
     needs no running node.
     """
-    from p2pfleet.runtime.job_note import SUBMITTED
+    from p2pfleet.jobs.job_note import SUBMITTED
 
     if peer is not None:
         check_peer(peer)

@@ -21,13 +21,13 @@ from p2pfleet.cli.project.texts import one_line
 from p2pfleet.config.node_file import NO_PROJECT, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.rules.required import REASON_BYTES, Required, obeys, release_of
-from p2pfleet.node import projects
 from p2pfleet.node.data_dir import DataDir, folder_option
-from p2pfleet.node.owner.records import folder_key
-from p2pfleet.node.project import Project, check_owner, read_project
-from p2pfleet.node.project.source import source_of
-from p2pfleet.runtime.replies.node import STATUS
-from p2pfleet.runtime.replies.requirement import IMPACT, Impact
+from p2pfleet.node.project import folders
+from p2pfleet.node.project.description import Project, check_owner, read_project
+from p2pfleet.node.project.description.source import source_of
+from p2pfleet.node.project.owner.records import folder_key
+from p2pfleet.ports.replies.node import STATUS
+from p2pfleet.ports.replies.requirement import IMPACT, Impact
 
 if TYPE_CHECKING:
     from p2pfleet.runtime.crypto.signing import Signer
@@ -70,7 +70,7 @@ def require(
     shows how many it would stop. A version that is not given stays as it is. Without options, it
     shows the requirement in force.
     """
-    from p2pfleet.node.owner.requirement import in_force
+    from p2pfleet.node.project.owner.requirement import in_force
 
     project = read_project(folder)
     if project is None:
@@ -115,7 +115,7 @@ def publish(
     output: Output, folder: Path, known: Project, signer: Signer, required: Required
 ) -> None:
     """Sign a requirement, and pass it to the running node and the hosts."""
-    from p2pfleet.node.owner.requirement import sign_required
+    from p2pfleet.node.project.owner.requirement import sign_required
 
     client = ControlClient(folder)
     if client.alive() and not obeys(release_of(STATUS.call_sync(client)["version"])):
@@ -125,12 +125,12 @@ def publish(
             RESTART,
         )
     project = sign_required(folder, known, signer, required, time.time_ns() // 10**6)
-    note_spread(output, folder, project, projects.reload_network(folder))
+    note_spread(output, folder, project, folders.reload_network(folder))
 
 
 def _changed(before: Required, changes: dict[str, str]) -> Required:
     """Apply the options that were given. Raises :class:`P2pfleetError`."""
-    from p2pfleet.node.owner.requirement import parse_version
+    from p2pfleet.node.project.owner.requirement import parse_version
 
     given = {k: parse_version(f"--{k}", text) for k, text in changes.items() if k != "reason"}
     after = replace(before, **given)

@@ -23,11 +23,11 @@ from p2pfleet.core.rules.hosts import Host
 from p2pfleet.core.rules.subnets import parse_host
 from p2pfleet.durable_file import os_errors_explained, replace_file
 from p2pfleet.node.data_dir import folder_option
-from p2pfleet.node.owner import description, hosts
-from p2pfleet.node.owner.entry_points import FIRST_PORT
-from p2pfleet.node.owner.host_texts import Token, write_key, write_token
-from p2pfleet.node.project import Project
-from p2pfleet.node.project.source import named_source
+from p2pfleet.node.project.description import Project
+from p2pfleet.node.project.description.source import named_source
+from p2pfleet.node.project.owner import description, hosts
+from p2pfleet.node.project.owner.entry_points import FIRST_PORT
+from p2pfleet.node.project.owner.host_texts import Token, write_key, write_token
 from p2pfleet.system.console import quote
 
 DELIVER_S = 30.0
@@ -90,7 +90,7 @@ def make_host(output: Output, server: hosts.Server, parameters: NetworkParameter
 
 def admit(folder: Path, key_folder: Path, new: NewHost | None, gone: Sequence[Host]) -> None:
     """Record a change of hosts, and apply it to the members of a closed project."""
-    from p2pfleet.node.owner.members import add_members, remove_members
+    from p2pfleet.node.project.owner.members import add_members, remove_members
 
     file = folder / NETWORK_FILE
     hosts.record_hosts(folder, () if new is None else new.entries, gone)
@@ -201,7 +201,7 @@ def deliver(
     from p2pfleet.api.link import LOG_FILE, open_embedded
     from p2pfleet.cli.embedded import supervise
     from p2pfleet.node.logs import logged_aside
-    from p2pfleet.node.project.page_fetch import fetch_offers
+    from p2pfleet.node.project.description.page_fetch import fetch_offers
 
     waiting = list(targets)
 

@@ -15,8 +15,8 @@ from p2pfleet.cli.project.withdrawal import withdraw_name
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.core.errors import ExitCode, suggest, usage_error
 from p2pfleet.core.model.choice import SHARE_MAX
-from p2pfleet.node import projects
 from p2pfleet.node.data_dir import folder_option
+from p2pfleet.node.project import folders
 from p2pfleet.node.workers.pool import joined_folders
 
 
@@ -46,7 +46,7 @@ def share(output: Output, home: Path, name: str, weight: int) -> None:
     if client.alive():
         client.call("share", network=found["network"], share=weight)
     else:
-        projects.set_share(Path(found["folder"]), weight)
+        folders.set_share(Path(found["folder"]), weight)
     _show(output, home)
 
 
@@ -77,8 +77,8 @@ def leave(output: Output, home: Path, name: str | None) -> None:
             f"To stop computing: p2pfleet pause{folder_option(home)}",
         )
     named = withdraw_name(output, home, folder)
-    ran = projects.leave(home, folder)
-    rest = [_row(one) for one in projects.project_folders(home)]
+    ran = folders.leave(home, folder)
+    rest = [_row(one) for one in folders.project_folders(home)]
     lines = [f"left {found['name']}"]
     if rest:
         lines.append(f"still helping {', '.join(one['name'] for one in rest)}")
@@ -89,10 +89,10 @@ def leave(output: Output, home: Path, name: str | None) -> None:
 
 
 def _leave_as_workers(output: Output, home: Path, pools: list[Path], name: str | None) -> None:
-    folders = [joined_folders(pool)[0] for pool in pools]
-    found = _find(home, name, folders)
+    joined = [joined_folders(pool)[0] for pool in pools]
+    found = _find(home, name, joined)
     pool = Path(found["folder"]).parent
-    rest = [_row(one) for one in folders if one.parent != pool]
+    rest = [_row(one) for one in joined if one.parent != pool]
     running = leave_pool(output, pool)
     lines = [f"left {found['name']}; a script or a job that runs 'p2pfleet join' would join again"]
     if running:
@@ -103,7 +103,7 @@ def _leave_as_workers(output: Output, home: Path, pools: list[Path], name: str |
 
 def _show(output: Output, home: Path) -> None:
     mention_workers(output, home, "status")
-    rows = [_row(one) for one in projects.project_folders(home)]
+    rows = [_row(one) for one in folders.project_folders(home)]
     total = sum(row["share"] for row in rows)
     lines = table(
         ("project", "share", "of the time", "network", "folder"),
@@ -119,19 +119,19 @@ def _show(output: Output, home: Path) -> None:
 
 def _row(folder: Path) -> dict[str, Any]:
     network = load_network(folder / NETWORK_FILE)
-    name, link = projects.name_and_link(folder, network)
+    name, link = folders.name_and_link(folder, network)
     return {
         "name": name,
         "link": link,
         "network": network.id.hex(),
         "folder": str(folder),
-        "share": projects.share_of(folder),
+        "share": folders.share_of(folder),
     }
 
 
 def _find(home: Path, name: str | None, among: list[Path] | None = None) -> dict[str, Any]:
     """Return the one project that ``name`` selects. Raises :class:`P2pfleetError`."""
-    rows = [_row(one) for one in among or projects.project_folders(home)]
+    rows = [_row(one) for one in among or folders.project_folders(home)]
     if not rows:
         raise usage_error(f"{home} has no project.", suggest("Join one with: {}", "join LINK"))
     found = [row for row in rows if name is None or _is_called(row, name.strip().casefold())]

@@ -8,7 +8,12 @@ import click
 
 from p2pfleet.cli.output import Output
 from p2pfleet.node.data_dir import folder_option
-from p2pfleet.node.project.source import PAGE_ITSELF, named_source, parse_source, source_of
+from p2pfleet.node.project.description.source import (
+    PAGE_ITSELF,
+    named_source,
+    parse_source,
+    source_of,
+)
 
 source_option = click.option(
     "--source", metavar="URL",

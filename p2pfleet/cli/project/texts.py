@@ -14,7 +14,7 @@ from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.labels import LINES
 from p2pfleet.core.wire.messages import ABOUT_MAX
-from p2pfleet.node.project.document import Project, key_change_text
+from p2pfleet.node.project.description.document import Project, key_change_text
 
 _FILE_BYTES_MAX = 16 * ABOUT_MAX
 _LINES_SHOWN = 60

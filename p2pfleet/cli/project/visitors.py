@@ -10,7 +10,7 @@ from p2pfleet.cli.output import Output
 from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.core.errors import suggest, usage_error
 from p2pfleet.node.data_dir import folder_option
-from p2pfleet.node.project import Project
+from p2pfleet.node.project.description import Project
 
 visitors_option = click.option(
     "--visitors/--no-visitors", default=None,

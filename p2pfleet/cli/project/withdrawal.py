@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.runtime.replies.public import WITHDRAW_NAME, NameLeft
+from p2pfleet.ports.replies.public import WITHDRAW_NAME, NameLeft
 
 WAIT_S: Final = 20.0
 
@@ -23,8 +23,8 @@ class Withdrawal(NamedTuple):
 def withdraw_name(output: Output, home: Path, folder: Path) -> Withdrawal:
     """Ask the project in ``folder`` to drop the name. No failure keeps the user from leaving."""
     from p2pfleet.adapters.store import load_or_create_identity, peer_of
-    from p2pfleet.node.figures.withdrawal import page_servers, remedy
-    from p2pfleet.node.project import read_project
+    from p2pfleet.node.project.description import read_project
+    from p2pfleet.node.project.figures.withdrawal import page_servers, remedy
 
     try:
         project = read_project(folder)
@@ -67,9 +67,9 @@ def _ask(output: Output, home: Path, folder: Path) -> NameLeft | None:
     from msgspec.structs import replace
 
     from p2pfleet.config.node_file import load_config
-    from p2pfleet.node.figures.withdrawal import holders_file
     from p2pfleet.node.logs import logged_aside
-    from p2pfleet.node.projects import project_configs
+    from p2pfleet.node.project.figures.withdrawal import holders_file
+    from p2pfleet.node.project.folders import project_configs
 
     client, first = ControlClient(folder, 2 * WAIT_S), load_config(None, data_dir=home)
     running = client.alive()

@@ -18,25 +18,21 @@ from p2pfleet.cli.jobs.submit import JobSource, launch
 from p2pfleet.cli.jobs.terms import EXIT_CODES, PublishingCommand, job_options, table_options
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output
+from p2pfleet.client.destination import Destination, task_destination, unused_path
 from p2pfleet.core.model.job import WINDOW_MAX_MS, WINDOW_MIN_MS
-from p2pfleet.jobs.destination import (
-    Destination,
-    task_destination,
-    unused_path,
-)
+from p2pfleet.evidence.row_text import counted
+from p2pfleet.jobs.input_files import check_exists
 from p2pfleet.jobs.output_names import FORMAT_NAMES
-from p2pfleet.jobs.results.row_text import counted
-from p2pfleet.jobs.submit.input_files import check_exists
-from p2pfleet.jobs.submit.request import SubmitRequest, refused_by_strict
-from p2pfleet.jobs.task_options import TaskOptions, check_count
+from p2pfleet.jobs.request import SubmitRequest, refused_by_strict
 from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.scratch import scratch_folder
+from p2pfleet.tasks.options import TaskOptions, check_count
 
 if TYPE_CHECKING:
-    from p2pfleet.jobs.convert import Converter
-    from p2pfleet.jobs.parts.preparation import Preparation
-    from p2pfleet.jobs.tasks import PreparedTask
-    from p2pfleet.jobs.tasks.input_state import InputState
+    from p2pfleet.client.preparation import Preparation
+    from p2pfleet.convert import Converter
+    from p2pfleet.tasks import PreparedTask
+    from p2pfleet.tasks.input_state import InputState
 
 _EPILOG = (
     "Rows that cannot be read are counted in a warning and marked in the column 'error'; the exit "
@@ -149,10 +145,10 @@ def _run(
         held: ExitStack, data_dir: Path, request: SubmitRequest, converter: Converter
     ) -> Preparation:
         # Imported only now, so that the nodes of --local start meanwhile.
-        from p2pfleet.jobs.task_request import TaskSource, start_task
-        from p2pfleet.jobs.tasks import task_class
-        from p2pfleet.testnet.kept import row_folders
-        from p2pfleet.testnet.local_nodes import wants_volunteers
+        from p2pfleet.client.task_request import TaskSource, start_task
+        from p2pfleet.local.cache import row_folders
+        from p2pfleet.local.nodes import wants_volunteers
+        from p2pfleet.tasks import task_class
 
         task = task_class(kind)(**own)
         make_folder(data_dir)

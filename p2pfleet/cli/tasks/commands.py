@@ -2,7 +2,7 @@
 
 from p2pfleet.cli.jobs.convert import precision_option
 from p2pfleet.cli.tasks.command import task_command
-from p2pfleet.jobs import task_options
+from p2pfleet.tasks import options
 
 embed = task_command(
     "embed",
@@ -17,7 +17,7 @@ embed = task_command(
     \b
     p2pfleet embed hf:sentence-transformers/all-MiniLM-L6-v2 papers.csv --column abstract --local
     """,
-    task_options.EmbedOptions,
+    options.EmbedOptions,
 )
 
 classify = task_command(
@@ -34,7 +34,7 @@ classify = task_command(
     p2pfleet classify hf:microsoft/resnet-50 photos/ --top 3 --output labels.csv --local
     p2pfleet classify hf:facebook/bart-large-mnli posts.csv --labels sport,politics --local
     """,
-    task_options.ClassifyOptions,
+    options.ClassifyOptions,
 )
 
 transcribe = task_command(
@@ -49,7 +49,7 @@ transcribe = task_command(
     \b
     p2pfleet transcribe hf:openai/whisper-small interviews/ --subtitles srt --local
     """,
-    task_options.TranscribeOptions,
+    options.TranscribeOptions,
 )
 
 rerank = task_command(
@@ -64,7 +64,7 @@ rerank = task_command(
     \b
     p2pfleet rerank hf:cross-encoder/ms-marco-MiniLM-L6-v2 pairs.csv --query q --passage text
     """,
-    task_options.RerankOptions,
+    options.RerankOptions,
 )
 
 generate = task_command(
@@ -81,6 +81,6 @@ generate = task_command(
     \b
     p2pfleet generate ./smollm2/ prompts.jsonl --max-tokens 128 --output answers.jsonl --local
     """,
-    task_options.GenerateOptions,
+    options.GenerateOptions,
 )
 precision_option(generate)  # it is about the model, and no field of the task

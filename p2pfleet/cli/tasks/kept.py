@@ -12,8 +12,8 @@ import click
 from p2pfleet.cli.options import with_output
 from p2pfleet.cli.output import Output, can_ask, exit_codes, table
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
-from p2pfleet.jobs.results.row_text import counted
-from p2pfleet.testnet.kept import (
+from p2pfleet.evidence.row_text import counted
+from p2pfleet.local.cache import (
     HOME_VARIABLE,
     SAVED_BYTES,
     SAVED_DAYS,

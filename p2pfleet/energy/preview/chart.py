@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from p2pfleet.energy.preview.replay import Point, Preview, Span
-from p2pfleet.jobs.report.markup import shown, svg_text
+from p2pfleet.evidence.report.markup import shown, svg_text
 
 WIDTH: Final = 1200
 LEFT, RIGHT = 64, 64

@@ -13,8 +13,6 @@ import trio
 from p2pfleet import __version__
 from p2pfleet.adapters.network import NetworkConfig, OpenNetwork, open_network
 from p2pfleet.adapters.network.offline import OfflineNetwork
-from p2pfleet.adapters.sandbox.declared_outputs import declared_outputs
-from p2pfleet.adapters.sandbox.quantisation import is_quantised
 from p2pfleet.adapters.store import BanFile, FilePacks, JsonFile, SqliteStore
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
@@ -29,10 +27,10 @@ from p2pfleet.core.wire.verified import VerifiedAdmission
 from p2pfleet.node.data_dir import pool_of
 from p2pfleet.node.job_cleanup import ForeignData
 from p2pfleet.node.machine import Machine
-from p2pfleet.node.owner.entry_points import published_endpoints
-from p2pfleet.node.project.page_routes import stored_page_routes
+from p2pfleet.node.project.description.page_routes import stored_page_routes
+from p2pfleet.node.project.owner.entry_points import published_endpoints
+from p2pfleet.node.project.web.places import with_places
 from p2pfleet.node.tabs.backend import tab_engine
-from p2pfleet.node.web.places import with_places
 from p2pfleet.node.work_filter import WorkFilter
 from p2pfleet.node.workers.models import SharedModels
 from p2pfleet.ports.network import PAGE_CHANNEL
@@ -52,6 +50,8 @@ from p2pfleet.runtime.inbound import announcement_validator
 from p2pfleet.runtime.recording import Recorder
 from p2pfleet.runtime.unlisted import forwards
 from p2pfleet.runtime.uploads import LINE_FILE, LineRate, UploadMeter
+from p2pfleet.sandbox.declared_outputs import declared_outputs
+from p2pfleet.sandbox.quantisation import is_quantised
 from p2pfleet.system import memory_for_own_jobs, usable_cores
 
 

@@ -12,29 +12,29 @@ from p2pfleet.adapters.store.figures import FigureStore
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.verified import VerifiedAdmission
-from p2pfleet.jobs.submit.fitting_bench import SpareBench
-from p2pfleet.jobs.submit.model.warm_trials import WarmTrials
-from p2pfleet.jobs.submit.prepare import NodeServices, prepare, read_signature
-from p2pfleet.jobs.submit.submitter import Submitter
+from p2pfleet.jobs.job_note import SUBMITTED
 from p2pfleet.node.assembly.parts import Parts
 from p2pfleet.node.ban_service import BanService
-from p2pfleet.node.figures.counting import REMOVED_PUBLIC
-from p2pfleet.node.figures.page import PublicFigures
-from p2pfleet.node.figures.reporter import WorkReporter
-from p2pfleet.node.figures.service import FiguresService
-from p2pfleet.node.figures.visitors import VisitorFigures
-from p2pfleet.node.figures.withdrawal import NameHolders
 from p2pfleet.node.job_cleanup import FinishedJobs
 from p2pfleet.node.job_service import JobService
 from p2pfleet.node.notices import Notices
 from p2pfleet.node.own_machines import OwnMachines, Reporter
+from p2pfleet.node.project.figures.counting import REMOVED_PUBLIC
+from p2pfleet.node.project.figures.page import PublicFigures
+from p2pfleet.node.project.figures.reporter import WorkReporter
+from p2pfleet.node.project.figures.service import FiguresService
+from p2pfleet.node.project.figures.visitors import VisitorFigures
+from p2pfleet.node.project.figures.withdrawal import NameHolders
+from p2pfleet.node.project.web.host_watch import HostWatch
+from p2pfleet.node.project.web.project_keeper import ProjectKeeper
 from p2pfleet.node.service import NodeService
 from p2pfleet.node.tabs.visitors import Visitors
-from p2pfleet.node.web.host_watch import HostWatch
-from p2pfleet.node.web.project_keeper import ProjectKeeper
+from p2pfleet.ports.replies.sandbox import UnitRun
+from p2pfleet.publisher.submit.fitting_bench import SpareBench
+from p2pfleet.publisher.submit.model.warm_trials import WarmTrials
+from p2pfleet.publisher.submit.prepare import NodeServices, prepare, read_signature
+from p2pfleet.publisher.submit.submitter import Submitter
 from p2pfleet.runtime.executor.unit_run import run_unit
-from p2pfleet.runtime.job_note import SUBMITTED
-from p2pfleet.runtime.replies.sandbox import UnitRun
 
 
 class Services(NamedTuple):

@@ -1,17 +1,1 @@
-"""A project's signed description: its document, its files in a data folder, and its download."""
-
-from p2pfleet.node.project.document import MAX_DOCUMENT_BYTES, PROJECT_FILE, Project, parse_project
-from p2pfleet.node.project.files import (
-    check_owner,
-    keep_project,
-    pins,
-    put_project,
-    read_project,
-    sign_description,
-    sign_project,
-)
-
-__all__ = [
-    "MAX_DOCUMENT_BYTES", "PROJECT_FILE", "Project", "check_owner", "keep_project", "parse_project",
-    "pins", "put_project", "read_project", "sign_description", "sign_project",
-]  # fmt: skip
+"""A node's projects: their folders, descriptions, owners, hosts and public figures."""

@@ -8,12 +8,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from p2pfleet.adapters.browser.engine import VERSION
-from p2pfleet.adapters.sandbox.unconfined import UNCONFINED
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.needs import CLASS
 from p2pfleet.core.rules.consent import version_at_least
 from p2pfleet.core.rules.tabs import ACCEPTS, OWN_ACCEPTS
 from p2pfleet.ports.sandbox import Backend, Sandbox, SandboxProperty, SandboxReport
+from p2pfleet.sandbox.unconfined import UNCONFINED
 
 BROWSER: Final = Backend(
     name="browser",

@@ -22,10 +22,10 @@ from p2pfleet.core.state.volunteer.fair_share import FairShare
 from p2pfleet.node.tabs.own_tabs import OwnTabs
 from p2pfleet.node.tabs.pairing import DEVICES_MAX, Code, Device, Paired, devices_file
 from p2pfleet.ports.clock import Clock
+from p2pfleet.ports.replies.sandbox import DeviceName, PairedView, PairingCode
 from p2pfleet.ports.tabs import Tab, TabRefused
 from p2pfleet.ports.traffic import UNLIMITED, TrafficLimit
 from p2pfleet.runtime.executor.tab_slots import TabSlot
-from p2pfleet.runtime.replies.sandbox import DeviceName, PairedView, PairingCode
 from p2pfleet.system import listen
 from p2pfleet.system.routes import main_host
 

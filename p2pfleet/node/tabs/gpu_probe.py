@@ -14,7 +14,6 @@ from typing import Final, NamedTuple
 import numpy as np
 import trio
 
-from p2pfleet.adapters.sandbox.inside.probe_values import integers
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import NetworkId, PeerId, cid_of
@@ -23,9 +22,10 @@ from p2pfleet.core.wire.generation import prompt_bundle
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.tensors import decode_bundle
 from p2pfleet.node.tabs.probe_model import VOCABULARY, ProbeModel
+from p2pfleet.ports.replies.sandbox import ProbeView
 from p2pfleet.ports.sandbox import ExecutionFault, ModelSignature, Sandbox, SandboxJob
 from p2pfleet.ports.tabs import Tab, TabWork, Unsuited
-from p2pfleet.runtime.replies.sandbox import ProbeView
+from p2pfleet.sandbox.inside.probe_values import integers
 from p2pfleet.system.browsers import closed_device
 
 SOFTWARE_VARIABLE: Final = "P2PFLEET_SOFTWARE_GPU"

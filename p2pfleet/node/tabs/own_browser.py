@@ -29,11 +29,11 @@ from p2pfleet.core.state.volunteer.fair_share import FairShare
 from p2pfleet.node.tabs.gpu_probe import WRONG, probe
 from p2pfleet.node.tabs.own_pages import open_tabs
 from p2pfleet.node.tabs.own_tabs import OwnTabs
+from p2pfleet.ports.replies.sandbox import BrowserView, GpuWork, ProbeView, TabView
 from p2pfleet.ports.sandbox import ExecutionFault, Sandbox
 from p2pfleet.ports.tabs import Tab, Unsuited
 from p2pfleet.ports.traffic import UNLIMITED, TrafficLimit
 from p2pfleet.runtime.executor.tab_slots import BrowserDemand, TabSlot
-from p2pfleet.runtime.replies.sandbox import BrowserView, GpuWork, ProbeView, TabView
 from p2pfleet.system.browsers import BROWSERS, INSTALL_ADVICE, installation, shell_platform
 from p2pfleet.system.nurseries import background
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from p2pfleet.ports.replies.sandbox import TabView
 from p2pfleet.runtime.executor.tab_slots import TabSlot, TabSlots
 from p2pfleet.runtime.power.controller import PowerController
-from p2pfleet.runtime.replies.sandbox import TabView
 
 
 class OwnTabs:

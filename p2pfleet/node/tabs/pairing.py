@@ -13,7 +13,7 @@ from msgspec import Meta
 
 from p2pfleet.adapters.store import JsonFile
 from p2pfleet.core.errors import suggest, usage_error
-from p2pfleet.runtime.replies.sandbox import DeviceView
+from p2pfleet.ports.replies.sandbox import DeviceView
 
 DEVICES_FILE: Final = "devices.json"
 DEVICES_MAX: Final = 16

@@ -6,10 +6,10 @@ from typing import Final
 
 import numpy as np
 
-from p2pfleet.adapters.models.editor import GRAPH_INPUT, GRAPH_OUTPUT, metadata
-from p2pfleet.adapters.sandbox.inside import onnx_writer as writer
-from p2pfleet.adapters.sandbox.inside.admission.protobuf import delimited, integer
-from p2pfleet.adapters.sandbox.inside.generation.names import (
+from p2pfleet.models.editor import GRAPH_INPUT, GRAPH_OUTPUT, metadata
+from p2pfleet.sandbox.inside import onnx_writer as writer
+from p2pfleet.sandbox.inside.admission.protobuf import delimited, integer
+from p2pfleet.sandbox.inside.generation.names import (
     BIAS,
     GROUPING,
     LOGITS_AT,
@@ -19,7 +19,7 @@ from p2pfleet.adapters.sandbox.inside.generation.names import (
     SHARED,
     TREE_TOKENS,
 )
-from p2pfleet.adapters.sandbox.inside.probe_values import floats, integers
+from p2pfleet.sandbox.inside.probe_values import floats, integers
 
 VOCABULARY, CONTEXT, BLOCK = 64, 512, 32
 HEAD_SIZES: Final = (128, 64)

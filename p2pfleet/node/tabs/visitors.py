@@ -20,17 +20,17 @@ from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.model.puzzle import PREFIX, fits
 from p2pfleet.core.rules.subnets import block_of
 from p2pfleet.durable_file import os_errors_explained
-from p2pfleet.node.figures.visitors import VisitorFigures
+from p2pfleet.node.project.figures.visitors import VisitorFigures
 from p2pfleet.node.tabs.ban_gate import BanGate
 from p2pfleet.node.tabs.block_file import BlockFile
 from p2pfleet.node.tabs.outlook import Outlook
+from p2pfleet.ports.replies.public import Tabs
 from p2pfleet.ports.sandbox import Sandbox
 from p2pfleet.ports.tabs import Tab, TabRefused
 from p2pfleet.runtime.crypto.visitor_keys import VisitorKey
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.tabs.tab_admission import retry_waits
 from p2pfleet.runtime.executor.tabs.visitors import VisitorRuns
-from p2pfleet.runtime.replies.public import Tabs
 from p2pfleet.system import channel
 
 log = logging.getLogger(__name__)

@@ -18,7 +18,7 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.energy import Order
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.machine import Machine
-from p2pfleet.node.projects import LEAVING
+from p2pfleet.node.project.folders import LEAVING
 from p2pfleet.node.workers.pool import REPORT_S, Report, order_file, report_file
 from p2pfleet.system.shared_folders import machine_name
 

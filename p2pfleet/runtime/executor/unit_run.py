@@ -26,6 +26,7 @@ from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.tables import options_of
 from p2pfleet.core.wire.tensors import Tensor, decode_bundle, digest_of
 from p2pfleet.ports.bulk import BlobNotFound, Packs
+from p2pfleet.ports.replies.sandbox import LimitView, TensorView, UnitRun
 from p2pfleet.ports.sandbox import ExecutionFault, Sandbox
 from p2pfleet.ports.store import Store
 from p2pfleet.runtime.crypto.private_jobs import JobCipher, UnitCipher
@@ -33,7 +34,6 @@ from p2pfleet.runtime.executor.comparison import flat
 from p2pfleet.runtime.executor.executor import checked_table
 from p2pfleet.runtime.executor.inputs import Inputs
 from p2pfleet.runtime.executor.unit_keys import SecretOf
-from p2pfleet.runtime.replies.sandbox import LimitView, TensorView, UnitRun
 from p2pfleet.runtime.views import sandbox_view
 
 UNIT_RUN = JobId(b"unit run")

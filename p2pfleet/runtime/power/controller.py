@@ -47,11 +47,11 @@ from p2pfleet.core.rules.energy.week import first_trip, next_departure
 from p2pfleet.core.state.energy.metering import circumstances
 from p2pfleet.core.state.energy.policy import Energy
 from p2pfleet.ports.clock import Clock
+from p2pfleet.ports.replies.energy import DecisionRecord, PolicyLimit, ReadingView
 from p2pfleet.ports.telemetry import Listener, PolicyStateStore, SourceState, Telemetry
 from p2pfleet.runtime.clock import local_clock
 from p2pfleet.runtime.power.source_report import Report, source_report
 from p2pfleet.runtime.power.traffic_budget import TrafficBudget
-from p2pfleet.runtime.replies.energy import DecisionRecord, PolicyLimit, ReadingView
 from p2pfleet.system.clocks import reload_time_zone
 
 log = logging.getLogger(__name__)

@@ -27,9 +27,9 @@ from p2pfleet.core.model.ids import Cid
 from p2pfleet.core.rules.custody import SAMPLE_BYTES
 from p2pfleet.core.rules.energy.messages import number
 from p2pfleet.ports.clock import Clock
+from p2pfleet.ports.replies.node import TrafficToday
 from p2pfleet.ports.traffic import OverBudget, Progress, TrafficLimit
 from p2pfleet.runtime.power.metering import local_day
-from p2pfleet.runtime.replies.node import TrafficToday
 
 log = logging.getLogger(__name__)
 

@@ -9,9 +9,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from p2pfleet.core.model.ids import JobId, parse_peer
+from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.system.signals import FREEZE, KILL, THAW
-from p2pfleet.testnet.cluster import LocalNetwork
 from p2pfleet.testnet.scenarios.condition import Condition
 from p2pfleet.testnet.scenarios.groups import OF_LINKS, OPPOSITES, PUBLISHER, Deed, Event, members
 from p2pfleet.testnet.scenarios.hosts import ScenarioHosts

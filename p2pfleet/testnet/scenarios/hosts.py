@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from p2pfleet.testnet.cluster import PEERS_WANTED, Seat
+from p2pfleet.local.cluster import PEERS_WANTED, Seat
 from p2pfleet.testnet.netns import Host, Internet, Router
 from p2pfleet.testnet.scenarios.groups import PUBLISHER, Link, members
 from p2pfleet.testnet.scenarios.scenario import NetworkScenario

@@ -9,7 +9,7 @@ import msgspec
 
 from p2pfleet.core.model.ids import PeerId, parse_job
 from p2pfleet.core.wire.messages import Claim, Commit, Failure, Frame, Release
-from p2pfleet.testnet.cluster import LocalNetwork
+from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.testnet.scenarios.condition import Condition
 from p2pfleet.testnet.scenarios.partitions import PartitionCheck, StoredUnitLedgers
 from p2pfleet.testnet.scenarios.scenario import NetworkScenario

@@ -7,21 +7,21 @@ from pathlib import Path
 
 import onnxruntime
 
-from p2pfleet.adapters.inputs import (
+from p2pfleet.core.errors import Malformed, P2pfleetError
+from p2pfleet.core.model.job import Comparison
+from p2pfleet.models.as_written import as_written
+from p2pfleet.models.local_model import LocalModel
+from p2pfleet.ports.sandbox import ModelSignature
+from p2pfleet.runtime.executor.comparison import same_answer
+from p2pfleet.sandbox.inside.model import open_session
+from p2pfleet.tables.inputs import (
     Array,
     arrays_from_bundle,
     bundle_from_arrays,
     parse_split,
     units_from_files,
 )
-from p2pfleet.adapters.outputs.unit_file import outputs_path, read_outputs_file
-from p2pfleet.adapters.sandbox.inside.model import open_session
-from p2pfleet.core.errors import Malformed, P2pfleetError
-from p2pfleet.core.model.job import Comparison
-from p2pfleet.jobs.submit.local_model import LocalModel
-from p2pfleet.jobs.submit.model.as_written import as_written
-from p2pfleet.ports.sandbox import ModelSignature
-from p2pfleet.runtime.executor.comparison import same_answer
+from p2pfleet.tables.outputs.unit_file import outputs_path, read_outputs_file
 
 MAX_BUNDLE_BYTES = 2**30
 

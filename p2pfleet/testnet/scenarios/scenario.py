@@ -18,6 +18,7 @@ from p2pfleet.core.model.job import MAX_SHARDS, Confidence, StopRule
 from p2pfleet.core.rules.certificate import missing
 from p2pfleet.core.rules.credibility import CHECKS_MAX
 from p2pfleet.core.wire.messages import RINGERS_MAX
+from p2pfleet.local.cluster import MAX_NODES
 from p2pfleet.resources import resource_path
 from p2pfleet.sim.fleet.assumptions import is_fleet
 from p2pfleet.sim.scenario import (
@@ -28,7 +29,6 @@ from p2pfleet.sim.scenario import (
     read_table,
 )
 from p2pfleet.system.console import quote
-from p2pfleet.testnet.cluster import MAX_NODES
 from p2pfleet.testnet.scenarios.groups import (
     EVENTS_MAX,
     GROUPS_MAX,
@@ -41,7 +41,7 @@ from p2pfleet.testnet.scenarios.groups import (
 )
 
 if TYPE_CHECKING:
-    from p2pfleet.jobs.submit.request import SubmitRequest
+    from p2pfleet.jobs.request import SubmitRequest
 
 UNITS_MAX = 100_000
 INPUTS_MAX = 10_000
@@ -136,7 +136,7 @@ class NetworkScenario(_Nodes, frozen=True, kw_only=True):
 
     def request(self) -> SubmitRequest:
         """Return the submit request for the job."""
-        from p2pfleet.jobs.submit.request import SubmitRequest
+        from p2pfleet.jobs.request import SubmitRequest
 
         # Expectations count executions and votes by unit.
         return msgspec.convert({**msgspec.to_builtins(self.job), "batch": 1}, SubmitRequest)
@@ -232,8 +232,8 @@ def _section(kind: type[Any], table: Any, where: str, mistakes: list[str]) -> An
 
 def _contradictions(scenario: NetworkScenario) -> list[str]:
     """Return the errors that involve several values, each of which is valid alone."""
-    from p2pfleet.adapters.inputs import parse_split
-    from p2pfleet.jobs.submit.submission import stop_of
+    from p2pfleet.publisher.submit.submission import stop_of
+    from p2pfleet.tables.inputs import parse_split
 
     job = scenario.job
     mistakes = contradictions(

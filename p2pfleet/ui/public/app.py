@@ -16,10 +16,10 @@ import trio
 from p2pfleet.adapters.browser.http import NOT_FOUND, Request, Response
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.node.project.source import Source
-from p2pfleet.node.web.health import HEALTH_PATH, Summary
+from p2pfleet.node.project.description.source import Source
+from p2pfleet.node.project.web.health import HEALTH_PATH, Summary
 from p2pfleet.ports.network import PAGE_PATH
-from p2pfleet.runtime.replies.public import HEALTH
+from p2pfleet.ports.replies.public import HEALTH
 from p2pfleet.ui.public.archive import ARCHIVE_FILE, Archive
 from p2pfleet.ui.public.content import (
     NODE_TIMEOUT_S,

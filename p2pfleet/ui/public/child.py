@@ -14,8 +14,8 @@ from typing import Final
 import msgspec
 
 from p2pfleet.config.page import PageConfig
+from p2pfleet.local.fork_server import PROGRAM
 from p2pfleet.system.processes import OWN_GROUP, lower_priority
-from p2pfleet.testnet.fork_server import PROGRAM
 
 log = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from p2pfleet.node.project.source import Source
+from p2pfleet.node.project.description.source import Source
 
 SYSTEMS: Final = ("Linux", "macOS", "Windows")
 _INERT: Final = re.compile(r"https?://[A-Za-z0-9._~%+@=,:/#\[\]-]+")

@@ -10,15 +10,15 @@ from typing import Final
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import peer_text
-from p2pfleet.node.project.document import (
+from p2pfleet.node.project.description.document import (
     KEYS_FILE,
     MAX_DOCUMENT_BYTES,
     PROJECT_FILE,
     Project,
     parse_project,
 )
-from p2pfleet.node.project.source import Source, source_of
-from p2pfleet.runtime.replies.public import PUBLIC, Progress, Tabs, Work
+from p2pfleet.node.project.description.source import Source, source_of
+from p2pfleet.ports.replies.public import PUBLIC, Progress, Tabs, Work
 from p2pfleet.ui.public.archive import Archive, own_archive
 
 log = logging.getLogger(__name__)

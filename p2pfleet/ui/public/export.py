@@ -11,7 +11,7 @@ from pathlib import Path
 
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.wire.messages import PAGE, PAGE_MAX
-from p2pfleet.node.project import Project
+from p2pfleet.node.project.description import Project
 from p2pfleet.system.files import replace
 from p2pfleet.ui.public.archive import ARCHIVE_FILE, MARK, Archive
 from p2pfleet.ui.public.content import ask_node, program_of, read_published

@@ -22,8 +22,8 @@ from p2pfleet.adapters.browser.site import download_notice, size_text
 from p2pfleet.core.model.amounts import amounts_text, count_text
 from p2pfleet.core.rules.required import release_of
 from p2pfleet.installation.build import described
-from p2pfleet.node.project.document import KEYS_FILE, PROJECT_FILE, Project
-from p2pfleet.node.project.source import Source
+from p2pfleet.node.project.description.document import KEYS_FILE, PROJECT_FILE, Project
+from p2pfleet.node.project.description.source import Source
 from p2pfleet.runtime.abilities import Setup, abilities
 from p2pfleet.ui.public.archive import ARCHIVE_FILE, Archive
 from p2pfleet.ui.public.command import SYSTEMS, install_command

@@ -17,13 +17,13 @@ import pytest
 import trio
 
 from p2pfleet.adapters.browser import TabsConfig, serve_tabs
-from p2pfleet.adapters.sandbox.inside.model import Model
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import cid_of
 from p2pfleet.core.model.job import PLAIN, FixedQuorum, Limits, RunOptions
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.ports.sandbox import ExecutionFault, ModelSignature, SandboxJob, TensorSpec
 from p2pfleet.ports.tabs import Tab, TabWork
+from p2pfleet.sandbox.inside.model import Model
 from p2pfleet.system import channel
 from p2pfleet.system.nurseries import background
 

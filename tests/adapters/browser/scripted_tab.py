@@ -35,7 +35,7 @@ _MODELS: dict[str, bytes] = {}  # one copy for all tabs of the process
 
 def onnx_compute() -> Compute:
     """Return an honest function, which keeps one session for each model."""
-    from p2pfleet.adapters.sandbox.inside.model import Model
+    from p2pfleet.sandbox.inside.model import Model
 
     load = functools.cache(lambda model: Model(lambda: model))
     return lambda model, inputs: bytes(load(model).run(memoryview(inputs), 2**32))

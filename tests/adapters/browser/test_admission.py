@@ -8,15 +8,15 @@ import pytest
 from onnx import TensorProto, helper
 
 from p2pfleet.adapters.browser import admission
-from p2pfleet.adapters.sandbox import SandboxConfig
-from p2pfleet.adapters.sandbox.reader import ModelReader
-from p2pfleet.adapters.sandbox.selector import BACKENDS, open_executors
 from p2pfleet.core.model.ids import cid_of
 from p2pfleet.core.model.job import PLAIN, Exact, Limits, RunOptions, WeightBlob
 from p2pfleet.core.model.needs import class_need
 from p2pfleet.ports.tabs import Unsuited
-from tests.adapters.sandbox import models
-from tests.adapters.sandbox.guarded import guarded
+from p2pfleet.sandbox import SandboxConfig
+from p2pfleet.sandbox.reader import ModelReader
+from p2pfleet.sandbox.selector import BACKENDS, open_executors
+from tests.sandbox import models
+from tests.sandbox.guarded import guarded
 
 from .gateway import LIMITS, StoredBytes, fault_of, work_of
 

@@ -12,14 +12,14 @@ import pytest
 from nacl import bindings
 
 from p2pfleet.adapters.browser import child as child_module
-from p2pfleet.adapters.inputs.bundle_file import read_bundles
 from p2pfleet.core.model.job import Exact, Limits, RunOptions
-from p2pfleet.jobs.tasks import prepare_task
-from p2pfleet.jobs.tasks.embed import Embed
-from tests.adapters.sandbox import models
-from tests.adapters.sandbox.guarded import guarded, until
-from tests.adapters.sandbox.models import NUMPY_TYPES, arrays, bundle
-from tests.jobs.tasks.test_token_codes import TEXTS, echo_model
+from p2pfleet.tables.inputs.bundle_file import read_bundles
+from p2pfleet.tasks import prepare_task
+from p2pfleet.tasks.embed import Embed
+from tests.sandbox import models
+from tests.sandbox.guarded import guarded, until
+from tests.sandbox.models import NUMPY_TYPES, arrays, bundle
+from tests.tasks.test_token_codes import TEXTS, echo_model
 
 from . import scripted_tab
 from .gateway import MIB, StoredBytes, fault_of, gateway, loaded, until_ready, work_of

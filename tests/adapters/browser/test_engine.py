@@ -20,7 +20,7 @@ from p2pfleet.adapters.browser import engine
 from p2pfleet.adapters.browser.site import ENGINE_PATH
 from p2pfleet.config.node_file import DATA_DIR_VARIABLE
 from p2pfleet.core.errors import P2pfleetError
-from tests.adapters.sandbox.guarded import guarded
+from tests.sandbox.guarded import guarded
 
 from .gateway import gateway
 from .real_tab import ENGINE

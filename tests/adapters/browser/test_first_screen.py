@@ -13,9 +13,9 @@ from onnx import TensorProto, helper
 from p2pfleet.adapters.browser import VISITORS_SOCKET
 from p2pfleet.ui.public.content import Figures, Tabs
 from p2pfleet.ui.public.render import render
-from tests.adapters.sandbox import models
-from tests.adapters.sandbox.guarded import guarded
 from tests.cli import fake_node
+from tests.sandbox import models
+from tests.sandbox.guarded import guarded
 from tests.ui.test_public import describe
 
 from .gateway import gateway, loaded, until_ready, work_of

@@ -15,9 +15,9 @@ from wsproto import events
 from p2pfleet.adapters.browser import TabsConfig
 from p2pfleet.adapters.browser.limits import BURST_S, Limits
 from p2pfleet.core.model.job import Limits as JobLimits
-from tests.adapters.sandbox import models
-from tests.adapters.sandbox.guarded import guarded, until
-from tests.adapters.sandbox.models import bundle
+from tests.sandbox import models
+from tests.sandbox.guarded import guarded, until
+from tests.sandbox.models import bundle
 
 from .gateway import MIB, Gateway, fault_of, gateway, loaded, work_of
 from .scripted_tab import Socket

@@ -17,8 +17,8 @@ import trio
 from p2pfleet.adapters.browser import chromium, find_chromium, run_chromium
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.system import browsers
-from tests.adapters.sandbox import models
-from tests.adapters.sandbox.guarded import ended, guarded, until
+from tests.sandbox import models
+from tests.sandbox.guarded import ended, guarded, until
 
 from .gateway import fault_of, gateway, loaded, work_of
 from .real_tab import ENGINE

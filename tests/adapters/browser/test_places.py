@@ -9,9 +9,9 @@ import pytest
 import trio
 
 from p2pfleet.adapters.browser import places
-from tests.adapters.sandbox import models
-from tests.adapters.sandbox.guarded import guarded, until
-from tests.adapters.sandbox.models import bundle
+from tests.sandbox import models
+from tests.sandbox.guarded import guarded, until
+from tests.sandbox.models import bundle
 
 from .gateway import Gateway, fault_of, gateway, loaded, until_ready, work_of
 from .scripted_tab import ScriptedTab, onnx_compute

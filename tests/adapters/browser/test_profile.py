@@ -17,9 +17,9 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.node.tabs import gpu_probe, own_pages
 from p2pfleet.ports.tabs import GpuAdapter
 from p2pfleet.system import browsers, snaps
-from tests.adapters.sandbox.guarded import guarded
-from tests.node.test_devices import loaded
-from tests.node.test_gpu_probe import NativeTab
+from tests.node.tabs.test_devices import loaded
+from tests.node.tabs.test_gpu_probe import NativeTab
+from tests.sandbox.guarded import guarded
 
 TELLS_PROFILE = 'for one; do case $one in --user-data-dir=*) echo "$one" >&2;; esac; done'
 

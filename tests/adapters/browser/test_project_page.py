@@ -20,10 +20,10 @@ from p2pfleet.ui.public import server
 from p2pfleet.ui.public import tabs as forwarding
 from p2pfleet.ui.public.content import Figures, Tabs
 from p2pfleet.ui.public.render import render
-from tests.adapters.sandbox import models
-from tests.adapters.sandbox.guarded import guarded, until
 from tests.cli import fake_node
 from tests.ports import free_port
+from tests.sandbox import models
+from tests.sandbox.guarded import guarded, until
 from tests.ui.proxy import nginx_from
 from tests.ui.test_public import describe, self_signed
 

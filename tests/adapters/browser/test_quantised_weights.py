@@ -5,10 +5,10 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from p2pfleet.jobs.submit.model.as_written import as_written
-from tests.adapters.sandbox.guarded import guarded
-from tests.adapters.sandbox.models import arrays, bundle
-from tests.adapters.sandbox.quantised_models import X, forms, unoptimised
+from p2pfleet.models.as_written import as_written
+from tests.sandbox.guarded import guarded
+from tests.sandbox.models import arrays, bundle
+from tests.sandbox.quantised_models import X, forms, unoptimised
 
 from .gateway import gateway, loaded, work_of
 from .real_tab import ENGINE, open_tab, threaded_browser

@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 from p2pfleet.adapters.browser.site import SCRIPT
-from tests.adapters.sandbox.models import bundle
 from tests.interop import guest
+from tests.sandbox.models import bundle
 
 from . import typecheck
 

@@ -14,9 +14,9 @@ from p2pfleet.adapters.browser import child as child_module
 from p2pfleet.adapters.browser import tab as tab_module
 from p2pfleet.core.model.job import Limits
 from p2pfleet.ports.tabs import TabRefused
-from tests.adapters.sandbox import models
-from tests.adapters.sandbox.guarded import guarded, until
-from tests.adapters.sandbox.models import bundle
+from tests.sandbox import models
+from tests.sandbox.guarded import guarded, until
+from tests.sandbox.models import bundle
 
 from . import scripted_tab
 from .gateway import MIB, StoredBytes, fault_of, gateway, loaded, until_ready, work_of

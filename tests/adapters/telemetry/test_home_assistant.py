@@ -24,7 +24,7 @@ from p2pfleet.adapters.telemetry.home_assistant_discovery import (
     NodeFigures,
     random_device_id,
 )
-from tests.adapters.sandbox.guarded import guarded, until
+from tests.sandbox.guarded import guarded, until
 
 from .heard import Heard, Publisher
 from .local_service import serving

@@ -19,7 +19,7 @@ from p2pfleet.adapters.telemetry.sensors.load import OthersLoad
 from p2pfleet.core.model.energy import KINDS
 from p2pfleet.system import cpu_time
 from p2pfleet.system.cpu_time import own_cpu_s
-from tests.adapters.sandbox.guarded import guarded
+from tests.sandbox.guarded import guarded
 
 from .heard import Heard
 

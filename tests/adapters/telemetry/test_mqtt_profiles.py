@@ -14,7 +14,7 @@ import trio
 from p2pfleet.adapters.telemetry.mqtt import Mapped, MqttSource, MqttTelemetry, profile_of
 from p2pfleet.adapters.telemetry.topics import place_in
 from p2pfleet.core.model.energy import KINDS
-from tests.adapters.sandbox.guarded import guarded
+from tests.sandbox.guarded import guarded
 
 from .heard import Heard, Publisher
 from .mosquitto import Mosquitto

@@ -18,7 +18,7 @@ import trio
 
 from p2pfleet.adapters.telemetry import mqtt
 from p2pfleet.adapters.telemetry.mqtt import MqttTelemetry
-from tests.adapters.sandbox.guarded import guarded
+from tests.sandbox.guarded import guarded
 
 from . import certificates
 from .heard import Heard, Publisher

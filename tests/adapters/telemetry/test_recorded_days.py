@@ -21,8 +21,8 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.energy import Plan, Stretch, Tariff
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.telemetry import Listener
-from tests.adapters.sandbox.guarded import guarded
 from tests.jumping_clock import run_jumping
+from tests.sandbox.guarded import guarded
 
 from .heard import Heard
 

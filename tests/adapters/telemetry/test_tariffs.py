@@ -21,7 +21,7 @@ from p2pfleet.adapters.telemetry.intervals import merged
 from p2pfleet.adapters.telemetry.tariff_week import WeekHours, week_tariff, zone_of
 from p2pfleet.adapters.telemetry.tariffs import TariffSource, TariffTelemetry
 from p2pfleet.core.model.energy import Stretch, Tariff
-from tests.adapters.sandbox.guarded import guarded
+from tests.sandbox.guarded import guarded
 
 from .heard import Heard
 from .local_service import Answerer, Service, serving

@@ -18,9 +18,9 @@ import pytest
 import p2pfleet
 from p2pfleet.config.network_file import load_network
 from p2pfleet.core.errors import ExitCode
+from p2pfleet.local import cluster
 from p2pfleet.system import sessions as processes
 from p2pfleet.system.sessions import ProcessName, is_alive, name_process, stop_processes
-from p2pfleet.testnet import cluster
 from tests.cli.conftest import Invoke, document
 
 ROOT = Path(p2pfleet.__file__).parents[1]

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 from p2pfleet.cli.dev.testnet_publication import publish_there
 from p2pfleet.cli.output import Output
-from p2pfleet.jobs.submit.submission import SubmitRequest
+from p2pfleet.publisher.submit.submission import SubmitRequest
 from tests.cli.fake_node import DONE, JOB, OTHER, SUBMITTED, FakeNode, Refusal
 
 

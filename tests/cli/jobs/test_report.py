@@ -12,7 +12,7 @@ from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.model.ids import peer_text, sha256
 from p2pfleet.core.model.network import NetworkParameters
 from p2pfleet.jobs.group import Member
-from p2pfleet.jobs.parts.view import retried_view
+from p2pfleet.publisher.parts.view import retried_view
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import JOB, SUBMITTED, FakeNode, job
 from tests.spec.folders import PUBLISHER, Folder, sign
@@ -123,7 +123,7 @@ def test_a_retry_is_verified_with_the_results_that_it_completes(
 
 
 def test_a_folder_that_is_its_own_retry_comes_to_an_end(invoke, results, monkeypatch) -> None:
-    monkeypatch.setattr("p2pfleet.jobs.results.verify.RETRIES_MAX", 16)  # below the limit on links
+    monkeypatch.setattr("p2pfleet.evidence.verify.RETRIES_MAX", 16)  # below the limit on links
     (results / "retry").symlink_to(results)
     found = document(invoke("verify", "results", "--publisher", OWNER, "--json"))
     assert len(found["retries"]) == 16

@@ -10,10 +10,10 @@ import pytest
 from safetensors.numpy import load_file
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.jobs.results.folder import destination
+from p2pfleet.evidence.folder import destination
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import DONE, JOB, FakeNode
-from tests.jobs.results.served import Served
+from tests.evidence.served import Served
 
 
 @pytest.fixture

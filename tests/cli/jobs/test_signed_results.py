@@ -15,7 +15,6 @@ import pytest
 from nacl.signing import VerifyKey
 
 from p2pfleet import __version__
-from p2pfleet.adapters.outputs.unit_file import write_outputs
 from p2pfleet.cli.jobs.publication import Outcome, Submission, finish
 from p2pfleet.cli.jobs.saving import Saved
 from p2pfleet.cli.output import Output
@@ -25,20 +24,21 @@ from p2pfleet.core.model.ids import peer_text, sha256
 from p2pfleet.core.model.job import Confidence, Trust
 from p2pfleet.core.model.network import NetworkParameters
 from p2pfleet.core.wire.messages import Sealed
-from p2pfleet.jobs.report import evidence
-from p2pfleet.jobs.report.facts import facts_of
-from p2pfleet.jobs.report.page import page
-from p2pfleet.jobs.results.basis import checked_basis
-from p2pfleet.jobs.results.batches import Batching
-from p2pfleet.jobs.results.folder import check_results_folder
-from p2pfleet.jobs.results.reader import read_manifest, signed_retry
-from p2pfleet.jobs.results.verify import examine
-from p2pfleet.jobs.results.writer import CERTIFICATES, REPORT, RETRY, SIGNATURE, UnitLine, keyless
+from p2pfleet.evidence.basis import checked_basis
+from p2pfleet.evidence.batches import Batching
+from p2pfleet.evidence.folder import check_results_folder
+from p2pfleet.evidence.reader import read_manifest, signed_retry
+from p2pfleet.evidence.report import evidence
+from p2pfleet.evidence.report.facts import facts_of
+from p2pfleet.evidence.report.page import page
+from p2pfleet.evidence.verify import examine
+from p2pfleet.evidence.writer import CERTIFICATES, REPORT, RETRY, SIGNATURE, UnitLine, keyless
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.own_publishers import remember_publisher
 from p2pfleet.runtime.basis import basis_view
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.crypto.signing import open_sealed
+from p2pfleet.tables.outputs.unit_file import write_outputs
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import JOB, FakeNode, job
 from tests.spec.folders import GOOD, PUBLISHER, SIGNERS, Folder, sign

@@ -26,7 +26,7 @@ from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.comparison import OutputTolerance
 from p2pfleet.core.model.ids import PeerId, peer_text
-from p2pfleet.jobs.submit.submitter import answer, request_of
+from p2pfleet.publisher.submit.submitter import answer, request_of
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import (
     DONE,

@@ -11,19 +11,19 @@ from typing import Any
 import pytest
 import trio
 
-from p2pfleet.adapters.models import ModelSource
 from p2pfleet.cli.jobs import publication
 from p2pfleet.cli.jobs.local_network import _command_key
+from p2pfleet.client.single_file import JobResults
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest
-from p2pfleet.jobs.results.single_file import JobResults
-from p2pfleet.jobs.submit.request import SubmitRequest
-from p2pfleet.jobs.tasks import PreparedTask
-from p2pfleet.jobs.tasks.classify import Classify
-from p2pfleet.jobs.tasks.embed import Embed
-from p2pfleet.jobs.tasks.generate import DEFAULT_ANSWER_TOKENS
+from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.local.cluster import LocalNetwork
+from p2pfleet.local.nodes import network_size
+from p2pfleet.models import ModelSource
 from p2pfleet.node.data_dir import join_network
-from p2pfleet.testnet.cluster import LocalNetwork
-from p2pfleet.testnet.local_nodes import network_size
+from p2pfleet.tasks import PreparedTask
+from p2pfleet.tasks.classify import Classify
+from p2pfleet.tasks.embed import Embed
+from p2pfleet.tasks.generate import DEFAULT_ANSWER_TOKENS
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import ESTIMATE, JOB, KEPT, NETWORK, PEER, SUBMITTED, FakeNode, job
 from tests.cli.jobs.test_submit import DONE, FakeApp, signal_once
@@ -56,12 +56,12 @@ def prepared(home: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...
             model_file, units, rows, "mini", 3, (), (UNREADABLE,), 1, 1, keys=folder / "keys"
         )
 
-    monkeypatch.setattr("p2pfleet.jobs.task_request.prepare_task", prepare)
+    monkeypatch.setattr("p2pfleet.client.task_request.prepare_task", prepare)
     monkeypatch.setattr(
-        "p2pfleet.jobs.task_request.find_model", lambda model, *_: ModelSource(Path(), model)
+        "p2pfleet.client.task_request.find_model", lambda model, *_: ModelSource(Path(), model)
     )
     monkeypatch.setattr(
-        "p2pfleet.jobs.results.unfinished.EarlierTasks.first_unit_names", lambda _: {home}
+        "p2pfleet.client.unfinished.EarlierTasks.first_unit_names", lambda _: {home}
     )
     Path("texts.csv").write_text("text\na\n")
     return calls
@@ -258,7 +258,7 @@ def test_local_starts_volunteers_only_on_request_and_then_leaves_the_job_to_them
 
     started: list[int] = []
     monkeypatch.setattr(LocalNetwork, "up", up)
-    monkeypatch.setattr("p2pfleet.testnet.local_nodes.usable_cores", lambda: 2)
+    monkeypatch.setattr("p2pfleet.local.nodes.usable_cores", lambda: 2)
     result = invoke("submit", "model.onnx", "in.npz", "--local", *options)
     assert result.exit_code == ExitCode.OK, result.output
     assert (sum(started), local.requests[-1].own_cores) == (volunteers, own_cores)

@@ -12,8 +12,8 @@ from p2pfleet.config.network_file import save_network
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import PeerId, parse_peer
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
-from p2pfleet.jobs.results.verify import UsedSnapshot, Verification
-from p2pfleet.jobs.results.writer import SealedText
+from p2pfleet.evidence.verify import UsedSnapshot, Verification
+from p2pfleet.evidence.writer import SealedText
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import JOB, OTHER, PEER
 from tests.spec.folders import ALICE, sealed_snapshot
@@ -43,7 +43,7 @@ def results(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
         state["trust"] = trust
         return cast("Verification", state["found"])
 
-    monkeypatch.setattr("p2pfleet.jobs.results.verify.verify_results", found)
+    monkeypatch.setattr("p2pfleet.evidence.verify.verify_results", found)
     return state
 
 

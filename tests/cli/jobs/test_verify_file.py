@@ -18,25 +18,25 @@ from PIL import Image
 from safetensors.numpy import load_file, save_file
 
 from p2pfleet import Job
-from p2pfleet.adapters.inputs.row_index import row_index_path
-from p2pfleet.adapters.outputs import saved_cells
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.job import PLAIN, RunOptions
+from p2pfleet.evidence import file_evidence
 from p2pfleet.jobs.output_names import FORMATS
-from p2pfleet.jobs.results import file_evidence
-from p2pfleet.jobs.tasks import prepare_task
-from p2pfleet.jobs.tasks.classify import Classify
-from p2pfleet.jobs.tasks.embed import Embed
-from p2pfleet.jobs.tasks.generate import Generate
-from p2pfleet.jobs.tasks.rerank import Rerank
+from p2pfleet.tables.inputs.row_index import row_index_path
+from p2pfleet.tables.outputs import saved_cells
+from p2pfleet.tasks import prepare_task
+from p2pfleet.tasks.classify import Classify
+from p2pfleet.tasks.embed import Embed
+from p2pfleet.tasks.generate import Generate
+from p2pfleet.tasks.rerank import Rerank
 from tests.cli.conftest import document
+from tests.evidence.stored_job import bundle, resuming, store_job
+from tests.evidence.test_malformed_items import doubler
 from tests.generation.tiny_model import tokenizer, write_model
-from tests.jobs.results.stored_job import bundle, resuming, store_job
-from tests.jobs.results.test_malformed_items import doubler
-from tests.jobs.tasks.tiny import pair_model, picture_model, text_model
 from tests.spec.folders import PUBLISHER
+from tests.tasks.tiny import pair_model, picture_model, text_model
 
 TEXTS = ["red", "red", "", "red", "red", "red", "red"]
 ANSWERS = ["Hello", "=1+2", 'a, "b"\nc', "é", "007", "x\r\ny"]
@@ -379,7 +379,7 @@ def test_the_evidence_of_a_private_job_has_no_keys_or_inputs(saved):
 def test_results_are_kept_if_their_evidence_cannot_be_written(tmp_path, monkeypatch):
     data, outputs = tmp_path / "data", [bundle(y=np.zeros((1, 4), np.float32))] * 6
     # The place becomes unusable only after it was checked.
-    monkeypatch.setattr("p2pfleet.jobs.results.folder.check_writable", lambda path: None)
+    monkeypatch.setattr("p2pfleet.evidence.folder.check_writable", lambda path: None)
     (tmp_path / "y.csv.evidence").mkdir()
     with resuming(data, store_job(data, outputs), monkeypatch) as client:
         job = client.publish(Job(doubler(), [np.zeros((1, 4), np.float32)]))

@@ -23,12 +23,12 @@ from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.core.wire.messages import Acceptance
 from p2pfleet.node.data_dir import DEFAULT_NETWORK, set_up
 from p2pfleet.node.notices import invitation_problem
-from p2pfleet.node.owner.entry_points import published_endpoints
-from p2pfleet.node.owner.records import folder_key
-from p2pfleet.node.projects import make_place
+from p2pfleet.node.project.folders import make_place
+from p2pfleet.node.project.owner.entry_points import published_endpoints
+from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.node.renewal import current_peer, finish_renewal
+from p2pfleet.node.restore import restored_roster
 from p2pfleet.runtime.crypto.membership import read_admission
-from p2pfleet.runtime.restore import restored_roster
 from p2pfleet.system.clocks import utc_text
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import serving

@@ -12,7 +12,7 @@ import yaml
 
 from p2pfleet.core.model.network import NetworkParameters
 from p2pfleet.durable_file import remedy_for
-from p2pfleet.node.project.files import sign_project
+from p2pfleet.node.project.description.files import sign_project
 from p2pfleet.resources import resource_path
 from p2pfleet.runtime.crypto.signing import Signer
 from p2pfleet.system import files

@@ -65,7 +65,7 @@ def test_bad_input_bans_nobody(invoke: Invoke, owner: str, words: tuple[str], sa
 
 
 def test_the_number_of_bans_is_limited(invoke: Invoke, owner: str, monkeypatch) -> None:
-    monkeypatch.setattr("p2pfleet.node.owner.bans.BANS_MAX", 1)
+    monkeypatch.setattr("p2pfleet.node.project.owner.bans.BANS_MAX", 1)
     codes = [invoke("project", "ban", who).exit_code for who in (ANN, BO, ANN)]
     assert codes == [0, 2, 0]
 

@@ -14,7 +14,7 @@ from p2pfleet.config.node_file import load_config
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node.data_dir import PROFILES
-from p2pfleet.node.project.files import sign_project
+from p2pfleet.node.project.description.files import sign_project
 from p2pfleet.node.tabs.backend import BROWSER
 from p2pfleet.ports.sandbox import SandboxReport
 from p2pfleet.runtime.crypto.signing import Signer

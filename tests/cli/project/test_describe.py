@@ -11,7 +11,7 @@ from p2pfleet.config.node_file import load_config
 from p2pfleet.core.model.ids import parse_peer, peer_text
 from p2pfleet.core.model.network import plain_name
 from p2pfleet.core.model.puzzle import fits
-from p2pfleet.node.project import read_project, source
+from p2pfleet.node.project.description import read_project, source
 from p2pfleet.runtime.crypto.signing import Signer
 from tests.cli.conftest import Invoke, document
 
@@ -22,7 +22,7 @@ NEW = ("project", "new", "Bird calls", *TEXTS, "--no-upnp", "--json")
 
 @pytest.fixture(autouse=True)
 def quick(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("p2pfleet.node.owner.description.DEFAULT_BITS", 8)
+    monkeypatch.setattr("p2pfleet.node.project.owner.description.DEFAULT_BITS", 8)
     Path("about.md").write_text(ABOUT, encoding="utf-8")
 
 

@@ -21,13 +21,13 @@ from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.ids import parse_peer, peer_text
 from p2pfleet.core.model.puzzle import fits
 from p2pfleet.core.wire.messages import SEQUENCE_MAX
-from p2pfleet.node.owner.host_texts import read_key, read_token
-from p2pfleet.node.owner.hosts import Server
-from p2pfleet.node.owner.records import folder_key
-from p2pfleet.node.project import put_project, read_project, sign_description
-from p2pfleet.node.web import host_folder
-from p2pfleet.node.web.certificate import LETS_ENCRYPT
-from p2pfleet.node.web.project_keeper import moved
+from p2pfleet.node.project.description import put_project, read_project, sign_description
+from p2pfleet.node.project.owner.host_texts import read_key, read_token
+from p2pfleet.node.project.owner.hosts import Server
+from p2pfleet.node.project.owner.records import folder_key
+from p2pfleet.node.project.web import host_folder
+from p2pfleet.node.project.web.certificate import LETS_ENCRYPT
+from p2pfleet.node.project.web.project_keeper import moved
 from p2pfleet.runtime.crypto.membership import listed
 from p2pfleet.runtime.crypto.signing import Signer
 from p2pfleet.ui.public.archive import MARK, Archive

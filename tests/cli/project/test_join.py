@@ -26,7 +26,7 @@ from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkParameters
-from p2pfleet.node.project import (
+from p2pfleet.node.project.description import (
     MAX_DOCUMENT_BYTES,
     Project,
     links,
@@ -34,7 +34,7 @@ from p2pfleet.node.project import (
     read_project,
     sign_project,
 )
-from p2pfleet.node.projects import project_folders
+from p2pfleet.node.project.folders import project_folders
 from p2pfleet.runtime.crypto.signing import Signer
 from tests.cli.conftest import Invoke, document
 

@@ -14,8 +14,8 @@ from p2pfleet.config.network_file import load_network
 from p2pfleet.core.model.ids import parse_peer, peer_text
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.core.wire.messages import REPLACEMENTS_MAX, SEQUENCE_MAX
-from p2pfleet.node.owner.records import folder_key
-from p2pfleet.node.project import parse_project, read_project, sign_project
+from p2pfleet.node.project.description import parse_project, read_project, sign_project
+from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.runtime.crypto.signing import Signer
 from p2pfleet.ui.public.content import read_published
 from tests.cli.conftest import Invoke, document
@@ -33,7 +33,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 @pytest.fixture
 def run(invoke: Invoke, monkeypatch: pytest.MonkeyPatch) -> Run:
-    monkeypatch.setattr("p2pfleet.node.owner.description.DEFAULT_BITS", 0)
+    monkeypatch.setattr("p2pfleet.node.project.owner.description.DEFAULT_BITS", 0)
     Path("about.md").write_text("Which birds sing?")
 
     def call(*words: object) -> Any:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from p2pfleet.config.network_file import load_network
 from p2pfleet.core.rules.required import Required
-from p2pfleet.node.project import read_project
+from p2pfleet.node.project.description import read_project
 from tests.cli.project import test_keys
 from tests.cli.project.test_keys import STRANGER, new, show, steal
 

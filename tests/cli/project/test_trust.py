@@ -9,8 +9,8 @@ from p2pfleet.config.node_file import load_config
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkParameters
 from p2pfleet.node.data_dir import PROFILES
-from p2pfleet.node.project import sign_project
-from p2pfleet.node.project.trust_file import read_trust
+from p2pfleet.node.project.description import sign_project
+from p2pfleet.node.project.description.trust_file import read_trust
 from p2pfleet.runtime.crypto.signing import Signer
 from tests.cli.conftest import document
 from tests.cli.project.test_consent import project, sandbox, terminal  # noqa: F401

@@ -111,8 +111,8 @@ def test_a_second_job_without_the_profile_does_not_restart_the_first(
     invoke, invitation, home, monkeypatch
 ):
     invoke("join", invitation, "--agree")
-    monkeypatch.setattr("p2pfleet.node.projects.reload_network", lambda _: True)
-    monkeypatch.setattr("p2pfleet.node.projects.apply_projects", pytest.fail)
+    monkeypatch.setattr("p2pfleet.node.project.folders.reload_network", lambda _: True)
+    monkeypatch.setattr("p2pfleet.node.project.folders.apply_projects", pytest.fail)
     done = invoke("join", invitation, "--agree", "--start", "--for", "1h")
     assert done.exit_code == 1
     assert "already running" in done.stderr

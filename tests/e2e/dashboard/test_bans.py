@@ -10,8 +10,8 @@ import httpx
 import pytest
 from playwright.sync_api import expect
 
+from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.node.signals import Interruptions
-from p2pfleet.testnet.cluster import LocalNetwork
 from p2pfleet.testnet.project import make_project
 from p2pfleet.ui.fleet import Fleet
 from p2pfleet.ui.server import serving

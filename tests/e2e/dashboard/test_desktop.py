@@ -18,9 +18,9 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node.data_dir import join_network
-from p2pfleet.node.owner.records import folder_key
-from p2pfleet.node.project import files, sign_project
-from p2pfleet.node.projects import apply_projects, leave, make_place
+from p2pfleet.node.project.description import files, sign_project
+from p2pfleet.node.project.folders import apply_projects, leave, make_place
+from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.runtime.crypto.membership import read_invitation
 from p2pfleet.ui.fleet import Fleet
 from p2pfleet.ui.server import serving

@@ -11,19 +11,19 @@ from p2pfleet.config.devices import DevicesConfig
 from p2pfleet.config.node_file import load_config
 from p2pfleet.node.app import open_node
 from p2pfleet.node.data_dir import join_network
-from p2pfleet.node.project import put_project
+from p2pfleet.node.project.description import put_project
 from p2pfleet.node.tabs.own_browser import OwnBrowser
 from p2pfleet.ui import pages
 from p2pfleet.ui.fleet import Fleet
 from p2pfleet.ui.server import serving
-from tests.adapters.sandbox.guarded import guarded
 from tests.core.samples import BOB
 from tests.e2e.dashboard.conftest import MARKUP, press
 from tests.e2e.dashboard.test_desktop import check_layout, visit
 from tests.e2e.local import p2pfleet
-from tests.node.test_devices import config
+from tests.node.tabs.test_devices import config
 from tests.node.test_in_browser import leave_linux  # noqa: F401
 from tests.node.trusting import Owner
+from tests.sandbox.guarded import guarded
 from tests.ui.browser import MISSING, chromium, find_chromium
 
 pytestmark = [pytest.mark.e2e, pytest.mark.skipif(find_chromium() is None, reason=MISSING)]

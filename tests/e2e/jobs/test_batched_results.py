@@ -8,8 +8,8 @@ from onnx import TensorProto, helper
 
 from p2pfleet import Client, Job, P2pfleetError
 from p2pfleet.adapters.control.client import ControlClient
-from tests.adapters.sandbox import models
 from tests.e2e.local import document, publisher, running_testnet
+from tests.sandbox import models
 
 pytestmark = pytest.mark.e2e
 

@@ -10,13 +10,14 @@ import pytest
 import trio
 from onnx import TensorProto, helper
 
-from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import NetworkId, PeerId
 from p2pfleet.core.model.job import Limits
-from p2pfleet.jobs.submit import conditioning
-from p2pfleet.jobs.submit.conditioning import (
+from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature
+from p2pfleet.publisher.submit import conditioning
+from p2pfleet.publisher.submit.conditioning import (
     HALF_STEP,
     LONG_UNIT_MS,
     STEP,
@@ -25,13 +26,12 @@ from p2pfleet.jobs.submit.conditioning import (
     examine,
     perturb,
 )
-from p2pfleet.jobs.submit.prepare import NodeServices, PreparedJob, PublisherContext, prepare
-from p2pfleet.jobs.submit.request import SubmitRequest
-from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature
-from tests.adapters.sandbox import models
-from tests.adapters.sandbox.guarded import guarded
-from tests.adapters.sandbox.models import arrays, bundle
+from p2pfleet.publisher.submit.prepare import NodeServices, PreparedJob, PublisherContext, prepare
+from p2pfleet.sandbox import SandboxConfig, open_sandbox
 from tests.e2e.local import document, p2pfleet, publisher
+from tests.sandbox import models
+from tests.sandbox.guarded import guarded
+from tests.sandbox.models import arrays, bundle
 
 # At normal priority: a busy machine must not make it slow.
 CONFIG = SandboxConfig(idle=False, nice=0)

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2pfleet.jobs.results.verify import verify_results
+from p2pfleet.evidence.verify import verify_results
 from tests.e2e.jobs.test_numeric_classes import masked_network, packages
 from tests.masked_cpus import minilm
 

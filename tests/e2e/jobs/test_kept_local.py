@@ -22,11 +22,11 @@ from p2pfleet.api import so_far
 from p2pfleet.cli.main import cli
 from p2pfleet.cli.output import Output
 from p2pfleet.core.state.node.handlers import units
-from p2pfleet.testnet import kept
+from p2pfleet.local import cache
 from tests.compat.released import command
 from tests.e2e.local import PATIENCE_S, affine_model, document, wait_until
 from tests.generation.tiny_model import write_model
-from tests.jobs.tasks.tiny import WORDS, text_model
+from tests.tasks.tiny import WORDS, text_model
 
 pytestmark = pytest.mark.e2e
 
@@ -79,7 +79,7 @@ def test_a_look_an_interruption_and_later_tasks_in_one_folder(monkeypatch) -> No
     Path("other").mkdir()
     monkeypatch.chdir("other")
     monkeypatch.setattr(units, "_executed", only_new)
-    monkeypatch.setattr(kept, "SAVED_BYTES", 0)
+    monkeypatch.setattr(cache, "SAVED_BYTES", 0)
     for name in ("b.txt", "c.txt"):
         Path(name).write_text(name)
         latest = command("generate", "../model/", name, *options)["job"]["id"]
@@ -98,7 +98,7 @@ def test_a_local_client_keeps_its_tasks_and_no_other_data(capsys) -> None:
     model, secret = text_model(Path("model")), np.random.default_rng(0).random((1, 16), np.float32)
 
     def has_secret() -> bool:
-        files = filter(Path.is_file, kept.homes()[0].rglob("blobs/**/*"))
+        files = filter(Path.is_file, cache.homes()[0].rglob("blobs/**/*"))
         return any(secret.tobytes() in file.read_bytes() for file in files)
 
     with Client.local(1, quorum=1) as client:

@@ -11,14 +11,14 @@ import onnx
 import pytest
 
 from p2pfleet import Client
-from p2pfleet.adapters.models import reading
-from p2pfleet.adapters.sandbox.pool import SandboxPool
+from p2pfleet.local.cluster import LocalNetwork
+from p2pfleet.local.nodes import set_up_alone
+from p2pfleet.models import reading
 from p2pfleet.runtime.executor import executor
-from p2pfleet.testnet.cluster import LocalNetwork
-from p2pfleet.testnet.local_nodes import set_up_alone
+from p2pfleet.sandbox.pool import SandboxPool
 from tests.e2e.local import wait_until
 from tests.generation import tiny_model
-from tests.jobs.tasks.tiny import TABLE, pair_model, text_model, tokens_of, unit
+from tests.tasks.tiny import TABLE, pair_model, text_model, tokens_of, unit
 from tests.weights.test_cached_weights import large_text_model
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore:.*has no modules.json")]

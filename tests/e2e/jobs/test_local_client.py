@@ -6,9 +6,9 @@ import pytest
 from onnx import helper
 
 from p2pfleet import Client
-from tests.jobs.tasks.tiny import text_model
 from tests.reuse.commands import TEXTS, assert_right
 from tests.sound.tiny import info, save_graph
+from tests.tasks.tiny import text_model
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore:.*has no modules.json")]
 

@@ -10,8 +10,8 @@ import pytest
 
 from tests.e2e.hosted_locally import LocalProject
 from tests.e2e.local import wait_until
-from tests.jobs.tasks import tiny
 from tests.reuse.commands import TEXTS, assert_right, vectors
+from tests.tasks import tiny
 
 pytestmark = pytest.mark.e2e
 
@@ -19,7 +19,7 @@ PARTS = 4
 SMALL_PARTS = """
 from p2pfleet.cli import progress
 from p2pfleet.core.state.node import parts
-from p2pfleet.jobs.tasks.text.encoder import TextEncoder
+from p2pfleet.tasks.text.encoder import TextEncoder
 TextEncoder.window, TextEncoder.first_part = 32, 1
 parts.LOADED_UNITS = progress.LINE_EVERY_S = 0
 from p2pfleet.cli.main import main

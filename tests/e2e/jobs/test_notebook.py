@@ -9,7 +9,7 @@ import pandas as pd
 import pytest
 from nbclient import NotebookClient
 
-from tests.jobs.tasks.tiny import text_model
+from tests.tasks.tiny import text_model
 
 pytestmark = pytest.mark.e2e
 NOTEBOOK = Path(__file__).parents[3] / "nodes" / "publisher" / "label_reviews.ipynb"

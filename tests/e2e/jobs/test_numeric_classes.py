@@ -15,12 +15,12 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 
-from p2pfleet.adapters.sandbox.inside.onnx_writer import node, write_model
-from p2pfleet.adapters.sandbox.inside.probe_values import floats
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
-from p2pfleet.jobs.results.verify import verify_results
-from p2pfleet.testnet.fork_server import ForkServer
+from p2pfleet.evidence.verify import verify_results
+from p2pfleet.local.fork_server import ForkServer
+from p2pfleet.sandbox.inside.onnx_writer import node, write_model
+from p2pfleet.sandbox.inside.probe_values import floats
 from tests.e2e.local import NodeProcess, document, finished, wait_until
 from tests.masked_cpus.package import build
 
@@ -99,7 +99,7 @@ _ANSWERS = """
 import hashlib, sys
 import numpy as np
 import p2pfleet
-from p2pfleet.adapters.sandbox.inside.model import open_session
+from p2pfleet.sandbox.inside.model import open_session
 session = open_session(open(sys.argv[1], "rb").read())
 for row in np.load(sys.argv[2])["x"]:
     (answer,) = session.run(["y"], {"x": row[None]})

@@ -10,9 +10,9 @@ import psutil
 import pytest
 from pyarrow import parquet
 
-from p2pfleet.testnet import kept
+from p2pfleet.local import cache
 from tests.e2e.local import document, node, p2pfleet
-from tests.jobs.tasks.tiny import text_model
+from tests.tasks.tiny import text_model
 
 pytestmark = pytest.mark.e2e
 
@@ -42,7 +42,7 @@ def test_a_local_task_is_offline_and_its_folder_serves_other_commands(tmp_path) 
     assert not events & {*LIBRARIES, "AF_INET", "AF_INET6"}
 
     job = json.loads(printed)["job"]["id"]
-    (folder,) = kept.homes()[0].glob("*/node-0")
+    (folder,) = cache.homes()[0].glob("*/node-0")
     document("job", "results", job, "--output", tmp_path / "b.parquet", "--data-dir", folder)
     assert parquet.read_table(tmp_path / "b.parquet") == parquet.read_table(tmp_path / "a.parquet")
     with node(folder, "run", "--data-dir", folder) as running:

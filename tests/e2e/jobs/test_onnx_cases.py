@@ -18,7 +18,7 @@ import psutil
 import pytest
 
 from p2pfleet import Client, Job, P2pfleetError
-from p2pfleet.adapters.inputs import Array, arrays_from_bundle
+from p2pfleet.tables.inputs import Array, arrays_from_bundle
 from tests.conformance.cases import Case, all_cases, sample
 from tests.conformance.expected import REFUSED
 from tests.conformance.plain import run_all as run_plainly

@@ -19,11 +19,11 @@ from p2pfleet import Client, JobWarning, P2pfleetError
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.wire.tables import decode_table
-from p2pfleet.jobs.parts import publisher
-from p2pfleet.jobs.results.reader import read_manifest
-from p2pfleet.jobs.tasks.pictures import encoder as pictures
+from p2pfleet.evidence.reader import read_manifest
+from p2pfleet.publisher.parts import publisher
+from p2pfleet.tasks.pictures import encoder as pictures
 from tests.e2e.local import Testnet, node, own_jobs, p2pfleet, running_testnet, wait_until
-from tests.jobs.tasks.tiny import STEPS, picture_model, softmax
+from tests.tasks.tiny import STEPS, picture_model, softmax
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore:the image processor")]
 

@@ -17,10 +17,9 @@ from onnx import TensorProto, helper
 from p2pfleet.adapters.store import load_or_create_identity
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.jobs.results.reader import read_manifest
+from p2pfleet.evidence.reader import read_manifest
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.crypto.signing import Signer
-from tests.adapters.sandbox.models import model
 from tests.e2e.local import (
     NodeProcess,
     affine_model,
@@ -31,6 +30,7 @@ from tests.e2e.local import (
     wait_until,
 )
 from tests.e2e.small_network import LOOPBACK, SmallNetwork, small_network
+from tests.sandbox.models import model
 
 pytestmark = pytest.mark.e2e
 

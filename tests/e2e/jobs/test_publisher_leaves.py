@@ -13,7 +13,6 @@ import numpy as np
 import onnxruntime
 import pytest
 
-from tests.adapters.sandbox.models import doubling
 from tests.e2e.local import (
     Testnet,
     affine_model,
@@ -24,6 +23,7 @@ from tests.e2e.local import (
     sandboxes_stopped,
     wait_until,
 )
+from tests.sandbox.models import doubling
 
 pytestmark = pytest.mark.e2e
 

@@ -16,7 +16,6 @@ import pytest
 import trio
 from onnx import TensorProto, helper
 
-from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import ExitCode, P2pfleetError
@@ -36,14 +35,15 @@ from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import RINGERS_MAX, OpenRingers
 from p2pfleet.core.wire.tensors import decode_bundle, digest_of
 from p2pfleet.core.wire.weights_range import trailer
-from p2pfleet.jobs.submit import ringers as ringing
-from p2pfleet.jobs.submit.fingerprint import Fingerprint, SameJob
-from p2pfleet.jobs.submit.keywords import request_from
-from p2pfleet.jobs.submit.packing import read_input
-from p2pfleet.jobs.submit.prepare import NodeServices, PreparedJob, PublisherContext, prepare
-from p2pfleet.jobs.submit.request import SubmitRequest
-from p2pfleet.jobs.submit.ringers import Bench, Ringers, compute, how_many
-from p2pfleet.jobs.submit.submission import (
+from p2pfleet.jobs.keywords import request_from
+from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, SandboxJob, TensorSpec
+from p2pfleet.publisher.submit import ringers as ringing
+from p2pfleet.publisher.submit.fingerprint import Fingerprint, SameJob
+from p2pfleet.publisher.submit.packing import read_input
+from p2pfleet.publisher.submit.prepare import NodeServices, PreparedJob, PublisherContext, prepare
+from p2pfleet.publisher.submit.ringers import Bench, Ringers, compute, how_many
+from p2pfleet.publisher.submit.submission import (
     audit_ppm,
     comparable,
     comparison_of,
@@ -52,13 +52,13 @@ from p2pfleet.jobs.submit.submission import (
     stop_of,
     window_ms,
 )
-from p2pfleet.jobs.submit.submitter import Submitter
-from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, SandboxJob, TensorSpec
+from p2pfleet.publisher.submit.submitter import Submitter
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.executor.inputs import packs_known
-from tests.adapters.sandbox import models
-from tests.adapters.sandbox.guarded import guarded
-from tests.adapters.sandbox.models import bundle
+from p2pfleet.sandbox import SandboxConfig, open_sandbox
+from tests.sandbox import models
+from tests.sandbox.guarded import guarded
+from tests.sandbox.models import bundle
 
 CONFIG = SandboxConfig(idle=False, nice=0)
 F32 = np.float32

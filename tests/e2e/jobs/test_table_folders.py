@@ -9,12 +9,12 @@ import pandas as pd
 import pytest
 from onnx import helper
 
-from p2pfleet.adapters.outputs.output_guard import claimed
+from p2pfleet.tables.outputs.output_guard import claimed
 from tests.e2e.jobs.test_tasks import succeed
 from tests.e2e.local import p2pfleet
-from tests.jobs.tasks.test_kept_columns import read
-from tests.jobs.tasks.tiny import text_model
 from tests.sound.tiny import info, save_graph
+from tests.tasks.test_kept_columns import read
+from tests.tasks.tiny import text_model
 
 pytestmark = pytest.mark.e2e
 OUTPUT = Path("data/out.csv")

@@ -31,7 +31,7 @@ EMBED = ("embed", "tiny model", "my texts.csv", "--column", "text", "--pooling",
 JARGON = re.compile(r"\b(?:units?|basis|logits|[0-9a-f]{64})\b")
 CTRL_C_WHILE_SAVING = """
 import os, signal, time
-from p2pfleet.adapters.outputs import joined
+from p2pfleet.tables.outputs import joined
 from p2pfleet.cli.main import main
 
 def write(stream, *_):

@@ -28,15 +28,15 @@ from onnx import numpy_helper
 from p2pfleet import Client, JobWarning
 from p2pfleet.api import task_rows
 from p2pfleet.cli.main import cli
-from p2pfleet.jobs.tasks.medium import TEXTS
-from p2pfleet.jobs.tasks.text.encoder import TextEncoder
-from p2pfleet.jobs.tasks.transcribe import Transcribe
-from p2pfleet.jobs.tasks.transcribe.features import FeatureEncoder
+from p2pfleet.tasks.medium import TEXTS
+from p2pfleet.tasks.text.encoder import TextEncoder
+from p2pfleet.tasks.transcribe import Transcribe
+from p2pfleet.tasks.transcribe.features import FeatureEncoder
 from p2pfleet.ui.downloads import Downloads
 from tests.e2e.local import publisher, running_testnet
 from tests.generation import tiny_model as decoder
-from tests.jobs.tasks import tiny
 from tests.sound import tiny as sound
+from tests.tasks import tiny
 
 pytestmark = pytest.mark.e2e
 
@@ -170,7 +170,7 @@ def way_in(request, home, tmp_path, monkeypatch):
         object.__setattr__(TEXTS, "chunk", PART)
         for encoder in (TextEncoder, FeatureEncoder):
             monkeypatch.setattr(encoder, "window", PART)
-        monkeypatch.setattr("p2pfleet.jobs.tasks.builder.part_is_full", lambda *sizes: sizes[3] > 0)
+        monkeypatch.setattr("p2pfleet.tasks.builder.part_is_full", lambda *sizes: sizes[3] > 0)
     yield request.param
     object.__setattr__(TEXTS, "chunk", chunk)
 
@@ -240,7 +240,7 @@ def test_every_way_out_agrees(task, way_in, home, monkeypatch):
         said.append(
             command(kind, model, "in.parquet", *flags, "--output", "first.parquet", code=code)
         )
-        monkeypatch.setattr("p2pfleet.jobs.parts.preparation.Preparation.submit", resume)
+        monkeypatch.setattr("p2pfleet.client.preparation.Preparation.submit", resume)
     elif way_in == "retried":
         options |= {"batch": 1, "budget": 6, "quorum": 2}
         monkeypatch.setattr(task_rows, "_read", retry_and_read)

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pfleet.node.owner.entry_points import published_endpoints
+from p2pfleet.node.project.owner.entry_points import published_endpoints
 from p2pfleet.resources import resource_path
 from p2pfleet.testnet.netns import Internet
 from tests.e2e.hosts import Tag, wants_hosts

@@ -13,10 +13,10 @@ import psutil
 import pytest
 
 from p2pfleet import Client, Job
-from p2pfleet.jobs.results.verify import verify_results
+from p2pfleet.evidence.verify import verify_results
+from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.resources import resource_path
-from p2pfleet.testnet.cluster import LocalNetwork
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 

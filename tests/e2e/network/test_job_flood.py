@@ -23,10 +23,10 @@ from p2pfleet.core.state.node.job_registry import ENDED_MAX, JOBS_MAX
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Closure, Deliver, Sync, Synced
 from p2pfleet.core.wire.names import BLOB_PROTOCOL, FRAME_PROTOCOL
+from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.runtime.crypto.signing import Signer
 from p2pfleet.system.signals import KILL
-from p2pfleet.testnet.cluster import LocalNetwork
 from p2pfleet.testnet.project import make_project, start_owner
 from tests.e2e.hostile_peer import Hostile, framed
 from tests.e2e.local import affine_model, document, inputs, wait_until

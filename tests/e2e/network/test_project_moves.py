@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 from p2pfleet.adapters.control.client import ControlClient
-from p2pfleet.node.project import read_project
-from p2pfleet.node.projects import project_folders
+from p2pfleet.node.project.description import read_project
+from p2pfleet.node.project.folders import project_folders
 from p2pfleet.testnet.netns import Host, Internet
 from tests.compat.released import command, text_of
 from tests.e2e.hosts import wants_hosts
 from tests.e2e.local import COMMAND, NodeProcess, wait_until
-from tests.node.test_project_keeper import signed
+from tests.node.project.test_project_keeper import signed
 
 pytestmark = [pytest.mark.e2e, wants_hosts]
 
@@ -92,7 +92,7 @@ def notices(node: NodeProcess) -> list[str]:
 
 @pytest.fixture
 def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
-    monkeypatch.setattr("p2pfleet.node.owner.description.DEFAULT_BITS", 4)
+    monkeypatch.setattr("p2pfleet.node.project.owner.description.DEFAULT_BITS", 4)
     with Internet() as internet, ExitStack() as stack:
         yield World(tmp_path, internet, stack)
 
@@ -100,8 +100,8 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
 def test_a_member_that_joined_without_an_address_finds_the_owner(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pfleet.node.owner.hosting.listed", lambda *_: ())
-    monkeypatch.setattr("p2pfleet.node.project.files.__version__", "99.0.0")
+    monkeypatch.setattr("p2pfleet.node.project.owner.hosting.listed", lambda *_: ())
+    monkeypatch.setattr("p2pfleet.node.project.description.files.__version__", "99.0.0")
     link = world.new()
     world.owner.start()
     signed(world.folder, page=f"http://{world.web.ip}:8000/other")

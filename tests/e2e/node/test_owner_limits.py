@@ -14,7 +14,6 @@ import numpy as np
 import psutil
 import pytest
 
-from tests.adapters.sandbox.guarded import ended
 from tests.e2e.jobs.test_hostile_models import bundle_of
 from tests.e2e.local import (
     affine_model,
@@ -25,6 +24,7 @@ from tests.e2e.local import (
     wait_until,
 )
 from tests.e2e.small_network import SmallNetwork, Volunteer, cpu_s, small_network
+from tests.sandbox.guarded import ended
 
 pytestmark = pytest.mark.e2e
 

@@ -13,9 +13,9 @@ import numpy as np
 import onnxruntime
 import trio
 
-from p2pfleet.node.owner.records import folder_key
+from p2pfleet.local.cluster import LocalNetwork
+from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.node.signals import Interruptions
-from p2pfleet.testnet.cluster import LocalNetwork
 from p2pfleet.testnet.project import make_project
 from tests.adapters.browser.real_tab import CACHE
 from tests.adapters.browser.scripted_tab import ScriptedTab

@@ -11,12 +11,12 @@ import trio
 
 from p2pfleet.core.wire.tensors import decode_bundle, encode_bundle
 from tests.adapters.browser.scripted_tab import ScriptedTab, onnx_compute
-from tests.adapters.sandbox.guarded import until
 from tests.e2e import local
 from tests.e2e.local import wait_until
 from tests.e2e.small_network import cpu_s
 from tests.e2e.tabs import gateway
 from tests.e2e.tabs.gateway import scripted_tabs, submit_digits, wrong_digits
+from tests.sandbox.guarded import until
 
 pytestmark = pytest.mark.e2e
 HONEST = onnx_compute()

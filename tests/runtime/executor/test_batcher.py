@@ -14,8 +14,8 @@ from p2pfleet.core.model.ids import JobId, cid_of
 from p2pfleet.core.wire.names import RANGES_MAX, SMALL_RANGE_BYTES
 from p2pfleet.runtime.executor import inputs
 from p2pfleet.runtime.executor.batcher import Batcher
-from tests.adapters.sandbox.guarded import guarded
 from tests.runtime.workbench import JOB, PUBLISHER, Peers, bench, job_of, ref_to
+from tests.sandbox.guarded import guarded
 
 OUTPUTS = tuple(f"output {number}".encode() for number in range(300))
 

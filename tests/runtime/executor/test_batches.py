@@ -12,7 +12,6 @@ import trio
 from onnx import TensorProto, helper, numpy_helper
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
 from p2pfleet.core.effects import Execute, OpenJob, ShutJob
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.events import JobUnavailable, UnitExecuted, UnitFaulted
@@ -32,9 +31,10 @@ from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.executor.batches import OVERFLOW, run_batch, run_items, run_units
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.worker_pool import KEEP_WARM_S, WorkerPool
-from tests.adapters.sandbox.guarded import guarded
+from p2pfleet.sandbox import SandboxConfig, open_sandbox
 from tests.runtime.fake_sandbox import LIMITS, FakeSandbox
 from tests.runtime.workbench import JOB, bench, job_of
+from tests.sandbox.guarded import guarded
 
 OTHER_JOB = JobId(b"\10" * 32)
 ITEMS = [b"item %d" % number for number in range(10)]

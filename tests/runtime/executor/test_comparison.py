@@ -16,7 +16,7 @@ from p2pfleet.core.model.job import Exact
 from p2pfleet.core.rules.comparison import DEFAULTS
 from p2pfleet.core.wire.tensors import Tensor, encode_bundle
 from p2pfleet.runtime.executor.comparison import Distance, distance, same_answer, suggested
-from tests.adapters.sandbox.models import bundle
+from tests.sandbox.models import bundle
 
 DEFAULT = Tolerance()
 F16: Any = np.float16

@@ -30,9 +30,9 @@ from p2pfleet.core.wire.tensors import digest_of
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.executor import output_writer
 from p2pfleet.runtime.executor.input_search import InputSharing
-from tests.adapters.sandbox.guarded import guarded, until
 from tests.runtime.fake_sandbox import FOREVER
 from tests.runtime.workbench import JOB, ME, MODEL, PUBLISHER, Peers, bench, job_of, ref_to
+from tests.sandbox.guarded import guarded, until
 
 INPUT = b"an input"
 OWN_JOB = JobId(b"\x08" * 32)

@@ -6,12 +6,12 @@ import numpy as np
 import trio
 from trio.testing import MockClock
 
-from p2pfleet.adapters.sandbox import SandboxConfig, open_sandbox
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.model.job import Limits
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
-from tests.adapters.sandbox import models
+from p2pfleet.sandbox import SandboxConfig, open_sandbox
+from tests.sandbox import models
 
 JOB = JobId(b"\1" * 32)
 LIMITS = Limits(memory_bytes=256 * 2**20, cpu_ms=10_000, output_bytes=2**20)

@@ -28,14 +28,14 @@ from p2pfleet.runtime.executor.tabs import tab_runner
 from p2pfleet.runtime.executor.tabs.gpu_terms import memory_within, too_slow
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from tests.adapters.browser.gateway import work_of
-from tests.adapters.sandbox import models
-from tests.adapters.sandbox.guarded import guarded, until
 from tests.jumping_clock import run_jumping
-from tests.node.test_devices import loaded
+from tests.node.tabs.test_devices import loaded
 from tests.runtime.executor.test_gpu_groups import FakeGpu, generate, plug
 from tests.runtime.executor.test_tabs import INPUTS, OTHER, FakeTab, _short_waits, rig  # noqa: F401
 from tests.runtime.fake_sandbox import FOREVER, FakeChild, FakeSandbox
 from tests.runtime.workbench import JOB
+from tests.sandbox import models
+from tests.sandbox.guarded import guarded, until
 
 MIB = 2**20
 

@@ -20,7 +20,6 @@ from p2pfleet.ports.sandbox import Execution, ExecutionFault
 from p2pfleet.ports.tabs import Unsuited
 from p2pfleet.runtime.executor.tab_slots import BrowserDemand
 from p2pfleet.runtime.executor.tabs import tab_runner
-from tests.adapters.sandbox.guarded import guarded, until
 from tests.runtime.executor.test_batches import batched
 from tests.runtime.executor.test_tabs import (  # noqa: F401
     INPUTS,
@@ -32,6 +31,7 @@ from tests.runtime.executor.test_tabs import (  # noqa: F401
 )
 from tests.runtime.fake_sandbox import FOREVER
 from tests.runtime.workbench import JOB
+from tests.sandbox.guarded import guarded, until
 
 WEIGHTS = b"some weights"
 OPTIONS = RunOptions(decoding=Decoding(8), weights=(WeightBlob(sha256(WEIGHTS), len(WEIGHTS)),))

@@ -10,7 +10,7 @@ from p2pfleet.core.wire.batches import encode_batch
 from p2pfleet.ports.sandbox import DeclaredOutput
 from p2pfleet.runtime.executor.outputs import Outputs
 from p2pfleet.runtime.executor.signature import Signature
-from tests.adapters.sandbox.models import bundle
+from tests.sandbox.models import bundle
 
 SCORES, LABELS = np.arange(8, dtype=np.float32), np.arange(8)
 OWN = bundle(label=LABELS, score=SCORES)

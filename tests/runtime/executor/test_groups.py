@@ -16,11 +16,11 @@ from p2pfleet.core.wire.generation import decode_drafts, encode_drafts, prompt_b
 from p2pfleet.ports.sandbox import Execution, ExecutionFault
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
-from tests.adapters.sandbox.guarded import guarded
 from tests.runtime.executor.test_batches import batched
 from tests.runtime.executor.test_screening import answer
 from tests.runtime.fake_sandbox import LIMITS, FakeChild, FakeSandbox
 from tests.runtime.workbench import JOB, ME, bench, job_of
+from tests.sandbox.guarded import guarded
 
 INPUTS = [b"prompt %d" % number for number in range(70)]
 OTHER = JobId(b"\10" * 32)

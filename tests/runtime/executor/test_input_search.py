@@ -17,8 +17,8 @@ from p2pfleet.core.effects import Execute
 from p2pfleet.core.model.ids import JobId, PeerId, cid_of, sha256
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.wire.inputs import ABSENT, ALONE, COMING, InputsRequest
-from p2pfleet.jobs.submit.packing import pack
 from p2pfleet.ports.bulk import AnswerInputs, BlobNotFound, PartialBlob
+from p2pfleet.publisher.submit.packing import pack
 from p2pfleet.runtime.executor.input_cache import INPUT_IN_MEMORY_BYTES
 from p2pfleet.runtime.executor.input_cache import InputStore as Store
 from p2pfleet.runtime.executor.input_search import InputSharing

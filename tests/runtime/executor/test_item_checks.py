@@ -21,9 +21,9 @@ from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.executor import item_checks
 from p2pfleet.runtime.executor.comparison import batch_verdict
 from p2pfleet.runtime.executor.pipeline import calls
-from tests.adapters.sandbox.guarded import guarded
-from tests.adapters.sandbox.models import bundle
 from tests.runtime.workbench import JOB, ME, bench, job_of, ref_to
+from tests.sandbox.guarded import guarded
+from tests.sandbox.models import bundle
 
 FAILED = "cpu: too slow"
 LOCK = JobCipher(b"\3" * 32, b"\3" * 16).unit(0)

@@ -18,8 +18,8 @@ from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.tables import decode_table, with_needs
 from p2pfleet.runtime.executor.unit_keys import own_lock
-from tests.adapters.sandbox.guarded import guarded
 from tests.runtime.workbench import JOB, ME, bench, job_of
+from tests.sandbox.guarded import guarded
 
 
 def needing(packs: FilePacks, *needs: str, **how: Any) -> Manifest:

@@ -12,12 +12,12 @@ from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import RunOptions
 from p2pfleet.ports.sandbox import Execution
 from p2pfleet.runtime.executor.batches import run_items
-from tests.adapters.sandbox.guarded import guarded
 from tests.runtime.executor.test_batches import batched, lender
 from tests.runtime.executor.test_groups import INPUTS, script
 from tests.runtime.executor.test_own_cores import MEMORY
 from tests.runtime.fake_sandbox import LIMITS, FakeChild, FakeSandbox
 from tests.runtime.workbench import JOB, ME, bench, job_of
+from tests.sandbox.guarded import guarded
 
 __all__ = ["script"]
 UNITS = [bytes([number]) for number in range(12)]

@@ -23,8 +23,8 @@ from p2pfleet.core.model.job import Limits
 from p2pfleet.core.wire.tensors import Tensor, encode_bundle
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.crypto.private_jobs import JobCipher, encrypted_length
-from tests.adapters.sandbox.guarded import guarded
 from tests.runtime.workbench import JOB, ME, PUBLISHER, Bench, bench, job_of, ref_to
+from tests.sandbox.guarded import guarded
 
 SALT = b"\3" * 16
 LOCK = JobCipher(SALT + SALT, SALT)  # the secret that the bench makes for its own jobs

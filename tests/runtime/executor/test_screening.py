@@ -22,11 +22,11 @@ from p2pfleet.ports.sandbox import DeclaredOutput, Execution, ExecutionFault
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.executor.inputs import ASK_AGAIN_S
 from p2pfleet.runtime.executor.signature import Signature
-from tests.adapters.sandbox.guarded import guarded
-from tests.adapters.sandbox.models import bundle
 from tests.runtime.executor.test_item_checks import FAILED, ITEMS, batched_job, check, item, output
 from tests.runtime.fake_sandbox import FOREVER, FakeChild
 from tests.runtime.workbench import JOB, ME, PUBLISHER, Peers, bench, job_of, ref_to
+from tests.sandbox.guarded import guarded
+from tests.sandbox.models import bundle
 
 AUDITED = Trust(audit_ppm=20_000)
 CIPHER = JobCipher(b"\3" * 32, b"\3" * 16)

@@ -28,9 +28,9 @@ from p2pfleet.runtime.executor.pipeline import buffer, calls
 from p2pfleet.runtime.executor.tab_slots import BrowserDemand, TabSlot, TabSlots
 from p2pfleet.runtime.executor.tabs import tab_runner
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
-from tests.adapters.sandbox.guarded import guarded, until
 from tests.runtime.fake_sandbox import FOREVER, FakeChild, FakeSandbox
 from tests.runtime.workbench import JOB, Bench, Meter, bench, job_of
+from tests.sandbox.guarded import guarded, until
 
 INPUTS = tuple(encode_bundle((Tensor("x", "uint8", (1,), bytes([n])),)) for n in range(24))
 RIGHT = {unit: sha256(data) for unit, data in enumerate(INPUTS)}

@@ -11,18 +11,18 @@ from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.model.job import PLAIN, Exact, RunOptions, WeightBlob
 from p2pfleet.core.wire.batches import encode_batch
-from p2pfleet.jobs.submit.generation.trial import SKETCH_TOLERANCE
 from p2pfleet.ports.sandbox import Execution, ExecutionFault
+from p2pfleet.publisher.submit.generation.trial import SKETCH_TOLERANCE
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.slots import divide_cores
 from p2pfleet.runtime.executor.worker_pool import WarmChild, WorkerPool
-from tests.adapters.sandbox.guarded import guarded, until
 from tests.jumping_clock import run_jumping
 from tests.runtime.executor.test_batches import batched
 from tests.runtime.executor.test_groups import OTHER, PROMPTS
 from tests.runtime.executor.test_screening import answer
 from tests.runtime.fake_sandbox import LIMITS, FakeChild, FakeSandbox
 from tests.runtime.workbench import JOB, ME, bench
+from tests.sandbox.guarded import guarded, until
 
 OUTPUT = encode_batch([answer([7])] * 2)
 OWN = {"own_cores": 7, "own_memory_bytes": LIMITS.memory_bytes}

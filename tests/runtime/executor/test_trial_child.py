@@ -10,9 +10,9 @@ from p2pfleet.core.events import UnitExecuted
 from p2pfleet.core.model.job import PLAIN, RunOptions
 from p2pfleet.core.wire.tables import decode_table
 from p2pfleet.runtime.executor.worker_pool import WarmChild
-from tests.adapters.sandbox.guarded import guarded
 from tests.runtime.fake_sandbox import LIMITS
 from tests.runtime.workbench import JOB, ME, bench, job_of
+from tests.sandbox.guarded import guarded
 
 
 @pytest.mark.parametrize(

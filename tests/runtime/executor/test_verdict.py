@@ -22,7 +22,7 @@ from p2pfleet.core.model.comparison import (
 from p2pfleet.core.model.job import Exact
 from p2pfleet.core.rules.comparison import DEFAULTS
 from p2pfleet.runtime.executor.comparison import NEAR, NEAR_MOST, same_answer, verdict
-from tests.adapters.sandbox.models import bundle
+from tests.sandbox.models import bundle
 
 DEFAULT = Tolerance()
 F16: Any = np.float16

@@ -13,9 +13,9 @@ from p2pfleet.core.model.ids import JobId
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
-from tests.adapters.sandbox.guarded import guarded
 from tests.jumping_clock import run_jumping
 from tests.runtime.fake_sandbox import FOREVER, LIMITS, FakeSandbox
+from tests.sandbox.guarded import guarded
 
 JOB = JobId(b"\1" * 32)
 OTHER = JobId(b"\2" * 32)

@@ -14,8 +14,8 @@ from p2pfleet.cli.output import Output, duration, table
 from p2pfleet.core.model.choice import SHARE_MAX
 from p2pfleet.core.model.labels import SUBJECTS
 from p2pfleet.node.data_dir import DataDir
-from p2pfleet.node.project.document import PROJECT_FILE
-from p2pfleet.runtime.replies.node import CHOOSE, WORK, WorkView
+from p2pfleet.node.project.description.document import PROJECT_FILE
+from p2pfleet.ports.replies.node import CHOOSE, WORK, WorkView
 
 
 def _peer(_: click.Context, __: click.Parameter, text: str | None) -> str | None:

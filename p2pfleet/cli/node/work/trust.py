@@ -16,10 +16,10 @@ from p2pfleet.config.node_file import NODE_FILE, NodeConfig, load_config
 from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.data_dir import DataDir
-from p2pfleet.node.project import read_project
-from p2pfleet.node.projects import home_of, project_folders
+from p2pfleet.node.project.description import read_project
+from p2pfleet.node.project.folders import home_of, project_folders
 from p2pfleet.node.trust import end_trust, give_trust, publishers_of, trust_obstacle, trusted_in
-from p2pfleet.runtime.replies.node import CONFIGURE
+from p2pfleet.ports.replies.node import CONFIGURE
 
 _peers = click.argument("peers", metavar="[PEER]...", nargs=-1)
 

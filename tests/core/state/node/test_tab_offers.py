@@ -14,9 +14,9 @@ from p2pfleet.core.state.node.survey import OFFER_LIFE_MS, JobNeeds, offers_need
 from p2pfleet.core.state.node.tab_offer import DECLINED
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import decode, encode
-from p2pfleet.jobs.submit.estimate.figures import NetworkCapacity, estimate, with_offers
-from p2pfleet.jobs.submit.no_volunteer_timeout import NoVolunteerTimeout
 from p2pfleet.ports.sandbox import Execution
+from p2pfleet.publisher.submit.estimate.figures import NetworkCapacity, estimate, with_offers
+from p2pfleet.publisher.submit.no_volunteer_timeout import NoVolunteerTimeout
 from tests.core.bench import only
 from tests.core.samples import ALICE, BOB, PAULA, manifest, record, seal, unseal
 from tests.core.state.node.test_gateway import handed, serving

@@ -1,0 +1,1 @@
+"""Ask the node and the user's other data folders for rows that are already computed."""

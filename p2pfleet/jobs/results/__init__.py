@@ -1,1 +1,0 @@
-"""Write, read, verify and summarise a job's results folder."""

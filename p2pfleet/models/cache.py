@@ -1,0 +1,184 @@
+"""Cache what tasks derive from a model's files, while an offline node runs in this process.
+
+Each kind of value has room for one model, so a new model replaces the last. A value is used again
+only if its files have the same inode, size, modification time and change time.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from pathlib import Path
+from typing import Any, Final, NamedTuple, TypeVar, cast
+
+from p2pfleet.durable_file import os_errors_explained
+from p2pfleet.models.reading import model_files, read_file
+from p2pfleet.models.side_files import is_inside, side_file_names
+from p2pfleet.system.files import change_time_ns, opened
+
+T = TypeVar("T")
+
+TICK_NS: Final = 20 * 10**6
+COARSE_TICK_NS: Final = 2 * 10**9
+"""Two writes within a tick can get one timestamp. The coarse one is for times in whole seconds."""
+
+
+class FileVersion(NamedTuple):
+    """What tells a file from one that has replaced it, or from itself after a write."""
+
+    device: int
+    inode: int
+    size: int
+    modified_ns: int
+    changed_ns: int
+
+
+class _Entry(NamedTuple):
+    key: object
+    versions: list[tuple[Path, FileVersion | None]]
+    value: Any
+
+
+class ModelFolders:
+    """Scratch folders in ``data_dir`` for the models that tasks write. They outlive a task."""
+
+    def __init__(self, data_dir: Path, make: Callable[[], AbstractContextManager[Path]]) -> None:
+        self.data_dir, self._make = data_dir, make
+        self._held: dict[Path, tuple[ExitStack, list[Path]]] = {}
+
+    def new(self, task: Path) -> Path:
+        """Make a folder for the task in the folder ``task``, and delete those of ended tasks."""
+        with _lock:
+            for folder, (_, tasks) in list(self._held.items()):
+                if not any(map(Path.exists, tasks)):
+                    self._held.pop(folder)[0].close()
+            closing = ExitStack()
+            folder = closing.enter_context(self._make())
+            self._held[folder] = closing, [task]
+        return folder
+
+    def hold(self, folder: Path, task: Path) -> bool:
+        """Keep ``folder`` for a further task; return whether it is still there."""
+        with _lock:
+            if folder in self._held:
+                _, tasks = self._held[folder]
+                tasks[:] = [*filter(Path.exists, tasks), task]
+            return folder in self._held
+
+    def close(self) -> None:
+        """Delete all folders."""
+        while self._held:
+            self._held.popitem()[1][0].close()
+
+
+_lock = threading.Lock()
+_nodes: list[ModelFolders] = []
+_entries: dict[str, list[_Entry]] = {}
+
+
+@contextmanager
+def caching_models(folders: ModelFolders) -> Iterator[None]:
+    """Turn the cache on during the block. The last block to end empties it."""
+    _nodes.append(folders)
+    try:
+        yield
+    finally:
+        with _lock:
+            _nodes.remove(folders)
+            folders.close()
+            if not _nodes:
+                _entries.clear()
+
+
+def folders_for(task: Path) -> ModelFolders | None:
+    """Return the folders of the offline node whose data folder holds the folder ``task``."""
+    return next((one for one in list(_nodes) if task.is_relative_to(one.data_dir)), None)
+
+
+def cached(
+    kind: str,
+    key: object,
+    compute: Callable[[], T],
+    files: Iterable[Path | None] = (),
+    *,
+    usable: Callable[[T], bool] = lambda value: True,
+    room: int = 1,
+) -> T:
+    """Return ``compute()``, or its earlier result, which callers must not change. Blocks.
+
+    Args:
+        kind: Names the values that replace each other.
+        key: All that the value depends on besides ``files``. It is compared, not hashed.
+        files: All that ``compute`` reads. They are not iterated while the cache is off.
+        usable: Whether a value may be kept, and later whether it may be returned.
+        room: How many values of this kind one model has.
+    """
+    if not _nodes:
+        return compute()
+    versions = versions_of(filter(None, files))
+    found = [one for one in _entries.get(kind, ()) if (one.key, one.versions) == (key, versions)]
+    if found and usable(found[0].value):
+        return cast("T", found[0].value)
+    settled = all(_settles(one.changed_ns) for _, one in versions if one is not None)
+    value = compute()
+    new = [_Entry(key, versions, value)] if settled and usable(value) else []
+    with _lock:
+        if _nodes:
+            _entries[kind] = new + _entries.get(kind, [])[: room - 1]
+    return value
+
+
+def versions_of(files: Iterable[Path]) -> list[tuple[Path, FileVersion | None]]:
+    """Return each file's version; ``None`` if it cannot be opened."""
+    return [(file, _version(file)) for file in files]
+
+
+def side_files_of(path: Path) -> list[str]:
+    """Return the side files that an ONNX file names within its folder. Raises as ``read_file``."""
+    names = cached("side files", (), lambda: side_file_names(read_file(path)), [path], room=4)
+    return list(filter(is_inside, names))
+
+
+def onnx_paths(path: Path) -> Iterator[Path]:
+    """Yield an ONNX file and its side files, unresolved, so that a changed link is noticed."""
+    yield path
+    yield from (path.parent / name for name in side_files_of(path))
+
+
+def cached_model_files(path: Path) -> list[Path]:
+    """Return ``model_files(path)``."""
+    return cached("model files", (), lambda: model_files(path), onnx_paths(path))
+
+
+def file_sha256(file: Path) -> bytes:
+    """Hash a file of a model. Raises :class:`P2pfleetError`."""
+
+    def compute() -> bytes:
+        with os_errors_explained(file), file.open("rb") as stream:
+            return hashlib.file_digest(stream, "sha256").digest()
+
+    return cached("hash", (), compute, [file], room=1024)  # each tensor may have a side file
+
+
+def _version(file: Path) -> FileVersion | None:
+    try:
+        # A network file system refreshes a file's attributes when it is opened.
+        with opened(file, os.O_RDONLY) as descriptor:
+            one, changed_ns = os.fstat(descriptor), change_time_ns(descriptor)
+    except OSError:
+        return None
+    return FileVersion(one.st_dev, one.st_ino, one.st_size, one.st_mtime_ns, changed_ns)
+
+
+def _settles(changed_ns: int) -> bool:
+    """Wait until a further write would get another change time, unless that takes too long."""
+    age_ns = time.time_ns() - changed_ns
+    if not changed_ns % 10**9:
+        return age_ns > COARSE_TICK_NS
+    if age_ns < TICK_NS:
+        time.sleep(TICK_NS / 10**9)
+    return True

@@ -1,0 +1,1 @@
+"""Rewrite the ONNX graph of a text decoder for the volunteers' decoding loop."""

@@ -1,0 +1,232 @@
+"""Fold external tensor data into a model, or lay it out as the model's weights.
+
+Whatever is read is published, and the model chooses the paths. So only regular, visible files
+in the model's own folder are read.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Callable
+from pathlib import Path, PurePosixPath, PureWindowsPath
+
+from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.models.editor import GRAPH_INITIALIZER, GraphEditor
+from p2pfleet.models.protobuf import (
+    BadMessage,
+    Document,
+    Field,
+    FileRange,
+    Piece,
+    integer,
+    nested,
+    text,
+)
+
+# Every external tensor has this entry, so messages without it are skipped unread.
+_MARKER = text(1, "location")
+
+# For each message of onnx.proto, the fields that can lead to a tensor.
+_CHILDREN: dict[str, dict[int, str]] = {
+    "model": {7: "graph", 25: "function"},
+    "graph": {1: "node", 5: "tensor", 15: "sparse"},
+    "function": {7: "node", 11: "attribute"},
+    "node": {5: "attribute"},
+    "attribute": {5: "tensor", 6: "graph", 10: "tensor", 11: "graph", 22: "sparse", 23: "sparse"},
+    "sparse": {1: "tensor", 2: "tensor"},
+}
+_RAW_DATA, _EXTERNAL_DATA, _DATA_LOCATION = 9, 13, 14
+_MAX_DEPTH = 64
+_SHOWN_CHARS = 120
+_OWN_FILE = "/model"
+
+# What the sandbox admits (protocol/weights.md).
+LOCATION = "weights"
+_ALIGNMENT = 64
+_MIN_TENSOR_BYTES = 4096
+_MAIN_INITIALIZER_DEPTH = 2
+
+_Entries = dict[str, str]
+_Content = Callable[[_Entries, int], list[Piece]]
+"""Gives the fields that hold the data of an external tensor at a depth of nesting."""
+Weights = dict[FileRange, int]
+"""Ranges of side files and their offsets in a model's weights, in ascending order."""
+
+
+class SideFiles:
+    """The side files of the model at ``path``; ``used`` collects their names."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._folder = Path(os.path.realpath(path.parent))
+        self._roots = (self._folder, *_hub_blobs(self._folder))
+        self._own: dict[str, FileRange] = {}
+        self.used: dict[str, FileRange] = {}
+
+    def fold(self, data: bytes) -> list[Piece]:
+        """Return the model with each external tensor replaced by a range of its file.
+
+        No side file is read yet, so the caller can check the total size first.
+
+        Raises:
+            P2pfleetError: A side file is missing, too short or not allowed.
+            BadMessage: ``data`` is not a protobuf message.
+        """
+        if _MARKER not in data:
+            return [data]
+        return _rewrite(Document(data).root(), "model", lambda entries, _: self._folded(entries), 0)
+
+    def lay_out(self, data: bytes) -> tuple[list[Piece], Weights]:
+        """Fold in all but the main graph's large initialisers, which become the weights."""
+        weights: Weights = {}
+        end = 0
+
+        def content(entries: _Entries, depth: int) -> list[Piece]:
+            nonlocal end
+            source = self._range(entries)
+            if depth != _MAIN_INITIALIZER_DEPTH or source.size < _MIN_TENSOR_BYTES:
+                return self._folded(entries)
+            if source not in weights:
+                weights[source] = end + -end % _ALIGNMENT
+                end = weights[source] + source.size
+            return _reference(LOCATION, weights[source], source.size)
+
+        return _rewrite(Document(data).root(), "model", content, 0), weights
+
+    def leave_in_file(self, editor: GraphEditor) -> None:
+        """Replace the large initialisers that the model's file holds by references into it."""
+        self._own = {_OWN_FILE: FileRange(self._path, 0, editor.model.stop)}
+        for tensor in editor.each(GRAPH_INITIALIZER):
+            raw = list(tensor.each(_RAW_DATA))
+            size = raw[0].stop - raw[0].start if len(raw) == 1 else 0
+            if size >= _MIN_TENSOR_BYTES and not any(tensor.each(_EXTERNAL_DATA)):
+                fields = _with_data(tensor, _reference(_OWN_FILE, raw[0].start, size))
+                editor.changes[tensor.head] = nested(GRAPH_INITIALIZER, *fields)
+
+    def _folded(self, entries: _Entries) -> list[Piece]:
+        return nested(_RAW_DATA, self._range(entries))
+
+    def _range(self, entries: _Entries) -> FileRange:
+        location = entries["location"]
+        if location not in self.used and location not in self._own:
+            self.used[location] = self._find(location)
+        file = self._own.get(location) or self.used[location]
+        offset = self._number(entries, "offset", 0)
+        length = self._number(entries, "length", max(0, file.size - offset))
+        if offset + length > file.size:
+            raise self._error(
+                location,
+                f"has {file.size:,} bytes where the model needs {offset + length:,}",
+                "Download or export the model again: the file is incomplete or from another model.",
+            )
+        return FileRange(file.path, offset, length)
+
+    def _number(self, entries: _Entries, key: str, default: int) -> int:
+        value = entries.get(key, str(default))
+        if not (value.isascii() and value.isdigit() and len(value) <= 20):
+            raise self._error(
+                entries["location"],
+                f"is given an invalid {key}, {value[:_SHOWN_CHARS]!r}",
+                "Download or export the model again.",
+            )
+        return int(value)
+
+    def _find(self, location: str) -> FileRange:
+        real = Path(os.path.realpath(self._folder / location)) if is_inside(location) else None
+        if real is None or not any(_is_visible_in(real, root) for root in self._roots):
+            raise self._error(
+                location,
+                "is hidden or outside the model's folder",
+                "It was not read, because it would be sent to volunteers. If you trust the model, "
+                "save it again with its weights in a plain file beside it.",
+            )
+        try:
+            status = real.stat()
+        except OSError as error:
+            raise self._error(
+                location,
+                f"cannot be read: {error.strerror or error}",
+                f"Put it in {self._path.parent}, under that name.",
+            ) from None
+        if not stat.S_ISREG(status.st_mode):
+            raise self._error(location, "is not a regular file", "Export the model again.")
+        return FileRange(real, 0, status.st_size)
+
+    def _error(self, location: str, problem: str, advice: str) -> P2pfleetError:
+        return usage_error(
+            f"The model {self._path} keeps weights in the external file "
+            f"{location[:_SHOWN_CHARS]!r}, which {problem}.",
+            advice,
+        )
+
+
+def side_file_names(data: bytes) -> list[str]:
+    """Return the side files that a model names, sorted; none if it cannot be parsed."""
+    names: set[str] = set()
+
+    def collect(entries: _Entries, _depth: int) -> list[Piece]:
+        names.add(entries["location"])
+        return []
+
+    try:
+        _rewrite(Document(data).root(), "model", collect, 0)
+    except BadMessage:
+        return []
+    return sorted(names)
+
+
+def is_inside(location: str) -> bool:
+    """Tell whether a relative path stays within its folder and names nothing hidden."""
+    return location.isprintable() and all(
+        not path.anchor and path.parts and not any(part.startswith(".") for part in path.parts)
+        for path in (PurePosixPath(location), PureWindowsPath(location))
+    )
+
+
+def _is_visible_in(path: Path, root: Path) -> bool:
+    return path.is_relative_to(root) and is_inside(path.relative_to(root).as_posix())
+
+
+def _hub_blobs(folder: Path) -> tuple[Path, ...]:
+    """Return where the links of a snapshot in the hub's cache lead: two stores of blobs."""
+    for parent in folder.parents:
+        if parent.name == "snapshots" and parent.parent.name.startswith("models--"):
+            return parent.parent / "blobs", parent.parent.parent / "blobs"
+    return ()
+
+
+def _rewrite(message: Field, kind: str, content: _Content, depth: int) -> list[Piece]:
+    if depth > _MAX_DEPTH:
+        raise BadMessage("messages are nested too deeply")
+    if kind == "tensor":
+        return _tensor(message, content, depth)
+    view, copied = message.document.view, message.start
+    pieces: list[Piece] = []
+    for field in message.fields():
+        child = _CHILDREN[kind].get(field.number)
+        if child is not None and field.contains(_MARKER):
+            pieces.append(view[copied : field.head])
+            pieces += nested(field.number, *_rewrite(field, child, content, depth + 1))
+            copied = field.stop
+    return [*pieces, view[copied : message.stop]]
+
+
+def _tensor(tensor: Field, content: _Content, depth: int) -> list[Piece]:
+    entries = {entry.text(1): entry.text(2) for entry in tensor.each(_EXTERNAL_DATA)}
+    external = any(field.value == 1 for field in tensor.each(_DATA_LOCATION))
+    if not external or "location" not in entries:
+        return [tensor.document.view[tensor.start : tensor.stop]]
+    return _with_data(tensor, content(entries, depth))
+
+
+def _with_data(tensor: Field, data: list[Piece]) -> list[Piece]:
+    replaced = (_RAW_DATA, _EXTERNAL_DATA, _DATA_LOCATION)
+    return [*(field.whole() for field in tensor.fields() if field.number not in replaced), *data]
+
+
+def _reference(location: str, offset: int, length: int) -> list[Piece]:
+    fields: list[Piece] = []
+    for key, value in {"location": location, "offset": offset, "length": length}.items():
+        fields += nested(_EXTERNAL_DATA, text(1, key), text(2, str(value)))
+    return [*fields, integer(_DATA_LOCATION, 1)]

@@ -1,0 +1,77 @@
+"""Check, sign and recover the versions that a project's owner requires."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from p2pfleet.adapters.store import JsonFile
+from p2pfleet.config.network_file import NETWORK_FILE, load_network, save_network
+from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.rules.required import RELEASE, RUNTIME, Required, is_any
+from p2pfleet.node.project.description import Project, sign_project
+from p2pfleet.node.project.description.files import project_lock
+from p2pfleet.runtime.crypto.requirements import with_requirement
+from p2pfleet.runtime.crypto.signing import Signer
+
+
+def parse_version(option: str, text: str) -> str:
+    """Read ``--release`` or ``--onnxruntime``; empty for 0. Raises :class:`P2pfleetError`."""
+    version, release = text.strip().lower().removeprefix("v"), option == "--release"
+    if release and RUNTIME.fullmatch(version):
+        version += ".0" * (2 - version.count("."))
+    if not (RELEASE if release else RUNTIME).fullmatch(version):
+        raise usage_error(
+            f"{option} {text!r:.60} is not a valid version.",
+            f"Give the lowest version that may compute, as in {'0.6.1' if release else '1.32.1'}.",
+        )
+    return "" if is_any(version) else version
+
+
+def in_force(folder: Path, project: Project) -> Required:
+    """Return the project's requirement, with what an earlier release put into the network file."""
+    signed = load_network(folder / NETWORK_FILE).requirement
+    return project.required.with_runtime(signed.onnxruntime if signed else "")
+
+
+def sign_required(
+    folder: Path, known: Project, signer: Signer, required: Required, now_ms: int
+) -> Project:
+    """Sign ``required`` in the description, and for released nodes in the network file.
+
+    Raises:
+        P2pfleetError: ``signer`` is not the owner, or the description has no room.
+    """
+    project = sign_project(folder, known.parameters, signer, now_ms, required=required)
+    file, runtime = folder / NETWORK_FILE, required.onnxruntime or "0"
+    with project_lock(folder):
+        save_network(file, with_requirement(load_network(file), signer, runtime, now_ms))
+    _own(folder).save(required)
+    return project
+
+
+def recovered_requirement(folder: Path, seen: Sequence[Project]) -> tuple[Required, str]:
+    """Return the requirement that a recovery keeps, and what to tell the owner of it.
+
+    A thief may have lifted or written the one that is ``seen``. So the one that was made in
+    ``folder`` comes first, and of another only the versions are kept.
+    """
+    own, advice = None, "Check it with 'p2pfleet project require'."
+    with suppress(P2pfleetError):
+        own = _own(folder).load()
+    last = max(seen, key=lambda one: one.description.issued_ms).required if seen else None
+    if own is not None:
+        other = f" Its last description required {last.text}." if last and last != own else ""
+        note = f"The project requires {own.text}, as you last set it here.{other} {advice}"
+        return own, note if own or other else ""
+    if last:
+        note = f"The project still requires {last.text}. The reason is dropped, since a thief may"
+        return replace(last, reason=""), f"{note} have written it. {advice}"
+    return Required(), f"If the project required a version, that may be lost. {advice}"
+
+
+def _own(folder: Path) -> JsonFile[Required | None]:
+    return JsonFile(folder / "required.json", None, "Delete it.", Required | None)

@@ -1,0 +1,435 @@
+"""The node's side of a run of a task: find its earlier rows, and publish the others."""
+
+from __future__ import annotations
+
+import secrets
+import shutil
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import trio
+from msgspec.structs import replace
+
+from p2pfleet.adapters.store import FilePacks
+from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
+from p2pfleet.core.model.ids import JobId, cid_from_sha256
+from p2pfleet.core.model.notes import OTHER_JOB, STOPPED_JOB, Note
+from p2pfleet.core.model.rows import NO_ROWS, RowLayout
+from p2pfleet.core.rules.terms import ends_soon
+from p2pfleet.core.wire.messages import Manifest
+from p2pfleet.core.wire.tables import decode_table
+from p2pfleet.evidence.row_text import counted
+from p2pfleet.jobs import job_note
+from p2pfleet.jobs.group import first_job
+from p2pfleet.jobs.job_note import JobNote
+from p2pfleet.jobs.part_messages import PartInfo, part_name
+from p2pfleet.jobs.request import Series, SubmitRequest
+from p2pfleet.jobs.task_record import VERSION, Origin, Part, Record, Segment, is_locked
+from p2pfleet.jobs.usage import Found, unpacked
+from p2pfleet.ports.replies.jobs import SubmitReply, TermsView, with_retries
+from p2pfleet.publisher.parts.groups import JobGroups
+from p2pfleet.publisher.parts.records import restarted, with_segment
+from p2pfleet.publisher.results.items import LETTERS
+from p2pfleet.publisher.results.outcomes import Outcomes
+from p2pfleet.publisher.reuse.copy_job import CopiedRows, CopyWriter
+from p2pfleet.publisher.reuse.index import Entry, dependence_of
+from p2pfleet.publisher.reuse.lookup import Lookup
+from p2pfleet.publisher.reuse.terms import terms_hash
+from p2pfleet.publisher.submit.prepare import PreparedJob
+from p2pfleet.publisher.submit.rows.staging import StagedRows
+from p2pfleet.publisher.submit.submission import told
+from p2pfleet.publisher.submit.submitter import Submitter, told_of
+from p2pfleet.tables.inputs.row_index import row_index_path
+
+KEPT_INPUT_BYTES: Final = 128 * 2**20
+"""The inputs of a larger part are deleted once all its items have settled."""
+SPARE_DISK_BYTES: Final = 16 * 2**30
+"""Twice what the open parts of a task can need."""
+SAME_SHARE, SAME_SHARE_LOCAL = 0.5, 0.95
+"""A task is continued if this share of its rows is still in the input. It then computes the others
+too. Replacing it instead loses the results that only volunteers have, but a local task has none."""
+
+
+@dataclass(kw_only=True)
+class TaskPublisher:
+    """Serves the clients that prepare tasks. Methods raise :class:`P2pfleetError`.
+
+    Attributes:
+        manifest_of: Returns the manifest of a stored job of this identity in this network.
+        active: Returns the own jobs that are not over.
+        folder_option: What a command needs to select this data folder.
+        fleet_cores: Returns the rate at which the own jobs are computed; 0 if it is unknown.
+    """
+
+    groups: JobGroups
+    submitter: Submitter
+    outcomes: Outcomes
+    packs: FilePacks
+    copies: CopyWriter
+    manifest_of: Callable[[JobId], Manifest | None]
+    active: Callable[[], list[JobId]]
+    folder_option: str
+    fleet_cores: Callable[[], float] = float
+
+    def __post_init__(self) -> None:
+        self._records, self._notes = self.groups.records, self.groups.records.notes
+        self._lookups: dict[str, Lookup] = {}  # by preparer
+        self._freed: set[JobId] = set()
+
+    # ---- earlier rows and tasks --------------------------------------------------------------
+
+    async def find(
+        self, request: SubmitRequest, origin: Origin, preparer: str, keys: list[bytes], rows: int
+    ) -> list[Found | str]:
+        """Find the results of ``keys``. A client's first keys decide which task it continues."""
+        index = self.groups.index
+        if preparer not in self._lookups:
+            async with self.groups.changing:  # an interrupted client's part may still be on its way
+                await self.release()
+        known = await trio.to_thread.run_sync(index.find, origin.model, keys)
+        entries = [known.get(key, []) for key in keys]
+        if preparer not in self._lookups:
+            async with self.groups.changing:
+                lookup = self._lookups[preparer] = Lookup(
+                    request=request, notes=self._notes, outcomes=self.outcomes, packs=self.packs,
+                    manifest_of=self.manifest_of, rows=max(rows, self._rows_before(origin)),
+                    whole_units=await trio.to_thread.run_sync(index.is_dependent, origin.model),
+                )  # fmt: skip
+                again = next((t for t in self._records.values() if t.preparer == preparer), None)
+                if (task := again or self._to_continue(request, origin, entries)) is not None:
+                    task = await self.groups.adopt_retries(task)
+                    await self._records.keep(replace(task, preparer=preparer, preparing=False))
+                    lookup.task, lookup.continued = task.id, set(task.own_jobs)
+                # Now, or a row could settle there after this client has found it missing.
+                lookup.remarks += await self._stop_replaced(origin)
+        return await self._lookups[preparer].find(entries)
+
+    async def store_copies(self, origin: Origin, preparer: str, rows: CopiedRows) -> JobId:
+        """Store results from other folders as a job, which stays as long as some task needs it."""
+        if (lookup := self._lookups.get(preparer)) is None:
+            raise P2pfleetError("The node was restarted meanwhile.", "Run the task again.")
+        job = await trio.to_thread.run_sync(self.copies.draft, rows, lookup.request, lookup.holder)
+        parts = (Part(job.id.hex(), len(job.counts), run=1),)
+        record = Record(
+            "", "", parts, version=VERSION, task=job.id.hex(), origin=Origin(origin.model),
+            removed=True,
+        )  # fmt: skip
+
+        def commit() -> None:
+            lookup.pin(job.outputs)
+            record.save(self._notes)  # first, or a crash would leave a job that nothing deletes
+            self.copies.commit(job)
+            self.groups.index.add(job.id, origin.model, rows.dependence, Path(rows.keys))
+
+        async with self.groups.changing:
+            await trio.to_thread.run_sync(commit)
+            await self._records.keep(record)
+        return job.id
+
+    async def release(self) -> None:
+        """Release the outputs that were pinned for clients that have gone."""
+        for gone in [self._lookups.pop(one) for one in [*self._lookups] if not is_locked(one)]:
+            await trio.to_thread.run_sync(gone.close)
+
+    def _rows_before(self, origin: Origin) -> int:
+        """Return the rows that these files gave before. One file can give many rows."""
+        same = (one for one in self._records.values() if origin.paths and one.origin == origin)
+        return min((one.rows for one in same if one.prepared), default=0)
+
+    def _to_continue(
+        self, request: SubmitRequest, origin: Origin, entries: Sequence[Sequence[Entry]]
+    ) -> Record | None:
+        """Return the unfinished task whose input is mostly this one, judging by its first rows.
+
+        That saves the results that are not settled yet, and those that only volunteers have.
+        """
+        wanted = terms_hash(request), origin.model, origin.limit
+        best, most = None, 0
+        is_local = request.resume_completed and request.own_cores
+        least = SAME_SHARE_LOCAL if is_local else SAME_SHARE
+        for record in self._records.values():
+            before = record.origin
+            if (record.terms, before.model, before.limit) != wanted or not record.is_resumable():
+                continue
+            jobs = {part.id for part in record.parts}
+            shared = sum(any(one.job in jobs for one in some) for some in entries)
+            # After sorting, only as many are known as the task had published.
+            whole = record.expected.rows if record.expected and not record.prepared else 0
+            likely = min(record.rows, len(entries) * record.rows / max(1, whole, record.rows))
+            same = before.paths == origin.paths or before.output == origin.output != ""
+            edited = same and shared >= least * likely and origin.size >= least * before.size
+            copied = record.prepared and shared == len(entries) == record.rows
+            if (edited or copied) and shared >= max(1, most):
+                best, most = record, shared
+        return best
+
+    async def _stop_replaced(self, origin: Origin) -> list[Note]:
+        """Cancel the abandoned tasks for the same output, and say so."""
+        remarks = []
+        for task, record in list(self._records.items()):
+            if not origin.output or record.origin.output != origin.output or record.is_held():
+                continue
+            running = set(self.groups.own_members(task))
+            if running.isdisjoint(self.active()) and (record.prepared or record.cancelled):
+                continue
+            await self.groups.stop(task)
+            await self.groups.refresh(task)
+            rows = with_retries(self.groups.view(task))["rows"]
+            text = (
+                f"stopped the unfinished job {record.task[:12]}, which had the same output; it "
+                f"keeps {counted(rows['settled'] if rows else 0, 'finished row')} for reuse"
+            )
+            remarks.append(Note(text, STOPPED_JOB, job=record.task))
+        return remarks
+
+    def _others(self) -> list[Note]:
+        """Name the jobs that this node computes too, although no task's client waits for them."""
+        remarks = []
+        firsts = (first_job(self._notes.parent, job.hex()) for job in self.active())
+        for job in self._records.folded(JobId(bytes.fromhex(one)) for one in firsts):
+            if job not in self._records or not self._records[job].is_held():
+                text = (
+                    f"the unfinished job {job.hex()[:12]} ({self.groups.view(job)['name']}) goes "
+                    f"on too; to stop it: p2pfleet job cancel {job.hex()[:12]}{self.folder_option}"
+                )
+                remarks.append(Note(text, OTHER_JOB, job=job.hex()))
+        return remarks
+
+    # ---- publishing --------------------------------------------------------------------------
+
+    async def submit(self, request: SubmitRequest, place: PartInfo) -> SubmitReply:
+        """Add a segment to a task. Its units, if the request has any, become a new part.
+
+        Raises:
+            P2pfleetError: As ``Submitter.submit``; or the task was cancelled or removed.
+        """
+        async with self.groups.changing:
+            lookup = self._lookups.get(place.preparer)
+            task = place.task or (lookup.task.hex() if lookup and lookup.task else "")
+            record = self._continued(task, place) if task else _new_record(request, place)
+            job, drafts = "", list[PreparedJob]()
+            if request.inputs:
+                await self._free_inputs(record.own_jobs, place.origin.once)
+                record, job = await self._publish(request, place, record, drafts)
+            record = await self._append(request, place, record, job)
+            resumed = not drafts if job and (place.number or not task) else bool(task)
+            named = (place.number and job) or record.task
+            reply: SubmitReply = {"job": named, "resumed": resumed, **told_of(drafts)}
+            if lookup is not None:
+                await trio.to_thread.run_sync(lookup.pin_for, record.id)
+                reply["notes"] += lookup.remarks
+                lookup.remarks.clear()
+                if place.last:
+                    await trio.to_thread.run_sync(self._lookups.pop(place.preparer).close)
+            if not place.number:
+                for one in set(self.active()).intersection(record.own_jobs if task else ()):
+                    await self.submitter.resume_share(one, request)
+                reply["notes"] += await self._stop_replaced(place.origin) + self._others()
+                if not resumed and not drafts:
+                    reply["terms"] = await self._terms_of(record.parts[0].id, request)
+            if place.last:
+                reply["notes"] += await self._drop_unused(record)
+            return reply
+
+    async def _drop_unused(self, record: Record) -> list[Note]:
+        """Cancel the parts whose rows have all left the input, and count such rows in the others.
+
+        Volunteers compute a whole part, since no message withdraws single units.
+        """
+        rows = 0
+        for part in (one for one in record.parts if one.id in self.active()):
+            if not part.uses:
+                await self.groups.cancel_job(part.id)
+            elif not (part.whole or part.reused):
+                await self.outcomes.refresh(part.id)
+                states = self.outcomes.current_letters(part.id).decode()
+                used = unpacked(part.uses, part.items)[:, 1].tolist()
+                items = zip(states, self.outcomes.signed(part.id).rows, used, strict=False)
+                rows += sum(size - uses for state, size, uses in items if state == LETTERS["open"])
+        note = (
+            f"the job still computes {counted(rows, 'row')} that you deleted or changed after "
+            "publishing. To prevent that, cancel it and run the task again, which reuses the "
+            f"checked rows: p2pfleet job cancel {record.task[:12]}{self.folder_option}"
+        )
+        return [Note(note)] if rows else []
+
+    def _continued(self, task: str, place: PartInfo) -> Record:
+        record = next((one for one in self._records.values() if one.task == task), None)
+        if record is None or record.cancelled or record.preparer != place.preparer:
+            raise P2pfleetError(
+                f"The job {task[:12]} was cancelled before all its rows were published.",
+                suggest("For the results so far: {}", f"job results {task[:12]} --output FILE"),
+            )
+        if place.number not in (0, len(record.segments)):
+            raise usage_error("The parts of a job must be submitted in order.", "Report this.")
+        return record
+
+    async def _publish(
+        self, request: SubmitRequest, place: PartInfo, record: Record, drafts: list[PreparedJob]
+    ) -> tuple[Record, str]:
+        """Publish the units, or find the equal job without keys. Returns the task and that job."""
+        before, added = record, list[JobId]()
+
+        async def add(job: JobId, items: int, layout: RowLayout) -> None:
+            nonlocal record
+            if place.keys:
+                dependence = dependence_of(layout, request.decoding is not None)
+                keys = job, place.origin.model, dependence, Path(place.keys)
+                await trio.to_thread.run_sync(self.groups.index.add, *keys)
+            run = record.runs + (0 if place.number else 1) if place.keys else 0
+            parts = {part.job: part for part in record.parts}
+            parts[job.hex()] = Part(job.hex(), items, run=run, whole=False)
+            record = replace(record, task=record.task or job.hex(), parts=tuple(parts.values()))
+
+        async def announce(job: JobId, draft: PreparedJob) -> None:
+            await add(job, len(draft.names), draft.layout)
+            added.append(job)
+            # First, or a crash would leave a job that looks whole.
+            await trio.to_thread.run_sync(record.save, self._notes)
+
+        among = await self._without_keys(request, place, record)
+        own, running = record.own_jobs, self.active()
+        if own and not self.outcomes.signed(own[0]).weighted:  # a continued task keeps its rule
+            request = replace(request, weighted=False)
+        ended = next((one.hex() for one in reversed(own) if one not in running), None)
+        waits = len(set(running).intersection(own))
+        part = _as_part(request, place, record, Series(0, ended, waits=waits), self.fleet_cores())
+        try:
+            job = await self.submitter.submit(
+                part, drafts.append, among=among, announce=announce,
+                started_ms=self.groups.started_ms(own),
+            )  # fmt: skip
+        except BaseException:
+            if added:
+                is_stored = self.manifest_of(added[0]) is not None
+                await self._records.keep(record if is_stored else replace(before, task=record.task))
+            raise
+        if not added:
+            record = self._records.get(self._records.owner(job), record)
+            stored = (await trio.to_thread.run_sync(JobNote.read, self._notes, job.hex())).layout
+            await add(
+                job, self.outcomes.batching(job).items, stored.layout() if stored else NO_ROWS
+            )
+        return record, job.hex()
+
+    async def _without_keys(
+        self, request: SubmitRequest, place: PartInfo, record: Record
+    ) -> list[JobId]:
+        """Return the jobs of the releases up to 0.4.0 that equal units would resume."""
+        if not request.resume or place.preparer in self._lookups:
+            return []
+        if place.number:
+            jobs = [part.id for part in record.parts if not part.uses]
+        elif place.last:
+            jobs = await self.submitter.resumable(request)
+            jobs = [job for job in jobs if self._records.owner(job) not in self._records]
+        else:
+            same = (one for one in self._records.values() if one.source == place.source)
+            jobs = [one.parts[0].id for one in same if not one.has_keys and one.is_resumable()]
+        return [job for job in jobs if self.outcomes.view(job)["state"] in ("active", "completed")]
+
+    async def _append(
+        self, request: SubmitRequest, place: PartInfo, record: Record, job: str
+    ) -> Record:
+        """Record the segment whose new units are in ``job``. A first one replaces all others."""
+        record = record if place.number else restarted(record)
+        jobs = [*(one.job for one in record.segments), job]
+        sources = tuple(jobs[one] if isinstance(one, int) else one for one in place.sources)
+        sizes = {one: self._size(JobId(bytes.fromhex(one))) for one in sources if one}
+        segment = Segment(job or secrets.token_hex(32), job, place.rows, sources)
+
+        def append(record: Record) -> Record:
+            if not job:
+                rows = StagedRows(self._notes)
+                try:
+                    rows.begin(request.rows)
+                    rows.keep(row_index_path(self._notes.parent, segment.index))
+                finally:
+                    rows.discard()
+            if not record.task:
+                record = replace(record, task=segment.index)
+                JobNote(job_note.VERSION).save(self._notes, record.task)
+            return with_segment(record, segment, self._notes, sizes)
+
+        record = replace(
+            await trio.to_thread.run_sync(append, record),
+            source=place.source, origin=place.origin, terms=terms_hash(request),
+            preparer=place.preparer, preparing=not place.last, prepared=place.last,
+            expected=place.expected or record.expected, repeats=dict(place.repeats),
+            reused=place.reused, postponed=place.postponed,
+        )  # fmt: skip
+        await self._records.keep(record)
+        return record
+
+    def _size(self, job: JobId) -> int:
+        if self.manifest_of(job) is None:
+            raise P2pfleetError(
+                f"The job {job.hex()[:12]}, whose results this task reuses, was removed meanwhile.",
+                "Run the task again.",
+            )
+        return self.outcomes.batching(job).items
+
+    async def _terms_of(self, job: JobId, request: SubmitRequest) -> TermsView:
+        manifest = self.manifest_of(job)
+        assert manifest is not None
+        table = await trio.to_thread.run_sync(lambda: decode_table(self.packs.read(manifest.table)))
+        terms = told(manifest, request.ringers or 0, table, request.confidence is None)
+        return {**terms, "max_wrong": request.max_wrong}
+
+    async def _free_inputs(self, parts: Sequence[JobId], once: bool) -> None:
+        """Delete the inputs of large settled parts, unless void rows may need them and they fit."""
+        for part in (one for one in parts if one not in self._freed):
+            await self.outcomes.refresh_signed(part)
+            signed = self.outcomes.signed(part)
+            needed = signed.void or (once and signed.single)
+            if needed and shutil.disk_usage(self._notes).free > SPARE_DISK_BYTES:
+                continue
+            view, manifest = self.outcomes.view(part), self.manifest_of(part)
+            if manifest and view["state"] == "completed" and view["settled"] == view["units"]:
+                self._freed.add(part)
+                if manifest.total_bytes > KEPT_INPUT_BYTES:
+                    await trio.to_thread.run_sync(self._delete_inputs, part, manifest)
+
+    def _delete_inputs(self, part: JobId, manifest: Manifest) -> None:
+        holder = secrets.token_bytes(16)
+        with suppress(KeyError):
+            table = decode_table(self.packs.read(manifest.table))
+            if self.packs.pin_present(holder, table.packs):
+                members = (cid_from_sha256(unit.sha256) for unit in table.units)
+                self.packs.unpin(bytes(part), [*table.packs, *members])
+                self.packs.remove(holder)
+
+
+def _new_record(request: SubmitRequest, place: PartInfo) -> Record:
+    terms = terms_hash(request)
+    return Record(request.name, place.source, version=VERSION, origin=place.origin, terms=terms)
+
+
+def _as_part(
+    request: SubmitRequest, place: PartInfo, record: Record, series: Series, fleet_cores: float
+) -> SubmitRequest:
+    """Name a part, and let it continue the audits of the one before. A whole task is no part.
+
+    The first part of a further run follows the task's last ended job, which ``series`` names.
+    """
+    if place.last and not place.number and not record.parts:
+        return request
+    earlier = [one for one in record.segments[: place.number] if one.job]
+    distinct = place.rows - sum((times - 1) * count for times, count in place.repeats)
+    after = max(0, place.expected.rows - place.rows) if place.expected and not place.last else 0
+    whole = 1 + after / max(1, place.rows)
+    rows = place.rows - (record.segments[place.number - 1].rows if place.number else 0)
+    series = replace(
+        series,
+        items=round(whole * distinct),
+        computed=round(whole * max(0, distinct - place.reused)),
+        ending_cores=fleet_cores if (place.last or after) and ends_soon(rows, after) else 0.0,
+    )
+    if earlier:
+        passed = earlier[-2].rows if len(earlier) > 1 else 0, earlier[-1].rows
+        series = replace(series, follows=earlier[-1].job, passed=passed)
+    number = len(record.own_jobs) if record.has_keys else place.number
+    return replace(request, name=part_name(request.name, number + 1), series=series)

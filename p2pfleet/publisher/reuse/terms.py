@@ -1,0 +1,68 @@
+"""Compare the terms of a new task with those under which earlier results were checked."""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec.structs import replace
+
+from p2pfleet.core.model.ids import sha256
+from p2pfleet.core.rules import audit
+from p2pfleet.core.rules.terms import ASSUME_FAULTY, QUORUM, TASK_CONFIDENCE, TASK_FAULTY
+from p2pfleet.jobs.request import TERMS, SubmitRequest
+
+
+def terms_hash(request: SubmitRequest) -> str:
+    """Hash the terms that must be equal for a client to continue a task's unfinished jobs."""
+    given = request.params()
+    names = {*TERMS, "name", "tolerances"} - {"own_cores", "resume", "tolerance", "window_s"}
+    terms = {name: given[name] for name in names & given.keys()} | {"exact": request.exact}
+    return sha256(msgspec.json.encode(terms, order="sorted")).hex()
+
+
+def weaker_term(earlier: SubmitRequest, rows: int, audit_ppm: int, asked: SubmitRequest) -> str:
+    """Name a term of ``asked`` that a job's results do not meet; empty if they meet all.
+
+    The job of ``rows`` was published as ``earlier``, and audited at ``audit_ppm``. ``max_wrong``
+    depends on the whole table, so the lookup checks it; likewise :func:`votes_needed`.
+    """
+    votes = earlier.least_votes
+    if earlier.by_reputation:
+        earlier = replace(earlier, confidence=TASK_CONFIDENCE, assume_faulty=TASK_FAULTY)
+    if earlier.confidence and asked.quorum is None and asked.confidence is None:
+        asked = replace(asked, confidence=TASK_CONFIDENCE, assume_faulty=TASK_FAULTY)
+    faulty = [one.assume_faulty or ASSUME_FAULTY for one in (earlier, asked)]
+    if asked.audit is not None:
+        audited = audit_ppm >= round(asked.audit * audit.MILLION)
+    else:  # the default rate falls as a job grows
+        usual = earlier.audit is None and earlier.max_wrong is None
+        audited = usual or audit_ppm >= audit.default_ppm(rows)
+    met = {
+        "quorum": votes >= asked.least_votes,
+        "confidence": (earlier.confidence or 0) >= (asked.confidence or 0),
+        "assume_faulty": asked.confidence is None or faulty[0] >= faulty[1],
+        "model_class": asked.confidence is None or earlier.model_class == asked.model_class,
+        "exact": earlier.exact or not asked.exact,
+        "tolerance": earlier.exact or earlier.tolerances == asked.tolerances,
+        "audit": audited or asked.max_wrong is not None,
+        "ringers": (earlier.ringers or 0) >= (asked.ringers or 0),
+        "strict": earlier.strict or not asked.strict,
+        "private": earlier.private == asked.private,
+        "volunteers": not asked.volunteers
+        or {*asked.volunteers} >= {*(earlier.volunteers or [""])},
+    }
+    return next((name for name, holds in met.items() if not holds), "")
+
+
+def weaker_own_term(earlier: SubmitRequest, asked: SubmitRequest) -> str:
+    """Like :func:`weaker_term`, for results of this machine, which need no votes or audits."""
+    met = {
+        "exact": earlier.exact or not asked.exact,
+        "strict": earlier.strict or not asked.strict,
+        "private": not (earlier.private or asked.private),
+    }
+    return next((name for name, holds in met.items() if not holds), "")
+
+
+def votes_needed(earlier: SubmitRequest, asked: SubmitRequest) -> int:
+    """Return the votes that each reused result must have, unless the publisher executed it."""
+    return QUORUM if earlier.by_reputation and asked.quorum == QUORUM else 1

@@ -1,0 +1,69 @@
+"""Decide whether a stored output answers a row, and name the causes for which it may not."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from p2pfleet.core.errors import option
+from p2pfleet.core.model.rows import RowLayout
+from p2pfleet.evidence.screening import fits
+from p2pfleet.jobs.usage import WHOLE_UNIT
+
+if TYPE_CHECKING:
+    from p2pfleet.tables.inputs import Array
+
+GONE, CAUGHT, SINGLE, IN_UNITS, IN_PROJECT = "gone", "caught", "single", "in_units", "in_project"
+_CAUSES: Final = {
+    GONE: "their results were deleted to make room, or are damaged",
+    CAUGHT: "their volunteers were caught giving wrong results",
+    SINGLE: "they rest on one signature, and this task asks for two",
+    IN_UNITS: "with this model a row's result may depend on the other rows of its unit",
+    IN_PROJECT: "a project's volunteers computed them, so only that project reuses them",
+}
+
+
+def cause_text(cause: str) -> str:
+    """Word one of the causes above, or the name of a term that earlier results do not meet."""
+    return _CAUSES.get(cause) or f"their terms do not meet this task's {option(cause)}"
+
+
+class Usable(NamedTuple):
+    """A well-formed output of one item.
+
+    Attributes:
+        faulty: The offsets of the rows that are NaN or infinite.
+        tokens: The length of a generated answer.
+        ended: Its last token is an end token.
+    """
+
+    faulty: Collection[int] = ()
+    tokens: int = 0
+    ended: bool = False
+
+    def answers(self, offset: int) -> bool:
+        """Whether it has the result of the key whose entry has ``offset``."""
+        if offset < WHOLE_UNIT:
+            return self.ended or self.tokens < WHOLE_UNIT - offset
+        return not self.faulty if offset == WHOLE_UNIT else offset not in self.faulty
+
+
+def usable(
+    layout: RowLayout, item: int, outputs: Mapping[str, Array], end_tokens: Collection[int]
+) -> Usable | None:
+    """Examine a settled item. Returns ``None`` if a table would show all its rows as errors."""
+    import numpy as np
+
+    if layout.vocabulary:
+        tokens = outputs["tokens"]
+        if not tokens.size or tokens.min() < 0 or tokens.max() >= layout.vocabulary:
+            return None
+        return Usable((), tokens.size, int(tokens[-1]) in end_tokens)
+    faulty = set[int]()
+    for name, shape in layout.outputs:
+        output = outputs[name]
+        if not fits(output.shape, (layout.lengths[item], *shape[1:])):
+            return None
+        finite = np.isfinite(output).reshape(layout.lengths[item], -1).all(axis=1)
+        faulty.update(np.flatnonzero(~finite).tolist())
+    return Usable(faulty or ())

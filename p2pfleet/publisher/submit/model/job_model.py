@@ -1,0 +1,175 @@
+"""Read and store the model of a job, and derive each fact about it once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import cached_property, partial
+from pathlib import Path
+
+from p2pfleet.core.model.ids import Cid, cid_of
+from p2pfleet.core.model.job import RunOptions, WeightBlob
+from p2pfleet.core.rules.comparison import TIED_CHOICES
+from p2pfleet.core.wire.weights_range import without_trailer
+from p2pfleet.durable_file import os_errors_explained
+from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.models import resolve_model, store_model
+from p2pfleet.models.as_written import as_written
+from p2pfleet.models.cache import cached, onnx_paths
+from p2pfleet.models.generation.decoder import FEW_LOGITS_ENTRY, store_decoder, with_few_logits
+from p2pfleet.models.generation.long_texts import CONFIG_FILES, repaired, short_tokens
+from p2pfleet.models.generation.packing import with_masks
+from p2pfleet.ports.bulk import Packs
+from p2pfleet.publisher.submit.generation.memory import in_place_layout, with_one_cache
+from p2pfleet.sandbox.config import own_packed_bytes, prepacks
+from p2pfleet.sandbox.inside.generation.layout import Layout
+from p2pfleet.sandbox.quantisation import is_quantised
+
+Pin = Callable[[list[Cid]], None]
+
+_AS_WRITTEN = (
+    "the model's quantised weights are multiplied as its file says, so results can differ from "
+    "those of ONNX Runtime's default settings. Results of releases up to 0.5.0 are not reused, and "
+    "their volunteers may skip the job"
+)
+
+
+class JobModel:
+    """An ONNX file as volunteers get it. Its methods and properties block.
+
+    Attributes:
+        unrepaired: The decoder that releases up to 0.3.0 published, and the longest text that it
+            gets right.
+        copying: The decoder that releases up to 0.5.0 published, if it returned its whole cache.
+        decodes: Whether the graph has a decoding loop, as Whisper's does.
+    """
+
+    def __init__(
+        self,
+        data: bytes,
+        weights: tuple[WeightBlob, ...] = (),
+        notes: tuple[str, ...] = (),
+        unrepaired: tuple[Cid, int] | None = None,
+        copying: JobModel | None = None,
+    ) -> None:
+        self.copying = copying
+        self._content: bytes | Packs = data
+        self.size, self.weights, self.notes, self.unrepaired = len(data), weights, notes, unrepaired
+        self.decodes = TIED_CHOICES.encode() in data
+        self._packed_bytes: dict[bool, int] = {}
+
+    def read(self) -> bytes:
+        """Return its bytes. After :meth:`free`, this raises as ``Packs.read``."""
+        content = self._content
+        return content if isinstance(content, bytes) else content.read(self.cid)
+
+    @property
+    def in_memory(self) -> bytes:
+        """Its bytes, or none once they are freed. A model with separate weights has them always."""
+        return self._content if isinstance(self._content, bytes) else b""
+
+    def store(self, packs: Packs, pin: Pin) -> Cid:
+        """Pin it, and add it to ``packs`` if necessary."""
+        pin([self.cid])
+        return self.cid if packs.has(self.cid) else packs.add(self.read(), self.cid)
+
+    def free(self, packs: Packs) -> None:
+        """Drop the bytes of a stored model from memory, unless they are only its graph."""
+        if not self.weights:
+            self._content = packs
+
+    def needed_blobs(self) -> list[Cid]:
+        """Return the blobs that it expects to find in the store."""
+        own = [] if isinstance(self._content, bytes) else [self.cid]
+        return [*own, *(blob.cid for blob in self.weights)]
+
+    @cached_property
+    def cid(self) -> Cid:
+        """Its hash."""
+        return cid_of(self.read())
+
+    @cached_property
+    def earlier_cid(self) -> Cid:
+        """Its hash in releases up to 0.3.0, which wrote no trailer and declared no few logits."""
+        return cid_of(without_trailer(self.read().removesuffix(FEW_LOGITS_ENTRY)))
+
+    @cached_property
+    def quantised(self) -> bool:
+        """Whether it rounds its activations. Only an admitted model can be examined."""
+        return is_quantised(self.read())
+
+    @cached_property
+    def short_tokens(self) -> int | None:
+        """The longest text for which a decoder uses its short rotary factors."""
+        return short_tokens(self.read())
+
+    @cached_property
+    def in_place_layout(self) -> Layout | None:
+        """The layout of a decoder with one cache. Only a loaded model can be examined."""
+        return in_place_layout(self.read())
+
+    def packed_bytes(self, options: RunOptions) -> int:
+        """Return the size of the packed copy that a child makes of its separate weights."""
+        if self.weights and prepacks(options) not in self._packed_bytes:
+            self._packed_bytes[prepacks(options)] = own_packed_bytes(self.read(), options)
+        return self._packed_bytes.get(prepacks(options), 0)
+
+
+def read_job_model(
+    request: SubmitRequest, packs: Packs, pin: Pin, *, drafts: bool, separate: bool
+) -> JobModel:
+    """Read a request's model, and store and pin its weights. Blocks.
+
+    Args:
+        drafts: Prepare a decoder so that one pass can check an answer.
+        separate: Whether the sandbox takes separate weights.
+    """
+    path, generates, masks = Path(request.model), request.decoding is not None, None
+    if request.masks is not None:
+        with os_errors_explained(Path(request.masks)):
+            masks = Path(request.masks).read_text("ascii", "replace")
+
+    def are_stored(blobs: Iterable[Cid]) -> bool:
+        if cids := list(blobs):
+            pin(cids)
+        return all(map(packs.has, cids))
+
+    def files() -> Iterator[Path | None]:
+        yield from onnx_paths(path)
+        yield from map(resolve_model(path).file, CONFIG_FILES if generates else ())
+
+    def read() -> JobModel:
+        store = partial(store_decoder, repair=False) if drafts else store_model
+        # Other masks make another model, but with the same weights.
+        data, weights, notes = cached(
+            "weights",
+            (drafts, separate),
+            partial(store, path, partial(keep_blob, packs, pin=pin), separate=separate),
+            onnx_paths(path),
+            usable=lambda found: bool(found[1]) and are_stored(blob.cid for blob in found[1]),
+        )
+        if (corrected := as_written(data)) is not data:
+            data, notes = corrected, (*notes, _AS_WRITTEN)
+        unrepaired = None
+        if generates:
+            changed, length = repaired(data, path)
+            if length is not None:
+                data, unrepaired = changed, (cid_of(data), length)
+        if masks is not None:
+            data = with_masks(data, masks)
+        elif drafts:
+            data = with_few_logits(data, weights)
+        if drafts and (changed := with_one_cache(data, weights)) != data:
+            return JobModel(changed, weights, notes, unrepaired, JobModel(data))
+        return JobModel(data, weights, notes, unrepaired)
+
+    key = packs, generates, drafts, separate, masks
+    return cached(
+        "job model", key, read, files(), usable=lambda one: are_stored(one.needed_blobs())
+    )
+
+
+def keep_blob(packs: Packs, data: bytes, pin: Pin) -> Cid:
+    """Pin and store a blob. Blocks."""
+    cid = cid_of(data)
+    pin([cid])
+    return packs.add(data, cid)

@@ -1,0 +1,352 @@
+"""Convert a request into the terms of a manifest."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from decimal import ROUND_FLOOR, Decimal
+from typing import Any, Final
+
+import msgspec
+
+from p2pfleet.core.errors import Malformed, option, suggest, usage_error
+from p2pfleet.core.model.comparison import MAX_OUTPUTS, Tolerance
+from p2pfleet.core.model.decoding import Decoding
+from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
+from p2pfleet.core.model.job import (
+    MAX_CHOSEN,
+    MAX_EXPIRY_MS,
+    PLAIN,
+    Comparison,
+    Confidence,
+    Exact,
+    FixedQuorum,
+    Limits,
+    PrivateTable,
+    StopRule,
+    Trust,
+    UnitTable,
+)
+from p2pfleet.core.model.needs import CLASS
+from p2pfleet.core.model.rows import RowLayout
+from p2pfleet.core.rules import audit, error_bound, terms
+from p2pfleet.core.rules.comparison import FLOATS, misplaced
+from p2pfleet.core.rules.credibility import replicas_missing
+from p2pfleet.core.rules.terms import ASSUME_FAULTY, REPLICAS_MAX
+from p2pfleet.core.state.job import neighbours
+from p2pfleet.core.wire.codec import encode
+from p2pfleet.core.wire.messages import Manifest
+from p2pfleet.core.wire.tables import needs_of, options_of
+from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.ports.replies.jobs import TermsView
+from p2pfleet.ports.sandbox import ModelSignature
+from p2pfleet.runtime.executor.comparison import suggested
+from p2pfleet.runtime.views import effort_view
+
+LEAST_LIMITS: Final[Mapping[str, float]] = {
+    "memory_mb": 512,
+    "cpu_s": terms.CPU_MS / 1000,
+    "output_mb": 64,
+    "lease_s": terms.LEASE_MS / 1000,
+}
+"""The lowest value that a fitted limit takes. Release 0.1.0 had these as fixed defaults."""
+EXPIRES_H: Final = 24.0
+"""The default of earlier releases. In notes and fingerprints it stands for "not given"."""
+KEPT_MS: Final = 14 * 24 * 3_600_000
+"""How long a job outlives its expected end, so that its results can be collected."""
+EXPIRY_MARGIN: Final = 4
+"""For slower cores, and for the part of a long task that runs before."""
+
+
+def limits_of(request: SubmitRequest) -> Limits:
+    """Return the limits that a request gives, and ``LEAST_LIMITS`` for the others."""
+    return Limits(
+        memory_bytes=_scaled(request, "memory_mb", 2**20),
+        cpu_ms=_scaled(request, "cpu_s", 1000),
+        output_bytes=_scaled(request, "output_mb", 2**20),
+    )
+
+
+def lease_ms(request: SubmitRequest) -> int:
+    """Return the lease that a request gives, or the shortest fitted one, in milliseconds."""
+    return _scaled(request, "lease_s", 1000)
+
+
+def lifetime_ms(request: SubmitRequest, work_ms: int = 0, cores: int = 1) -> int:
+    """Return how long a job lives whose ``work_ms`` are shared by ``cores``."""
+    if request.expires_h is not None:
+        return round(request.expires_h * 3_600_000)
+    return min(MAX_EXPIRY_MS, KEPT_MS + EXPIRY_MARGIN * work_ms // max(1, cores))
+
+
+def comparable(request: SubmitRequest) -> dict[str, Any]:
+    """Return a request's fields as release 0.1.0 stored them, to compare two requests.
+
+    A limit that is not given has its old default. Newer fields are left out, unless they are used
+    and change the job.
+    """
+    fields: dict[str, Any] = msgspec.to_builtins(msgspec.structs.asdict(request))
+    del fields["rows"], fields["full_optimization"], fields["resume_completed"], fields["series"]
+    del fields["own_cores"]  # the same job can go on with another number
+    del fields["weighted"], fields["kind"]  # or with the other default rule
+    del fields["masks"]  # the model's hash covers them
+    for newer in ("columns", "sheet", "header", "batch", "decoding", "max_wrong"):
+        if fields[newer] is None:
+            del fields[newer]
+    old = {**LEAST_LIMITS, "expires_h": EXPIRES_H}
+    return fields | {name: default for name, default in old.items() if fields[name] is None}
+
+
+def stop_of(request: SubmitRequest) -> StopRule:
+    """Return the rule that decides a unit."""
+    if request.by_reputation:
+        most = request.replicas_max or terms.TASK_STOP.replicas_max
+        return msgspec.structs.replace(terms.TASK_STOP, replicas_max=most)
+    if request.confidence is None:
+        quorum = request.least_votes
+        return FixedQuorum(quorum, request.replicas_max or terms.replicas_for_quorum(quorum))
+    error_ppb = _parts(1 - Decimal(str(request.confidence)), 10**9)
+    faulty_ppm = max(1, _parts(Decimal(str(request.assume_faulty or ASSUME_FAULTY)), 10**6))
+    most = request.replicas_max or terms.replicas_for_confidence(faulty_ppm, error_ppb)
+    return Confidence(error_ppb, faulty_ppm, most)
+
+
+def shortage(stop: StopRule) -> str:
+    """Explain why volunteers without a reputation cannot decide a unit; empty if they can."""
+    if isinstance(stop, FixedQuorum):
+        return ""
+    needed = replicas_missing({}, 0, stop.faulty_ppm, stop.error_ppb)
+    if needed is not None and needed <= stop.replicas_max:
+        return ""
+    votes = f"{needed} votes" if needed is not None else f"more than {REPLICAS_MAX} votes"
+    return (
+        f"volunteers without a reputation need {votes} in agreement, but a unit has "
+        f"{stop.replicas_max} replicas at most: units will fail. Raise {option('replicas_max')}, "
+        f"or lower {option('confidence')} or {option('assume_faulty')}"
+    )
+
+
+def comparison_of(
+    request: SubmitRequest, outputs: bytes, signature: ModelSignature
+) -> tuple[Comparison, tuple[str, ...]]:
+    """Return how results are compared, and any warnings. Reads ``outputs``: call it in a thread.
+
+    A model without floating-point outputs is always compared exactly.
+
+    Args:
+        outputs: The result of one unit.
+
+    Raises:
+        P2pfleetError: Too many outputs have a tolerance, or there is a warning with ``strict``.
+    """
+    if request.exact:
+        return Exact(), ()
+    named = {one.name: one for one in request.tolerances}
+    if len(named) > MAX_OUTPUTS:
+        raise usage_error(
+            f"{option('tolerance')} names {len(named)} outputs; the limit is {MAX_OUTPUTS}.",
+            "Leave the others at their default.",
+        )
+    others = [one for one in suggested(outputs).outputs if one.name not in named]
+    chosen = {one.name: one for one in others[: MAX_OUTPUTS - len(named)]} | named
+    tolerance = Tolerance(tuple(chosen[name] for name in sorted(chosen)))
+    dtypes = {spec.name: spec.dtype for spec in signature.outputs}
+    warnings = []
+    for name in misplaced(tolerance, dtypes):
+        why = (
+            f"it is {dtypes[name]}, which is compared exactly"
+            if name in dtypes
+            else "there is no such output"
+        )
+        warnings.append(f"{option('tolerance')} for the output {name!r} has no effect: {why}")
+    if warnings and request.strict:
+        raise usage_error(
+            f"The job was not published: {'; '.join(warnings)}.",
+            "The floating-point outputs are: "
+            + (", ".join(repr(name) for name, dtype in dtypes.items() if dtype in FLOATS) or "none")
+            + f". Omit {option('strict')} to publish it anyway.",
+        )
+    floating = any(dtype in FLOATS for dtype in dtypes.values())
+    return tolerance if floating else Exact(), tuple(f"{text}." for text in warnings)
+
+
+def audit_ppm(request: SubmitRequest, units: int = 1) -> int:
+    """Return the share of a job's results that its publisher executes again, in millionths.
+
+    ``units`` are its rows, or else its items. A job of a series has the rate of the whole series.
+    """
+    units = max(units, 0 if request.series is None else request.series.items)
+    if request.max_wrong is not None:
+        block = error_bound.block_for(request.max_wrong, units)
+        # Of the rates that give this block, the highest is the share that is really executed.
+        return audit.MILLION // audit.block_units(audit.ppm_for_block(block))
+    if request.audit is None:
+        return audit.default_ppm(units)
+    return _parts(Decimal(str(request.audit)), 10**6)
+
+
+def audit_notes(request: SubmitRequest, layout: RowLayout, items: int) -> tuple[str, ...]:
+    """Return a note if the audits make the publisher execute half of the job or more."""
+    results, noun = sum(layout.counts) or items, "rows" if layout.counts else "units"
+    if not (ppm := audit_ppm(request, results)):
+        return ()
+    block, shown = audit.block_units(ppm), round(results * request.scale)
+    if request.audit is None and results > items and not layout.step:
+        executed = sum(count * min(1, count / block) for count in layout.counts) / results
+        if executed >= 1 / 2 and items > 1:
+            return (
+                f"rows cannot be checked one by one with this model and these options, so this "
+                f"machine checks whole groups: about {executed:.0%} of the {shown:,} rows; a "
+                f"lower {option('audit')} saves work, and widens the error bound",
+            )
+    if request.max_wrong is None or block > 2:
+        return ()
+    part = "all" if block == 1 else "half"
+    return (
+        f"for a bound of {100 * request.max_wrong:g} %, this machine executes {part} of the "
+        f"{shown:,} {noun} itself, so volunteers save it {'no' if block == 1 else 'little'} "
+        f"work; a larger {option('max_wrong')} needs fewer audits",
+    )
+
+
+def plan_of(
+    request: SubmitRequest, table: UnitTable, unit_ms: int, supply: neighbours.Supply
+) -> neighbours.Plan:
+    """Return a job's shards, and who is to take part.
+
+    Raises:
+        P2pfleetError: The request asks for more shards than there are units.
+    """
+    units = len(table.units)
+    if request.private:
+        return neighbours.Plan(1, supply.crowd)
+    if request.shards is None:
+        size = sum(unit.length for unit in table.units)
+        return neighbours.plan(supply, units, unit_ms, request.quorum or terms.QUORUM, size)
+    if request.shards > units:
+        noun = "batches" if (request.batch or 1) > 1 else "units"
+        raise usage_error(
+            f"A job of {units} {noun} cannot be split into {request.shards} shards.",
+            f"Set {option('shards')} to at most the number of {noun}, or omit it.",
+        )
+    return neighbours.Plan(request.shards, supply.crowd)
+
+
+def window_ms(request: SubmitRequest) -> int:
+    """Return how long a volunteer waits for other commitments before it reveals."""
+    return Trust().window_ms if request.window_s is None else round(request.window_s * 1000)
+
+
+def chosen_of(request: SubmitRequest) -> tuple[PeerId, ...]:
+    """Return the peers that may run a private job, in ascending order; empty if all may.
+
+    Raises:
+        P2pfleetError: A peer id is invalid, or there are too many or too few.
+    """
+    if not request.volunteers:
+        return ()
+    named = {_peer("volunteers", text) for text in request.volunteers}
+    # The key delegate can read everything anyway, and must take part to receive the claims.
+    chosen = tuple(sorted(named.union(filter(None, [delegate_of(request)]))))
+    if len(chosen) > MAX_CHOSEN:
+        raise usage_error(f"{len(chosen)} volunteers are named.", f"The limit is {MAX_CHOSEN:,}.")
+    if len(chosen) < request.least_votes:
+        raise usage_error(
+            f"The quorum is {request.least_votes}, but {option('volunteers')} names only "
+            f"{len(chosen)}.",
+            f"Name more of them, or lower {option('quorum')}.",
+        )
+    return chosen
+
+
+def delegate_of(request: SubmitRequest) -> PeerId | None:
+    """Return the key delegate, if any. Raises :class:`P2pfleetError` for an invalid peer id."""
+    return None if request.key_delegate is None else _peer("key_delegate", request.key_delegate)
+
+
+def _peer(term: str, text: str) -> PeerId:
+    try:
+        return parse_peer(text)
+    except Malformed as error:
+        raise usage_error(
+            f"{option(term)} names {text[:80]!r}, which is not a peer id: {error}.",
+            suggest("`{}` lists peer ids.", "peers"),
+        ) from error
+
+
+def told(
+    manifest: Manifest, ringers: int, table: UnitTable | None = None, weighted: bool = False
+) -> TermsView:
+    """Return the ``terms`` that ``--json`` and the Python API show. All counts are of items.
+
+    A task with the default rule is ``weighted``. Its ``quorum`` is that of untrusted volunteers.
+    """
+    options = PLAIN if table is None else options_of(table)
+    batch, budget = options.batch or 1, manifest.effort.budget
+    private = table if isinstance(table, PrivateTable) else None
+    chosen = () if private is None else private.chosen
+    delegate = None if private is None else private.delegate
+    stop, comparison, trust = manifest.stop, manifest.comparison, manifest.trust
+    decided: TermsView
+    if isinstance(stop, FixedQuorum):
+        decided = {"stop": "quorum", "quorum": stop.quorum}
+    else:
+        decided = {
+            "stop": "confidence",
+            "confidence": float(1 - Decimal(stop.error_ppb) / 10**9),
+            "assume_faulty": stop.faulty_ppm / 10**6,
+        }
+        if weighted:
+            decided["quorum"] = terms.QUORUM
+    tolerances = comparison.outputs if isinstance(comparison, Tolerance) else ()
+    needs = () if table is None else needs_of(table)
+    pinned = [need.removeprefix(CLASS) for need in needs if need.startswith(CLASS)]
+    return {
+        **decided,
+        "replicas_max": stop.replicas_max,
+        "comparison": "exact" if isinstance(comparison, Exact) else "tolerance",
+        "tolerances": {
+            one.name: [float(Decimal(one.absolute).scaleb(-12)), one.relative / 10**9]
+            for one in tolerances
+        },
+        "audit": trust.audit_ppm / 10**6,
+        "ringers": ringers,
+        "model_class": trust.model_class,
+        "snapshot": None if trust.snapshot is None else trust.snapshot.hex(),
+        "crowd": trust.crowd,
+        "window_s": trust.window_ms / 1000,
+        "work": manifest.work,
+        "expires_ms": manifest.expires_ms,
+        "memory_mb": manifest.limits.memory_mb,
+        "cpu_s": manifest.limits.cpu_ms / 1000,
+        "output_mb": manifest.limits.output_bytes // 2**20,
+        "lease_s": manifest.lease_ms / 1000,
+        **effort_view(manifest.effort),
+        "budget": None if budget is None else budget * batch,
+        "batch": batch,
+        "full_optimization": options.full_optimization,
+        "numeric_class": pinned[0] if pinned else None,
+        "private": private is not None,
+        "volunteers": None if not chosen else [peer_text(peer) for peer in chosen],
+        "key_delegate": None if delegate is None else peer_text(delegate),
+    }
+
+
+def check_bounds(value: Manifest | Decoding) -> None:
+    """Raise :class:`P2pfleetError` if peers would reject ``value`` as out of bounds."""
+    try:
+        msgspec.msgpack.decode(encode(value), type=type(value))
+    except (msgspec.ValidationError, OverflowError) as error:
+        raise usage_error(
+            f"The job cannot be published: {error}.",
+            "Choose a value within the bounds (p2pfleet submit --help).",
+        ) from error
+
+
+def _parts(share: Decimal, whole: int) -> int:
+    """Return ``share`` of ``whole``, rounded down so that no more error is accepted than asked."""
+    return int((share * whole).to_integral_value(ROUND_FLOOR))
+
+
+def _scaled(request: SubmitRequest, limit: str, times: int) -> int:
+    given: float | None = getattr(request, limit)
+    return round((LEAST_LIMITS[limit] if given is None else given) * times)

@@ -1,0 +1,558 @@
+"""Publish jobs from the running node, and store the details that only the publisher knows."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from p2pfleet.adapters.store import FilePacks
+from p2pfleet.config.node_file import NodeConfig
+from p2pfleet.core import events as ev
+from p2pfleet.core.errors import P2pfleetError, option, suggest, usage_error
+from p2pfleet.core.model.ids import JobId, Millis, PeerId, sha256
+from p2pfleet.core.model.job import Confidence, StopRule
+from p2pfleet.core.model.needs import BATCHES, CLASS, GENERATION, PROMPT_BATCHES
+from p2pfleet.core.model.notes import Note
+from p2pfleet.core.model.rows import NO_ROWS, RowLayout, StoredLayout
+from p2pfleet.core.rules import audit
+from p2pfleet.core.state.job.neighbours import EVERYBODY, NEIGHBOURS_MIN
+from p2pfleet.core.state.node.survey import ABLE, JobNeeds, survey, tab_offers
+from p2pfleet.core.state.node.tab_offer import possible_gateways
+from p2pfleet.core.wire.codec import encode
+from p2pfleet.core.wire.messages import Manifest
+from p2pfleet.jobs.group import Member, unit_names
+from p2pfleet.jobs.input_files import input_files
+from p2pfleet.jobs.job_note import SUBMITTED, VERSION, JobNote, RetryOf
+from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.ports.replies.jobs import Findings, SubmitReply
+from p2pfleet.publisher.project_terms import check_listed, project_warnings
+from p2pfleet.publisher.submit import legacy
+from p2pfleet.publisher.submit.batching import LARGE_JOB, Audience, first_replicas
+from p2pfleet.publisher.submit.fingerprint import SameJob
+from p2pfleet.publisher.submit.prepare import PreparedJob, PublisherContext
+from p2pfleet.publisher.submit.retry import Retried, Source, StoredUnits
+from p2pfleet.publisher.submit.rows.staging import StagedRows
+from p2pfleet.publisher.submit.sizing import measures
+from p2pfleet.publisher.submit.submission import LEAST_LIMITS, comparable
+from p2pfleet.runtime.clock import SystemClock
+from p2pfleet.runtime.driver import Driver
+from p2pfleet.runtime.executor.inputs import packs_known
+from p2pfleet.runtime.offers import refresh_offers
+from p2pfleet.runtime.uploads import ASSUMED_MBIT, LineRate
+from p2pfleet.system import usable_cores
+from p2pfleet.tables.inputs.row_index import row_index_path
+from p2pfleet.tables.inputs.unit_names import UnitNames
+
+_FITTED = (*LEAST_LIMITS, "expires_h")
+DISCOVERY_S = 2.0
+"""How long after its start a node waits for volunteers before it chooses a job's options."""
+OFFERS_S = 60.0
+"""How old the offers may be on which a job is left to the neighbours."""
+LISTED_S = 6.0
+"""How much longer it waits for a description that lists it as a publisher."""
+
+Announce = Callable[[JobId, PreparedJob], Awaitable[None]]
+
+
+class Submitter:
+    """Publishes the jobs of one node, and remembers where each came from.
+
+    ``prepare`` makes a draft of a request: :func:`p2pfleet.publisher.submit.prepare.prepare`.
+    ``unfetched`` returns those of some ended jobs whose results were never fetched.
+    ``rate`` reads the upload that earlier jobs have reached.
+    """
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        driver: Driver,
+        packs: FilePacks,
+        clock: SystemClock,
+        prepare: Callable[..., Any],
+        unfetched: Callable[[Sequence[JobId]], list[JobId]] = lambda jobs: [],
+        rate: Callable[[], LineRate] = LineRate,
+    ) -> None:
+        self.prepare = prepare
+        self._rate = rate
+        self._unfetched = unfetched
+        self._network = config.network.id
+        self._testnet = config.network.parameters.testnet
+        self._most = config.unit_limits
+        self._data_dir = config.data_dir
+        self._notes = config.data_dir / SUBMITTED
+        self._driver = driver
+        self._packs = packs
+        self._clock = clock
+        self._discovered = time.monotonic() + DISCOVERY_S
+        self._asked: set[PeerId] = set()
+        self._offers_until = 0.0
+
+    async def submit(
+        self,
+        request: SubmitRequest,
+        drafted: Callable[[PreparedJob], None] | None = None,
+        retried: Retried | None = None,
+        among: Sequence[JobId] | None = None,
+        announce: Announce | None = None,
+        started_ms: int = 0,
+    ) -> JobId:
+        """Read, check and publish a job. It is durable when this returns.
+
+        Args:
+            drafted: Receives the checked job before it is published. It is not called if an
+                unfinished job is resumed.
+            among: The only jobs that may be resumed.
+            announce: Like ``drafted``, for what has to be durable before the job is.
+            started_ms: When the first job of its task was published, if that is another.
+
+        Raises:
+            P2pfleetError: The request, the model or an input is invalid.
+        """
+        node = self._driver.node
+        own = await self.resumable(request) if among is None else among
+        notes = await trio.to_thread.run_sync(lambda: {job: self._read(job) for job in own})
+        async with self._staging(request) as (holder, rows):
+            try:
+                if retried is None:
+                    sized = _sized_before(request, notes.values())
+                    draft = await self._draft(sized, holder, rows, notes)
+                else:
+                    draft = await self._redraft(request, holder, rows, retried)
+            except SameJob as same:
+                # The units are the same, but the inputs' other columns may have changed.
+                await trio.to_thread.run_sync(rows.keep, self._rows_of(same.job))
+                await self.resume_share(same.job, request)
+                return same.job
+            if drafted is not None:
+                drafted(draft)
+            sealed_id = JobId(sha256(encode(draft.manifest)))
+            if announce is not None:
+                await announce(sealed_id, draft)
+            await trio.to_thread.run_sync(self._packs.pin, sealed_id, list(draft.blobs))
+            if retried is None:  # a retry's results are joined through the first job's index
+                await trio.to_thread.run_sync(rows.keep, self._rows_of(sealed_id))
+            started_ms = started_ms or await trio.to_thread.run_sync(self._start, request, draft)
+            note = partial(self._note, sealed_id, request, draft, retried, started_ms)
+            await trio.to_thread.run_sync(note)
+            await self._driver.publish(draft.manifest)
+            if not node.book.knows(sealed_id):
+                await trio.Path(self._rows_of(sealed_id)).unlink(missing_ok=True)
+                raise usage_error(
+                    "The job was not published: its terms are outside what the network allows.",
+                    f"Check {option('quorum')}, {option('confidence')}, {option('replicas_max')} "
+                    f"and {option('expires_h')} (30 days at most).",
+                )
+            for event in _audit_plan(sealed_id, request, draft, started_ms):
+                await self._driver.carry_out(event)
+            if draft.table is not None:
+                costs = ev.CostsKnown(sealed_id, _unit_ms(draft), draft.unit_output_bytes)
+                await self._driver.submit(costs)
+                await self._driver.submit(
+                    await trio.to_thread.run_sync(
+                        packs_known, sealed_id, draft.manifest, draft.table
+                    )
+                )
+            if draft.ringers:
+                await self._driver.submit(
+                    ev.RingersKnown(sealed_id, draft.ringers_secret, draft.ringers)
+                )
+            if cores := self.own_cores(request):
+                await self._driver.carry_out(ev.OwnCoresSet(sealed_id, cores, _unit_ms(draft)))
+            return sealed_id
+
+    def _start(self, request: SubmitRequest, draft: PreparedJob) -> int:
+        """Return when the series or the task of a new job began; 0 if it has neither. Blocks."""
+        follows = request.series and request.series.follows
+        earlier_ms = JobNote.read(self._notes, follows).started_ms if follows else 0
+        own_ms = draft.manifest.issued_ms if request.series or draft.layout.task else 0
+        return earlier_ms or own_ms
+
+    async def resumable(self, request: SubmitRequest) -> list[JobId]:
+        """Return the jobs that ``request`` would resume if their fingerprint were equal."""
+        node = self._driver.node
+        own = [job.id for job in node.jobs.values() if job.own] if request.resume else []
+        if request.resume and (request.resume_completed or request.rows):
+            ended = [job.id for job in node.ended.values() if job.own and job.state == "completed"]
+            if ended:
+                await self._driver.durable()  # the store must know that they have ended
+                own[:0] = await trio.to_thread.run_sync(self._unfetched, ended)
+        return own
+
+    def own_cores(self, request: SubmitRequest) -> int:
+        """Return on how many cores this node computes the job of a request."""
+        return request.cores_here(usable_cores(), self._testnet)
+
+    async def resume_share(self, job: JobId, request: SubmitRequest) -> None:
+        """Apply ``own_cores`` to a resumed job. One of 0.3.0 or earlier keeps 0 by default."""
+        cores, note = self.own_cores(request), await trio.to_thread.run_sync(self._read, job)
+        given = note.own_cores is not None or request.own_cores is not None
+        if given and cores != (note.own_cores or 0):
+            await trio.to_thread.run_sync(partial(self._amend, job, own_cores=cores))
+            await self._driver.carry_out(ev.OwnCoresSet(job, cores, note.unit_ms))
+
+    async def draft(self, request: SubmitRequest) -> PreparedJob:
+        """Read and check a job as :meth:`submit` does, without publishing or pinning it."""
+        async with self._staging(request) as (holder, rows):
+            return await self._draft(request, holder, rows, {})
+
+    @asynccontextmanager
+    async def _staging(self, request: SubmitRequest) -> AsyncIterator[tuple[bytes, StagedRows]]:
+        """Yield an owner for a draft's blobs and a place for its row index; release both after."""
+        holder, rows = secrets.token_bytes(16), StagedRows(self._notes)
+        try:
+            await trio.to_thread.run_sync(rows.begin, request.rows)
+            yield holder, rows
+        finally:
+            with trio.CancelScope(shield=True):
+                await trio.to_thread.run_sync(rows.discard)
+                await trio.to_thread.run_sync(self._packs.unpin, holder)
+
+    async def _redraft(
+        self, request: SubmitRequest, holder: bytes, rows: StagedRows, retried: Retried
+    ) -> PreparedJob:
+        """Draft a retry from the job's packs, or from its files if the packs were evicted."""
+        stored = await trio.to_thread.run_sync(StoredUnits.pinned, retried, self._packs, holder)
+        if stored is None and retried.rows.task:
+            raise usage_error(
+                "The job's stored inputs were deleted to make room.",
+                "Run the task again: it computes only the missing rows.",
+            )
+        if stored is None:
+            try:
+                await trio.to_thread.run_sync(input_files, map(Path, request.inputs))
+            except P2pfleetError as error:
+                raise usage_error(
+                    f"The job's stored inputs were deleted to make room, and {error.message}",
+                    "Restore the files, or publish the job again.",
+                ) from error
+        draft = await self._draft(request, holder, rows, {}, stored, retried.rows)
+        if (draft.inputs, draft.manifest.model) != (retried.inputs, retried.manifest.model):
+            raise usage_error(
+                "The model or the inputs have changed since the job was published.",
+                suggest("Restore them, or publish a new job with '{}'.", "submit"),
+            )
+        return draft
+
+    async def _draft(
+        self,
+        request: SubmitRequest,
+        holder: bytes,
+        rows: StagedRows,
+        notes: Mapping[JobId, JobNote],
+        stored: StoredUnits | None = None,
+        known_rows: RowLayout | None = None,
+    ) -> PreparedJob:
+        """Prepare a job whose blobs ``holder`` pins. It may resume a job with one of ``notes``."""
+        node = self._driver.node
+        if node.clock_fault:  # the job would carry the wrong time for good
+            raise P2pfleetError(f"{node.clock_fault}.", "Submit the job once the clocks agree.")
+        await self._check_listed()
+        snapshot = node.snapshot_for(request.trust_class)
+        rate = await trio.to_thread.run_sync(self._rate)
+        publisher = PublisherContext(
+            self._network,
+            node.me,
+            self._clock.wall_ms(),
+            crowd=node.crowd,
+            snapshot=None if snapshot is None else snapshot.hash,
+            survey=partial(self._survey, request),
+            unit_limits=self._most,
+            upload_mbit=rate.upload_mbit or ASSUMED_MBIT,
+        )
+        draft: PreparedJob = await self.prepare(
+            request,
+            publisher,
+            pin=partial(self._packs.pin, holder),
+            unfinished={
+                note.fingerprint: job
+                for job, note in notes.items()
+                if note.request.get("name") == request.name
+            },
+            rows=rows.path,
+            stored=stored,
+            known_rows=known_rows,
+        )
+        await self._check_listed()  # a description may have arrived meanwhile
+        if draft.manifest.trust.step_ms != EVERYBODY and not self._neighbours_can_run(draft):
+            trust = replace(draft.manifest.trust, step_ms=EVERYBODY)
+            manifest = replace(draft.manifest, trust=trust)
+            draft = replace(draft, manifest=manifest)
+        more = legacy.not_resumed(request.name, draft.inputs, notes)
+        if (project := node.consent.description) is not None:
+            weights_bytes = draft.options.weights_bytes
+            more += project_warnings(project.description, draft.manifest, weights_bytes)
+        return replace(draft, warnings=(*draft.warnings, *more))
+
+    def _neighbours_can_run(self, draft: PreparedJob) -> bool:
+        """Whether at most half of the connected volunteers have a lasting obstacle to a job."""
+        terms = JobNeeds(draft.manifest, draft.needs)
+        found = survey(self._driver.node, terms, 1, Millis(0))  # then no offer is too old
+        return 2 * len(found.peers(*ABLE, "unavailable")) >= found.connected
+
+    async def _check_listed(self) -> None:
+        if self._driver.node.consent.description is not None:
+            await check_listed(
+                self._driver, max(1.0, self._discovered + LISTED_S - time.monotonic())
+            )
+
+    async def _survey(
+        self, request: SubmitRequest, stop: StopRule, chosen: Sequence[PeerId]
+    ) -> Audience:
+        """Count the connected volunteers that could run the job by whether they accept batches.
+
+        A publisher that computes its own share does not wait for any to connect. Tabs count
+        unless the request alone excludes them.
+        """
+        own = self.own_cores(request)
+        members = self._driver.node.membership
+
+        def connected() -> set[PeerId]:
+            return {peer for peer in members.candidates() if not chosen or peer in chosen}
+
+        for_tabs = not request.private and request.decoding is None and request.budget is None
+
+        def gateways() -> set[PeerId]:
+            return set(possible_gateways(self._driver.node)) if for_tabs else set()
+
+        def tabs() -> int:
+            found = tab_offers(self._driver.node, Millis(self._clock.monotonic_ms()))
+            return sum(offer.tabs for _, offer in found) if for_tabs else 0
+
+        answered: set[PeerId] = set()
+
+        with trio.move_on_after(max(0.0, self._discovered - time.monotonic())):
+            while not own and len(connected()) + tabs() < first_replicas(stop):
+                if new := gateways() - answered:
+                    await refresh_offers(self._driver, self._clock)
+                    answered |= new
+                else:
+                    await self._driver.changed()
+        # A volunteer that does not answer delays one job, not each.
+        silent = {
+            one for one in connected() if one not in members.offers and one not in members.older
+        }
+        stale = time.monotonic() > self._offers_until and len(connected()) >= NEIGHBOURS_MIN
+        # Tabs come and go unseen, so their gateways are asked each time.
+        silent |= gateways() - members.tab_offers.keys()
+        if stale or silent - self._asked or gateways() - silent - answered:
+            self._offers_until = time.monotonic() + OFFERS_S
+            await refresh_offers(self._driver, self._clock)
+        self._asked = {
+            peer for peer in silent if peer not in {*members.offers, *members.tab_offers}
+        }
+        offers = [members.offers[peer][1] for peer in connected() if peer in members.offers]
+        current = sum(BATCHES in offer.accepts for offer in offers)
+        older = len(offers) - current + sum(peer in members.older for peer in connected())
+        if request.decoding is not None:  # tabs and release 0.1.0 generate no text in any form
+            current = sum(PROMPT_BATCHES in offer.accepts for offer in offers)
+            older = sum(GENERATION in offer.accepts for offer in offers) - current
+        records = self._driver.node.standing.listed(request.trust_class)
+        checks = {record.peer: record.checks for record in records}
+        counts = tuple(checks.get(peer, 0) for peer in sorted(connected()))
+        classes = [need for offer in offers for need in offer.accepts if need.startswith(CLASS)]
+        ready = [p for p in connected() if p in members.offers and members.offers[p][1].available]
+        served = partial(self._driver.node.standing.served, model_class=request.trust_class)
+        slots = tuple(members.records[peer].slots for peer in ready if served(peer))
+        visitors = tabs()
+        counts, slots = (*counts, *[0] * visitors), (*slots, *[1] * visitors)
+        return Audience(current + visitors, older, counts, tuple(sorted(classes)), own, slots)
+
+    async def retry(
+        self,
+        job: JobId,
+        like: tuple[Member, Manifest],
+        parts: Sequence[tuple[Member, Manifest]],
+        units: Sequence[int],
+        changes: Mapping[str, Any],
+        announce: Announce | None,
+        after: JobId | None = None,
+        started_ms: int = 0,
+    ) -> JobId:
+        """Publish these ``units`` of an ended job's ``parts`` again, with some terms changed.
+
+        The model and the terms are ``like`` those of one part. Limits that neither its request nor
+        ``changes`` give are fitted again. In the chain of retries, the new job comes ``after`` one.
+
+        Raises:
+            P2pfleetError: The stored inputs were evicted, and the files are gone or have changed.
+        """
+        last, manifest = like
+        note = await trio.to_thread.run_sync(self._read, last.id)
+        # The time may be over, and the budget was for all units.
+        over: dict[str, Any] = dict.fromkeys(
+            ("shards", "deadline", "budget", *legacy.fitted_limits(note))
+        )
+        over["resume"] = False
+        over["weighted"] = isinstance(manifest.stop, Confidence)
+        if manifest.trust.model_class != note.request.get("model_class"):
+            over["kind"] = manifest.trust.model_class
+        over["own_cores"] = None if note.own_cores_asked is msgspec.UNSET else note.own_cores_asked
+        # An item may have failed only because of its batch.
+        over["batch"] = 1 if len(units) < LARGE_JOB else None
+        if changes.keys() & {"audit", "max_wrong"}:  # either replaces the other
+            over |= {"audit": None, "max_wrong": None}
+        asked = {**note.request, **over, **changes}
+        try:
+            known = (asked["units"] if last.id == job else ()) or range(max(units) + 1)
+            asked["units"] = [known[unit] for unit in units]
+            found = await trio.to_thread.run_sync(self._retried, parts, units)
+        except (KeyError, IndexError, TypeError) as error:
+            raise P2pfleetError(
+                "This node no longer has the job's original request.",
+                suggest("Publish the failed units with '{}'.", "submit"),
+            ) from error
+        retried = Retried(job, manifest, tuple(units), note.inputs, *found)
+        made = await self.submit(
+            request_of(asked), retried=retried, announce=announce, started_ms=started_ms
+        )
+        await trio.to_thread.run_sync(partial(self._amend, after or job, retry=made.hex()))
+        return made
+
+    def unlink_retries(self, chain: Iterable[JobId]) -> None:
+        """Make a job and its retries separate jobs. Blocks."""
+        for job in chain:
+            self._amend(job, retry=None, retry_of=None)
+
+    def _retried(
+        self, parts: Sequence[tuple[Member, Manifest]], units: Sequence[int]
+    ) -> tuple[tuple[Source, ...], RowLayout]:
+        """Find ``units`` in the jobs that have them, and count their rows."""
+        sources, layouts, counts, sound = [], [], list[int](), list[int]()
+        for part, manifest in parts:
+            if items := [part.items.index(unit) for unit in units if unit in part.items]:
+                names = self.unit_names(part.id)
+                sources.append(Source(manifest, {item: names[item] for item in items}))
+                stored = self._read(part.id).layout
+                layouts.append(layout := NO_ROWS if stored is None else stored.layout())
+                counts += (layout.counts[item] for item in items if layout.counts)
+                sound += (layout.sound_ms[item] for item in items if layout.sound_ms)
+        rows = RowLayout(tuple(counts), task=layouts[0].task, vocabulary=layouts[0].vocabulary)
+        if len(sound) in (0, len(counts)):  # parts of release 0.4.0 have no durations
+            rows = replace(rows, kind=layouts[0].kind, sound_ms=tuple(sound))
+        return tuple(sources), rows
+
+    def _note(
+        self,
+        job: JobId,
+        request: SubmitRequest,
+        draft: PreparedJob,
+        retried: Retried | None,
+        started_ms: int,
+    ) -> None:
+        names = draft.names if isinstance(draft.names, UnitNames) else UnitNames(draft.names)
+        JobNote(
+            version=VERSION,
+            request={**comparable(request), "split": draft.split},
+            fitted=[one for one in _FITTED if getattr(request, one) is None],
+            fingerprint=draft.fingerprint,
+            inputs=draft.inputs,
+            retry_of=None if retried is None else RetryOf(retried.job.hex(), retried.units),
+            unit_names=msgspec.Raw(msgspec.json.encode(names.stored())),
+            ringers=[(ringer.unit, ringer.digest.hex()) for ringer in draft.ringers],
+            ringers_secret=draft.ringers_secret.hex(),
+            layout=StoredLayout.of(draft.layout, draft.options.batch),
+            own_cores=self.own_cores(request),
+            own_cores_asked=request.own_cores,
+            unit_ms=_unit_ms(draft),
+            output_bytes=draft.unit_output_bytes,
+            started_ms=started_ms,
+            follows=_follows(request, draft),
+        ).save(self._notes, job.hex())
+
+    def unit_names(self, job: JobId) -> UnitNames:
+        """Return the names of an own job's items; none if they are not known."""
+        return unit_names(self._data_dir, job.hex())
+
+    def _read(self, job: JobId) -> JobNote:
+        return JobNote.read(self._notes, job.hex())
+
+    def _amend(self, job: JobId, **fields: Any) -> None:
+        replace(self._read(job), **fields).save(self._notes, job.hex())
+
+    def _rows_of(self, job: JobId) -> Path:
+        return row_index_path(self._data_dir, job.hex())
+
+
+def _follows(request: SubmitRequest, draft: PreparedJob) -> tuple[str, bool] | None:
+    """Return the job whose audit rate a new one takes over, and whether it relaxes that."""
+    series, ppm = request.series, draft.manifest.trust.audit_ppm
+    if series is None or series.follows is None or not ppm:
+        return None
+    return series.follows, request.max_wrong is None and audit.relaxes(ppm, *series.passed)
+
+
+def _audit_plan(
+    job: JobId, request: SubmitRequest, draft: PreparedJob, started_ms: int
+) -> Iterator[ev.Event]:
+    """Yield what the core must know of a new job before it draws a sample."""
+    if started_ms:
+        yield ev.TaskStarted(job, started_ms)
+    if follows := _follows(request, draft):
+        yield ev.SeriesContinued(job, JobId(bytes.fromhex(follows[0])), follows[1])
+    if request.max_wrong is not None:
+        yield ev.BoundRequested(job)
+    if draft.layout != NO_ROWS:
+        yield ev.RowsKnown(job, draft.layout, draft.options.batch)
+
+
+def _unit_ms(draft: PreparedJob) -> int:
+    """Return about how long a unit takes on one core here."""
+    item_us = 1_000_000 if draft.first is None else draft.first.cpu_us
+    return item_us * (draft.options.batch or 1) // 1000
+
+
+def _sized_before(request: SubmitRequest, notes: Iterable[JobNote]) -> SubmitRequest:
+    """Reuse the split that was measured for an equal request, so that its job can be resumed."""
+    if not measures(request):
+        return request
+    for note in notes:
+        found = note.request.get("split") or ""
+        if found.partition(":")[0] != (request.split or "0"):
+            continue
+        again = replace(request, split=found)
+        # The comparison does not affect a unit's duration, and older notes write it differently.
+        stored = {**note.request, "resume": True, "tolerance": request.tolerance}
+        if msgspec.json.decode(msgspec.json.encode(comparable(again))) == stored:
+            return again
+    return request
+
+
+def request_of(params: Mapping[str, Any]) -> SubmitRequest:
+    """Make a request from its stored fields. Raises :class:`P2pfleetError`."""
+    try:
+        return msgspec.convert(params, SubmitRequest)
+    except msgspec.ValidationError as error:
+        raise usage_error(
+            f"The job cannot be published: {error}.", "See p2pfleet submit --help."
+        ) from error
+
+
+def answer(job: JobId, drafts: list[PreparedJob]) -> SubmitReply:
+    """Return the reply for a published job. Without a draft, the job was resumed."""
+    return {"job": job.hex(), "resumed": not drafts, **told_of(drafts)}
+
+
+def told_of(drafts: Sequence[PreparedJob]) -> Findings:
+    """Return the warnings, notes and terms of one draft, or of none."""
+    return {
+        "warnings": [text for draft in drafts for text in draft.warnings],
+        "notes": [Note.of(text) for draft in drafts for text in draft.notes],
+        "terms": drafts[0].terms() if drafts else {},
+    }

@@ -1,0 +1,194 @@
+"""The unconfined back end: ordinary child processes, for systems without the Linux sandbox.
+
+For own and trusted models only: one that breaks out of onnxruntime can read the user's files
+and reach the network. Each job still gets its own process, the same admission rules and session
+options, validated replies, and limits on wall time, CPU time and memory. Children share no weights,
+so one child may get several threads (``protocol/weights.md``).
+"""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager
+from typing import Annotated, Final
+
+import msgspec
+import trio
+from msgspec import Meta
+
+from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.model.capability import Capability, Grade, RuntimeVersion
+from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
+from p2pfleet.core.model.needs import EVERY_NEED
+from p2pfleet.ports.sandbox import Backend, ExecutionFault, Sandbox, SandboxProperty, SandboxReport
+from p2pfleet.sandbox.config import ENGINE_SINCE, SandboxConfig
+from p2pfleet.sandbox.interpreter import INSTALL_ADVICE, last_words
+from p2pfleet.sandbox.job import ChildJob
+from p2pfleet.sandbox.piped_child import PipedChild, framed, start_child
+from p2pfleet.sandbox.replies import BadReply
+from p2pfleet.sandbox.watched_job import WATCH_MS, WatchedJob
+from p2pfleet.sandbox.weights import ReadBlob, SharedWeights
+from p2pfleet.system import HAS_NAMESPACES
+from p2pfleet.system.processes import lower_priority
+from p2pfleet.system.signals import CPU_TIMER
+
+THREAD_BYTES: Final = 64 * 2**20
+"""A child gets at most one thread for so many weights: small products do not divide well."""
+THREADS_MAX: Final = 16
+
+_RACY: Final = b"ScatterND"
+"""On several threads, its result for repeated indices changes from call to call."""
+_WATCHED: Final = f"checked by the node every {WATCH_MS} ms"
+_Probed = tuple[Annotated[bytes, Meta(min_length=32, max_length=32)], RuntimeVersion]
+
+
+@asynccontextmanager
+async def open_unconfined(
+    config: SandboxConfig | None = None, read: ReadBlob | None = None
+) -> AsyncIterator[UnconfinedSandbox]:
+    """An executor that confines nothing; on leaving, every child is gone.
+
+    ``read`` gives the blobs of weights, of which each child gets a copy.
+
+    Raises :class:`P2pfleetError` if onnxruntime cannot be run in a process of its own.
+    """
+    config = config or SandboxConfig()
+    report = await _probe(config.start_wall_ms)
+    async with aclosing(UnconfinedSandbox(config, report, read)) as sandbox:
+        yield sandbox
+
+
+UNCONFINED = Backend(
+    name="unconfined",
+    engine="onnxruntime on the CPU, one thread per slot",
+    confinement="an ordinary process per job",
+    limits=(
+        SandboxProperty("wall limit", True, "enforced by the node"),
+        SandboxProperty("CPU limit", True, "a process timer" if CPU_TIMER else _WATCHED),
+        SandboxProperty("memory limit", True, "RLIMIT_DATA" if HAS_NAMESPACES else _WATCHED),
+    ),
+    accepts=EVERY_NEED,
+    since=ENGINE_SINCE,
+    open=open_unconfined,
+)
+
+
+class UnconfinedSandbox(Sandbox):
+    """Starts children and keeps count of them. Use it through :func:`open_unconfined`."""
+
+    def __init__(
+        self, config: SandboxConfig, report: SandboxReport, read: ReadBlob | None = None
+    ) -> None:
+        self._read = read
+        self._config = config
+        self._report = report
+        self._jobs: dict[PipedChild, WatchedJob] = {}
+        self._closing = trio.Event()
+
+    @property
+    def report(self) -> SandboxReport:
+        """What it is worth: see the port."""
+        return self._report
+
+    @property
+    def children(self) -> int:
+        """How many children are alive, as far as is known."""
+        return len(self._jobs)
+
+    def sibling(self, config: SandboxConfig) -> UnconfinedSandbox:
+        """Return an executor with other settings and the same report; the caller closes it."""
+        return UnconfinedSandbox(config, self._report, self._read)
+
+    async def start(self, model: bytes, limits: Limits, options: RunOptions = PLAIN) -> ChildJob:
+        """Start a child that will be given the model; see the port."""
+        return await self.start_threaded(1, model, limits, options)
+
+    def most_threads(self, model: bytes, options: RunOptions) -> int:
+        """Allow several only with drafts, whose checks expect other rounding on any machine."""
+        decoding = options.decoding
+        if decoding is None or not decoding.gap_ppm or decoding.numeric_class or _RACY in model:
+            return 1
+        return max(1, min(THREADS_MAX, -(-options.weights_bytes // THREAD_BYTES)))
+
+    async def start_threaded(
+        self, threads: int, model: bytes, limits: Limits, options: RunOptions
+    ) -> ChildJob:
+        """Start a child that computes on ``threads`` threads; see the port."""
+        terms = self._config.terms(limits, len(model), options)
+        terms = terms._replace(threads=threads, load_cpu_ms=threads * terms.load_cpu_ms)
+        if self._closing.is_set():
+            raise ExecutionFault("killed", "the executor is closed")
+        try:
+            child = await start_child()
+        except OSError as error:
+            raise ExecutionFault("crash", f"cannot start a child process: {error}") from error
+        if not CPU_TIMER:  # else the child lowers it once it has started
+            lower_priority(child.process.pid, terms.nice)
+        job = self._jobs[child] = WatchedJob(child, terms, self._config, terms.weights_bytes)
+        # A system task, because children are collected also while nobody waits for them.
+        trio.lowlevel.spawn_system_task(self._collect, child)
+        await child.stage(framed("job", len(model), terms))
+        await child.stage(model)
+        if self._closing.is_set():
+            job.kill()
+        if options.weights:
+            try:
+                await child.send(framed("weights", options.weights_bytes))
+                async with aclosing(SharedWeights(self._read).contents(options.weights)) as blobs:
+                    async for data in blobs:
+                        await child.send(data)
+            except BaseException:
+                job.kill()
+                raise
+        return job
+
+    async def aclose(self) -> None:
+        """End every child; returns when they are gone. Idempotent."""
+        self._closing.set()
+        for child, job in list(self._jobs.items()):
+            job.kill()
+            await child.end(0)
+
+    async def _collect(self, child: PipedChild) -> None:
+        await self._jobs[child].watch()
+        del self._jobs[child]
+
+
+async def _probe(wall_ms: int) -> SandboxReport:
+    """Run the numeric probe suite in a child."""
+    with tempfile.TemporaryFile() as log:
+        reason = f"it was not ready within {wall_ms} ms"
+        try:
+            child = await start_child(log.fileno())
+        except OSError as error:
+            reason = str(error)
+        else:
+            try:
+                with trio.move_on_after(wall_ms / 1000):
+                    reply = await child.exchange(msgspec.msgpack.encode(["probe", b""]))
+                    return _report(*msgspec.msgpack.decode(reply, type=_Probed))
+            except (EOFError, BadReply, msgspec.MsgspecError):
+                reason = last_words(log.fileno())
+            finally:
+                await child.end(0)
+                child.close()
+    raise P2pfleetError(f"onnxruntime does not run on this machine: {reason}.", INSTALL_ADVICE)
+
+
+def _report(numeric_class: bytes, version: str) -> SandboxReport:
+    grade: Grade = "none" if HAS_NAMESPACES else "C"
+    return SandboxReport(
+        capability=Capability(grade, numeric_class, version),
+        properties=(
+            SandboxProperty("processes", True, "one process per job; a crash affects no other job"),
+            *UNCONFINED.limits,
+            SandboxProperty("no files", False, "a model that escapes can access the user's files"),
+            SandboxProperty("no network", False, "a model that escapes can access the network"),
+        ),
+        reason="Models run in ordinary processes here: only onnxruntime keeps them from this "
+        "user's files and the network.",
+        advice="Run only models that you trust. A volunteer computes for strangers in a browser, "
+        "unless node.toml has browser = false.",
+        backend=UNCONFINED,
+    )

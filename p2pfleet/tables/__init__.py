@@ -1,0 +1,1 @@
+"""Read users' tables and data files, and write results joined to their rows."""

@@ -1,0 +1,34 @@
+"""Recognise a results file of p2pfleet by the evidence beside it, which is not verified here."""
+
+from __future__ import annotations
+
+import zipfile
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+
+from p2pfleet.tables.inputs.reading import open_regular
+
+_MAX_REPORT_BYTES = 256 * 2**20
+
+
+class Stated(NamedTuple):
+    """The hash and the result columns of a file when it was saved; empty without evidence."""
+
+    sha256: str = ""
+    columns: frozenset[str] = frozenset()
+
+
+def stated_of(file: Path) -> Stated:
+    """Return what the evidence of ``file`` states (``protocol/results.md``)."""
+    with (
+        suppress(Exception),
+        open_regular(Path(f"{file}.evidence")) as stream,
+        zipfile.ZipFile(stream) as archive,
+        archive.open("report.json") as report,
+    ):
+        signed = msgspec.json.decode(report.read(_MAX_REPORT_BYTES))["file"]
+        return Stated(str(signed["sha256"]), frozenset(one["name"] for one in signed["columns"]))
+    return Stated()

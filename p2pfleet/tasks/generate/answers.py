@@ -1,0 +1,296 @@
+"""Decode generated tokens into answers and result columns.
+
+The row index of a generation job holds its tokenizer, so results need neither the model's folder
+nor the network.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+import zlib
+from bisect import bisect_left
+from collections.abc import Iterable, Mapping, Sequence
+from functools import cached_property, lru_cache
+from itertools import chain
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from p2pfleet.core.errors import ExitCode, P2pfleetError, option
+from p2pfleet.extras import require
+from p2pfleet.models.cache import cached
+from p2pfleet.tables.inputs import Array
+from p2pfleet.tables.inputs.row_index import (
+    ROW_DOUBT,
+    ROW_ERROR,
+    ROW_VALUE,
+    OutputRow,
+    OutputRows,
+    ResultColumns,
+    printable,
+)
+from p2pfleet.tables.outputs.misfits import MALFORMED
+from p2pfleet.tasks.generate.fields import ANSWER, Field
+from p2pfleet.tasks.generate.formats import AnswerFormat
+from p2pfleet.tasks.sources import BadItem
+
+FINISH_REASON, COMPLETION_TOKENS = "finish_reason", "completion_tokens"
+REASONING, REASONING_TOKENS = "reasoning", "reasoning_tokens"
+CHOICES_SHARE, CUT_FIELDS = "choices_share", "cut_fields"
+LOW_SHARE = 0.1
+_UNLIKELY = (
+    f"the choices hold less than {LOW_SHARE:.0%} of the model's probability (see {CHOICES_SHARE}), "
+    "so it would rather have written something else. Try a few rows without choices, then reword "
+    "the prompt or the choices, or use a larger model."
+)
+_CUT = (
+    f"a text has reached its maxLength and may be cut short (see {CUT_FIELDS}). Raise maxLength, "
+    "or ask for a shorter text in the prompt. For a code of fixed length, give a pattern."
+)
+DOUBTS = {_UNLIKELY: 0.1, _CUT: 0.0}
+OPENED, ASKED = "opened", "asked"
+"""A row's ``thinking``: its prompt ends within the reasoning, or the model may open one."""
+CONTEXT, REQUEST = "context", "request"
+"""A row's ``limit``, unless the task's option sets it."""
+USUAL = {"stop": (), "continues": False, "format": None, "thinking": "", "limit": ""}
+"""What decoding a row needs, unless the row's data or else the task's description has it."""
+
+
+class Answer(NamedTuple):
+    """A decoded answer. With an ``error`` it has no ``text``. ``value`` is its parsed form."""
+
+    tokens: list[int]
+    finish_reason: str | None
+    reasoning: str | None
+    reasoning_tokens: int
+    text: str | None = None
+    value: Any = None
+    probabilities: dict[str, float] | None = None
+    error: str | None = None
+    choices_share: float | None = None
+    cut_fields: tuple[str, ...] = ()
+
+    @property
+    def doubt(self) -> str | None:
+        """Which of ``DOUBTS`` applies."""
+        if self.choices_share is not None and self.choices_share < LOW_SHARE:
+            return _UNLIKELY
+        return _CUT if self.cut_fields else None
+
+
+class Detokenizer:
+    """Turns tokens into text, and finds stop strings in it.
+
+    An answer that ``continues`` a text is decoded after a word. Alone, a SentencePiece tokenizer
+    would drop its first space.
+    """
+
+    def __init__(self, tokenizer: Any) -> None:
+        self._tokenizer = tokenizer
+        added = tokenizer.get_added_tokens_decoder().values()
+        self._special = names_pattern(one.content for one in added if one.special)
+
+    def decode(self, tokens: Sequence[int], continues: bool, special: bool = False) -> str:
+        """Return the text, with special tokens only if ``special``."""
+        before, word = self._word if continues else ([], "")
+        text: str = self._tokenizer.decode([*before, *tokens], skip_special_tokens=not special)
+        return text.removeprefix(word)
+
+    def has(self, stop: str, tokens: Sequence[int], continues: bool) -> bool:
+        """Whether the text contains ``stop``. Special tokens count only if ``stop`` has one."""
+        return self._before(stop, tokens, continues) is not None
+
+    def cut(
+        self, tokens: list[int], stops: Sequence[str], continues: bool
+    ) -> tuple[str, int] | None:
+        """Return the text before the first stop string, and how many tokens complete that string.
+
+        Later tokens never matter, so the result does not depend on where a volunteer stopped.
+        """
+
+        def texts(count: int) -> list[str]:
+            found = (self._before(stop, tokens[:count], continues) for stop in stops)
+            return [text for text in found if text is not None]
+
+        if not texts(len(tokens)):
+            return None
+        count = bisect_left(range(len(tokens)), True, key=lambda count: bool(texts(count)))
+        return min(texts(count), key=len), count
+
+    def _before(self, stop: str, tokens: Sequence[int], continues: bool) -> str | None:
+        special = bool(self._special.search(stop))
+        text, found, _ = self.decode(tokens, continues, special).partition(stop)
+        if not found:
+            return None
+        return self._special.sub("", text) if special else text
+
+    @cached_property
+    def _word(self) -> tuple[list[int], str]:
+        """A token that is a whole word, and its text."""
+        tokenizer = self._tokenizer
+        usual = (tokenizer.token_to_id(name) for name in ("a</w>", "a"))
+        for token in chain(usual, range(tokenizer.get_vocab_size())):
+            text = "" if token is None else tokenizer.decode([token])
+            # A byte token, such as <0x61>, would merge with the answer's bytes.
+            if text.isalnum() and not tokenizer.id_to_token(token).startswith("<"):
+                return [token], text
+        return [], ""
+
+
+def names_pattern(names: Iterable[str]) -> re.Pattern[str]:
+    """Return a pattern that matches the longest of ``names``."""
+    return re.compile("|".join(map(re.escape, sorted(names, key=len, reverse=True))) or "(?!)")
+
+
+class AnswerDecoder:
+    """Decodes answers with the tokenizer in a row index's description of the task."""
+
+    def __init__(self, about: Mapping[str, Any]) -> None:
+        require("tokenizers", "reading generated text")
+        from tokenizers import Tokenizer
+
+        try:
+            spec = zlib.decompress(base64.b64decode(about["tokenizer"]))
+            self._tokenizer = cached("answer tokenizer", spec, lambda: Tokenizer.from_buffer(spec))
+        except Exception as error:  # the library raises plain Exception
+            raise P2pfleetError(
+                f"the tokenizer that is stored with the job cannot be loaded: {error!s:.200}.",
+                "Save the tokens in a results folder instead: --output DIR",
+                ExitCode.DAMAGED,
+            ) from error
+        self._ends = frozenset(about["end_tokens"])
+        self._usual = {key: about.get(key, value) for key, value in USUAL.items()}
+        self._tags: Sequence[str] = about.get("tags", ())
+        self._fields = [Field(*one) for one in about.get("fields", ())]
+        self._choices = (about.get("format") or ("", ()))[1]
+        self._version = about.get("masks", 1)
+        self._can_cut = about.get("can_cut", False)
+        self._has_text = not self._fields or bool(about["batch_file"])
+        self._text = Detokenizer(self._tokenizer)
+
+    def fault(self, answer: Array) -> str:
+        """Return why ``answer`` cannot be decoded; empty if it can."""
+        if answer.ndim != 1:
+            return f"{MALFORMED}: the answer has the shape {list(answer.shape)}"
+        tokens = answer.tolist()
+        if not tokens:
+            return f"{MALFORMED}: the answer has no tokens"
+        for token in sorted(set(tokens) - self._ends):
+            if not 0 <= token < 2**32 or self._tokenizer.id_to_token(token) is None:
+                return f"{MALFORMED}: the tokenizer has no token {token}"
+        return ""
+
+    def __call__(self, rows: OutputRows) -> ResultColumns:
+        """Return the columns of the answers, among them why each ended and its number of tokens."""
+        answers = [
+            self.answer(row) if len(row.value) else Answer([], None, None, 0) for row in rows
+        ]
+        found: ResultColumns = {}
+        if self._has_text:
+            found[ANSWER] = [one.text for one in answers]
+        for field in self._fields:
+            found[field.column] = field.cells([one.value for one in answers])
+        for choice in self._choices:
+            shares = [(one.probabilities or {}).get(choice, np.nan) for one in answers]
+            found[f"probability_{choice}"] = np.ma.masked_invalid(np.array(shares, np.float32))
+        if self._choices and self._version > 1:
+            held = np.array([one.choices_share for one in answers], np.float32)
+            found[CHOICES_SHARE] = np.ma.masked_invalid(held)
+        if self._can_cut:
+            found[CUT_FIELDS] = [", ".join(one.cut_fields) or None for one in answers]
+        if self._tags:
+            found[REASONING] = [one.reasoning for one in answers]
+            found[REASONING_TOKENS] = np.array([one.reasoning_tokens for one in answers], np.int64)
+        return found | {
+            FINISH_REASON: [one.finish_reason for one in answers],
+            COMPLETION_TOKENS: np.array([len(one.tokens) for one in answers], np.int64),
+            ROW_ERROR: [one.error for one in answers],
+            ROW_DOUBT: [one.doubt for one in answers],
+            ROW_VALUE: np.fromiter(answers, object, len(answers)),
+        }
+
+    def answer(self, row: OutputRow) -> Answer:
+        """Decode one row's output, and check it against its schema or choices."""
+        value, data, shares = row
+        tokens, own = value.tolist(), self._usual | json.loads(data or "{}")
+        ended = not self._ends.isdisjoint(tokens[-1:])
+        words = tokens[: len(tokens) - ended]
+        reasoning, start, rest = self._reasoning(words, own)
+        text, count = self._text.decode(words[start:], own["continues"]), len(tokens)
+        if cut := self._text.cut(words[start:], own["stop"], own["continues"]):
+            text, count = cut[0], start + cut[1]
+        answer = Answer(tokens[:count], "stop" if ended or cut else "length", reasoning, start)
+        form = own["format"] and _format(own["format"][0], tuple(own["format"][1]))
+        try:
+            if not ended and not cut and (form or rest is None):
+                raise BadItem(_cut_off(count, own["limit"], text if rest is not None else None))
+            if rest is None:
+                raise BadItem("the model ended within its reasoning, without an answer")
+            text = rest + text
+            text = text.strip() if form else text if reasoning is None else text.lstrip()
+            if form and cut:
+                raise BadItem(f"a stop string ended the answer after {text!r:.80}; leave it out")
+            text, parsed, full = form.read(text) if form else (text, None, ())
+            if form and form.choices:
+                answer = _scored(answer, form.choices, shares, self._version > 1)
+        except BadItem as fault:
+            return answer._replace(error=printable(str(fault)))
+        return answer._replace(text=text, value=parsed, cut_fields=full if self._can_cut else ())
+
+    def _reasoning(
+        self, tokens: list[int], own: Mapping[str, Any]
+    ) -> tuple[str | None, int, str | None]:
+        """Return the reasoning, its number of tokens, and what follows it in the last of them.
+
+        That is ``None`` if the reasoning does not end.
+        """
+        if not own["thinking"]:
+            return None, 0, ""
+        opening, closing = self._tags
+        text = self._text.decode(tokens, False, special=True)
+        if own["thinking"] != OPENED and not text.lstrip().startswith(opening):
+            return None, 0, ""
+        end = self._tokenizer.encode(closing, add_special_tokens=False).ids
+        if own["format"] or len(end) == 1:  # as for a mask, another spelling is only text
+            ends = range(len(end), len(tokens) + 1)
+            count = next((at for at in ends if tokens[at - len(end) : at] == end), 0)
+        else:
+            count = (self._text.cut(tokens, [closing], False) or ("", 0))[1]
+        rest = None
+        if count:
+            text, _, rest = self._text.decode(tokens[:count], False, True).rpartition(closing)
+        return text.lstrip().removeprefix(opening).strip(), count or len(tokens), rest
+
+
+@lru_cache(256)
+def _format(schema_text: str, choices: tuple[str, ...]) -> AnswerFormat:
+    return AnswerFormat(schema_text, choices)
+
+
+def _cut_off(count: int, limit: str, text: str | None) -> str:
+    """Say that a limit ended the answer ``text``, or the reasoning if it is ``None``."""
+    remedy = {
+        CONTEXT: "the model's context is full, so shorten the prompt",
+        REQUEST: "raise the request's token limit",
+    }.get(limit, f"run again with a higher {option('max_tokens')}")
+    if text is None:
+        return f"the reasoning was cut off after {count:,} tokens: {remedy}"
+    return f"the answer was cut off after {count:,} tokens, at {text[-40:]!r}: {remedy}"
+
+
+def _scored(answer: Answer, choices: Sequence[str], given: Array | None, has_share: bool) -> Answer:
+    """Add the probabilities of the choices. Their share follows them if ``has_share``."""
+    count = len(choices)
+    if (
+        given is None
+        or given.shape != (count + has_share,)
+        or not ((given >= 0) & (given < 1.01)).all()
+        or abs(given[:count].sum() - 1) >= 0.01
+    ):
+        raise BadItem(f"{MALFORMED}: it lacks the probabilities of the {count} choices")
+    return answer._replace(
+        probabilities=dict(zip(choices, given[:count].tolist(), strict=True)),
+        choices_share=min(1.0, float(given[count])) if has_share else None,
+    )

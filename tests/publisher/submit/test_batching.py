@@ -1,0 +1,129 @@
+"""The choice of the batch size, and of run options on a network with older volunteers."""
+
+import pytest
+
+from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.model.job import Confidence, FixedQuorum
+from p2pfleet.core.rules.terms import Load
+from p2pfleet.publisher.submit.batching import Audience, batch_size, timed
+from p2pfleet.publisher.submit.ringers import how_many
+from p2pfleet.publisher.submit.submission import SubmitRequest
+
+MIB = 2**20
+
+
+def chosen(items, cpu_us=50, size=1024, largest=0, output=1024, audience=(4, 0), **terms):
+    load = Load(items, items * size, largest or size, output, cpu_us)
+    return batch_size(SubmitRequest("m", (), "job", **terms), load, Audience(*audience))
+
+
+@pytest.mark.parametrize(
+    ("items", "how", "size"),
+    [
+        (99, {}, 1),
+        (78, {"size": MIB}, 9),
+        (600, {"cpu_us": 80_000, "confidence": 0.99, "audience": (4, 0, (0,) * 4)}, 2),
+        (600, {"cpu_us": 80_000, "confidence": 0.99, "audience": (4, 0, (99,) * 4)}, 18),
+        (10_000, {"confidence": 0.99, "audience": (4, 0, (0,) * 4)}, 250),
+        (10_000, {}, 1250),
+        (10_000, {"audience": (100, 0)}, 50),
+        (10_000, {"shards": 10}, 31),
+        (400, {"cpu_us": 80_000}, 24),
+        (200, {"cpu_us": 80_000}, 12),
+        (6_000, {"cpu_us": 79_950}, 25),
+        (150_000, {"cpu_us": 79_950}, 125),
+        (10**6, {"cpu_us": 79_950}, 250),
+        (10**6, {"cpu_us": 79_950, "window_s": 0.8}, 5),
+        (10**6, {"cpu_us": 79_950, "lease_s": 1.0}, 3),
+        (200, {"cpu_us": 1_500_000}, 1),
+        (10**6, {"cpu_us": 1_500_000}, 13),
+        (10**6, {}, 15_360),
+        (10**6, {"largest": 2048}, 4096),
+        (10**6, {"size": MIB}, 15),
+        (10**6, {"output": MIB}, 15),
+        (10**6, {"output": MIB, "largest": 2048}, 4),
+        (10**6, {"output_mb": 1}, 256),
+        (10**6, {"largest": MIB}, 32),
+        (10**6, {"unit_seconds": 0.1}, 1),
+        (10**6, {"batch": 1}, 1),
+        (5, {"batch": 8, "audience": (0, 4)}, 5),
+    ],
+)
+def test_a_batch_is_bounded_by_time_and_bytes_and_leaves_work_for_everybody(items, how, size):
+    assert chosen(items, **how) == (size, "")
+
+
+def test_outputs_of_a_fixed_shape_need_a_smaller_margin():
+    load = Load(10**6, 2**30, 1024, 1024, 50, fixed_outputs=True)
+    request = SubmitRequest("m", (), "job", output_mb=1)
+    assert batch_size(request, load, Audience(4)) == (512, "")
+
+
+def test_a_given_size_that_cannot_fit_is_lowered_with_a_note():
+    size, note = chosen(1000, batch=100, output=MIB, largest=2048)
+    assert size == 4
+    assert "4 units instead of 100" in note
+
+
+@pytest.mark.parametrize("batch", [0, -1, 65_537])
+def test_a_size_out_of_range_is_refused(batch):
+    with pytest.raises(P2pfleetError, match="out of range"):
+        SubmitRequest("m", (), "job", batch=batch)
+
+
+def test_older_volunteers_are_left_out_only_if_the_others_are_faster_without_them():
+    size, note = chosen(10_000, audience=(2, 6))
+    assert size == 1250
+    assert "6 connected volunteers are too old" in note
+    assert chosen(10_000, cpu_us=80_000, audience=(2, 6)) == (1, "")
+    size, note = chosen(10_000, audience=(1, 6))
+    assert size == 1
+    assert "upgrade" in note
+    assert chosen(10_000, audience=(2, 6), confidence=0.999)[0] == 1
+
+
+@pytest.mark.parametrize("audience", [(0, 0), (1, 0)])
+def test_on_an_unknown_network_only_long_jobs_and_many_short_items_are_batched(audience):
+    assert chosen(9_999, audience=audience) == (1, "")
+    assert chosen(10_000, audience=audience) == (1250, "")
+    assert chosen(5_000, cpu_us=80_000, audience=audience) == (1, "")
+    assert chosen(10_000, cpu_us=80_000, audience=audience) == (32, "")
+
+
+@pytest.mark.parametrize(
+    ("size", "given", "lease_s", "window_s"),
+    [
+        (25, {}, None, None),
+        (250, {}, 120, 20),
+        (250, {"lease_s": 90.0}, 90, 20),
+        (250, {"window_s": 50.0}, 120, 50),
+        (65_536, {}, 31_458, 3_600),
+    ],
+)
+def test_the_lease_and_the_window_follow_long_batches(size, given, lease_s, window_s):
+    request = timed(SubmitRequest("m", (), "job", **given), size, 80_000)
+    assert (request.lease_s, request.window_s) == (lease_s, window_s)
+
+
+def test_a_small_gain_needs_nearly_every_volunteer():
+    quorum = FixedQuorum(2, 7)
+    pays = [Audience(*who).gains(1.2, quorum) for who in ((0, 0), (2, 0), (3, 1), (9, 1))]
+    assert pays == [False, True, False, True]
+    assert Audience(2, 0).gains(1.2, Confidence(10**6, 10**5, 11))
+
+
+@pytest.mark.parametrize("items", [400, 10_000, 10_007, 123_456])
+@pytest.mark.parametrize("spare", [0, 1, 5_000])
+def test_a_budget_that_covers_all_items_covers_all_batches(items, spare):
+    budget = 2 * items + spare
+    size, _ = chosen(items, budget=budget)
+    assert budget // size >= 2 * -(-items // size)
+    assert budget % size <= budget / 1000
+    assert size > 1 or spare < 5_000
+
+
+def test_ringers_are_counted_in_items():
+    assert how_many(10_000, None, 0.1, 50) == 4
+    assert how_many(10_000, None, 0.1, 625) == 1
+    assert how_many(10_000, 51, 0.1, 50) == 2
+    assert how_many(10**6, None, 100, 20) == 15

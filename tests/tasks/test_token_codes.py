@@ -1,0 +1,110 @@
+"""The graph computes from token codes exactly the inputs that the releases sent."""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import json
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from onnx import TensorProto
+
+from p2pfleet.models.local_model import LocalModel
+from p2pfleet.tables.inputs import arrays_from_bundle
+from p2pfleet.tables.inputs.bundle_file import read_bundles
+from p2pfleet.tasks import PreparedTask, Task, prepare_task
+from p2pfleet.tasks.classify import Classify
+from p2pfleet.tasks.embed import Embed
+from tests.tasks.tiny import WORDS, _save, info, node, pair_model, text_model, write
+
+INPUTS = "input_ids", "attention_mask", "token_type_ids", "position_ids"
+TEXTS = ["red [PAD] cat last", "[PAD]", "last", "dog [MASK] [PAD]", "é [MASK]"] * 7
+
+
+def echo_model(
+    folder: Path, opset: int, shape: tuple[Any, Any], pad: int = 0, last: int = len(WORDS)
+) -> Path:
+    """Write a model that returns all its inputs. The word "last" has the id ``last``."""
+    text_model(folder)
+    nodes = [node("Cast", [name], [f"{name}_"], to=TensorProto.FLOAT) for name in INPUTS]
+    nodes.append(node("Concat", [f"{name}_" for name in INPUTS], ["sentence_embedding"], axis=1))
+    kinds = TensorProto.INT64, TensorProto.BOOL, TensorProto.INT32, TensorProto.INT64
+    inputs = [info(name, kind, shape) for name, kind in zip(INPUTS, kinds, strict=True)]
+    _save(folder, opset, nodes, inputs, [info("sentence_embedding", 1, [shape[0], "width"])])
+    tokenizer = json.loads((folder / "tokenizer.json").read_text())
+    tokenizer["model"]["vocab"]["last"] = last
+    tokenizer["pre_tokenizer"] = {"type": "WhitespaceSplit"}
+    config = {"max_position_embeddings": 12, "pad_token_id": pad, "model_type": "roberta"}
+    return write(folder, {"tokenizer.json": tokenizer, "config.json": config})
+
+
+def both_forms(task: Task, model: Path, rows: list[Any]) -> tuple[PreparedTask, PreparedTask]:
+    """Prepare a new job, and the same one as release 0.3.0 began it."""
+    new = prepare_task(task, model, rows, Path(tempfile.mkdtemp(dir=model.parent)))
+    first, _ = next(read_bundles(new.inputs))
+    folder, names = Path(tempfile.mkdtemp(dir=model.parent)), [first.replace("item", "call")]
+    return new, prepare_task(task, model, rows, folder, unfinished=names)
+
+
+def check_same_results(task: Task, model: Path, rows: list[Any]) -> dict[str, int]:
+    """Compare the outputs of both forms, and return the bytes a token of each new input."""
+    outputs = []
+    for files in reversed(both_forms(task, model, rows)):
+        local = LocalModel(files.model.read_bytes())
+        units = [arrays_from_bundle(one, len(one)) for _, one in read_bundles(files.inputs)]
+        assert ("input_ids" in units[0]) == (not outputs)
+        outputs.append([local.run(arrays) for arrays in units])
+    np.testing.assert_equal(*outputs)
+    return {name: array[0, 0].nbytes for name, array in units[0].items()}
+
+
+@pytest.mark.parametrize("pad", [0, WORDS.index("[MASK]")])
+@pytest.mark.parametrize(
+    ("opset", "shape"),
+    [(7, ("b", "t")), (8, (2, 9)), (9, (2, 9)), (11, ("b", "t")), (17, (3, 9)), (21, ("b", 9))],
+)
+def test_the_model_gets_the_same_inputs_also_if_a_text_holds_the_padding_token(
+    tmp_path: Path, opset: int, shape: tuple[Any, Any], pad: int
+) -> None:
+    model = echo_model(tmp_path / "model", opset, shape, pad, last=30_521)
+    beside = {"position_ids": 8} if opset < 11 else {}
+    assert check_same_results(Embed(), model, TEXTS) == {"tokens": 2, **beside}
+
+
+@pytest.mark.parametrize(("last", "width"), [(254, 1), (255, 2), (65_534, 2), (65_535, 3)])
+def test_a_code_is_as_narrow_as_possible(tmp_path: Path, last: int, width: int) -> None:
+    model = echo_model(tmp_path / "model", 17, ("b", "t"), last=last)
+    assert check_same_results(Embed(), model, TEXTS) == {"tokens": width}
+
+
+def test_the_types_and_special_tokens_of_a_template_arrive(tmp_path: Path) -> None:
+    model = echo_model(tmp_path / "model", 17, ("b", "t"))
+    tokenizer = json.loads((model / "tokenizer.json").read_text())
+    single = [{"Sequence": {"id": "A", "type_id": 3}}, {"SpecialToken": {"id": "x", "type_id": 2}}]
+    tokenizer["post_processor"] = {
+        "type": "TemplateProcessing", "single": single, "pair": single,
+        "special_tokens": {"x": {"id": "x", "ids": [20_000], "tokens": ["x"]}},
+    }  # fmt: skip
+    write(model, {"tokenizer.json": tokenizer})
+    assert check_same_results(Embed(), model, TEXTS) == {"tokens": 3}
+
+
+@pytest.mark.parametrize("batch", ["batch", 2])
+def test_pairs_and_labels_give_the_same_scores(tmp_path: Path, batch: int | str) -> None:
+    model = pair_model(tmp_path / "model", ["contradiction", "entailment"], batch)
+    texts = ["red cat", "dog", "green blue é"] * 9
+    pairs = list(itertools.pairwise(texts))
+    assert check_same_results(Classify(), model, pairs) == {"tokens": 1}
+    assert check_same_results(Classify(labels="red,blue cat"), model, texts) == {"tokens": 1}
+
+
+def test_a_job_that_release_0_3_0_began_gets_that_releases_files(tmp_path: Path) -> None:
+    _, old = both_forms(Embed(), text_model(tmp_path / "model"), ["red cat", "dog"] * 20)
+    digest = hashlib.sha256(old.model.read_bytes())
+    for name, bundle in read_bundles(old.inputs):
+        digest.update(name.encode() + bundle)
+    assert digest.hexdigest()[:16] == "2b9b4e17e2866629", "computed with 645a7a3"
