@@ -93,7 +93,7 @@ class Client(TaskMethods):
         """Create a client that computes on this machine alone.
 
         Tasks run as with ``--local``, and the model stays loaded between calls. Without ``liars``,
-        their rows and inputs stay on disk for reuse; ``p2pfleet kept`` lists and deletes them.
+        their rows and inputs stay on disk for reuse; ``p2pfleet cache`` lists and deletes them.
         Other calls, and tasks with a term such as ``quorum``, start a test network of four
         volunteers, which stops with the client or the interpreter.
 

@@ -101,7 +101,7 @@ def _naming_folder(kept: KeptFolder) -> Iterator[None]:
         yield
     except P2pfleetError as error:
         if kept.record.jobs and error.code == ExitCode.DAMAGED:
-            error.suggestion += f" Earlier rows are kept in {kept.whereabouts()}"
+            error.suggestion += f" Earlier rows are cached in {kept.whereabouts()}"
         raise
 
 
@@ -161,9 +161,9 @@ async def _keeping_tasks(client: TrioClient, kept: KeptFolder) -> AsyncIterator[
         with suppress(P2pfleetError):  # a full disk must not withhold the results
             kept.keep(job, saved)
         if is_new and asked.status.shown:
-            asked.status.note(f"rows kept for reuse in {kept.whereabouts()}")
+            asked.status.note(f"rows cached for reuse in {kept.whereabouts()}")
         if not saved and kept.displaced and asked.tries_voting:
-            asked.status.note("another client is using the kept rows, so they are not reused")
+            asked.status.note("another client is using the cached rows, so they are not reused")
 
     client._keep = lambda *facts: trio.to_thread.run_sync(keep, *facts, limiter=one_at_a_time)
     await cancel_others(client._link)

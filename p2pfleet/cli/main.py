@@ -12,19 +12,21 @@ import os
 import sys
 import traceback
 from collections.abc import Sequence
+from copy import copy
 from pathlib import Path
 from typing import Any, NoReturn
 
 import click
 
 from p2pfleet import system
+from p2pfleet.cli.help_all import HELP_ALL, help_all_option
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.installation.build import described
 from p2pfleet.system.console import arguments, escape_unprintable_output
 from p2pfleet.system.files import ensure_home
 
-# By who uses them, in the order of --help: "module:command" -> first sentence of its help. The
+# By who uses them, in the order of the help: "module:command" -> first sentence of its help. The
 # sentence is repeated here so that --help imports no command; a test compares the two.
 _GROUPS = {
     "Volunteer": {
@@ -83,9 +85,7 @@ _GROUPS = {
         "jobs.submit:submit": "Publish a job that runs MODEL on each of INPUTS.",
         "jobs.convert:convert": "Convert MODEL to ONNX, and check it against its own library.",
         "jobs.job:job": "Inspect and manage jobs.",
-        "tasks.kept:kept": (
-            "List or delete the results that --local and Client.local keep for reuse."
-        ),
+        "tasks.cache:cache": "List or delete the cached results of --local and Client.local.",
         "jobs.verify:verify": (
             "Check RESULTS against the evidence that their publisher signed, offline."
         ),
@@ -107,15 +107,28 @@ _GROUPS = {
     },
 }
 _COMMANDS = {place.split(":")[1]: place for group in _GROUPS.values() for place in group}
+_COMMON = {
+    "join", "status", "ui", "pause", "resume", "doctor",
+    "demo", "embed", "classify", "transcribe", "generate", "job", "project",
+}  # fmt: skip
+"""The commands that ``--help`` lists."""
+_RENAMED = {"kept": "cache"}
+"""Released names, which work but are not shown."""
+_SEE_ALL = "'p2pfleet --help-all' lists all commands"
 
 
 class Commands(click.Group):
     """Imports a command when it is asked for, and turns whatever it raises into an exit code."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return list(_COMMANDS)
+        return [*_COMMANDS, *_RENAMED]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        if cmd_name in _RENAMED:
+            alias = copy(self.get_command(ctx, _RENAMED[cmd_name]))
+            assert alias is not None
+            alias.hidden = True
+            return alias
         if cmd_name not in _COMMANDS:
             return super().get_command(ctx, cmd_name)
         module, name = _COMMANDS[cmd_name].split(":")
@@ -123,12 +136,34 @@ class Commands(click.Group):
         assert isinstance(command, click.Command)
         return command
 
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Suggest a name for a mistyped one. click knows only commands that were added to it."""
+        name = args[0]
+        if ctx.resilient_parsing or name.startswith("-") or self.get_command(ctx, name):
+            return super().resolve_command(ctx, args)
+        from difflib import get_close_matches
+
+        close = get_close_matches(name.lower(), _COMMANDS, n=1, cutoff=0.7)
+        guess = f"Did you mean '{close[0]}'? " if close else ""
+        raise usage_error(f"no such command {name[:80]!r}.", f"{guess}{_SEE_ALL}.")
+
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        width = max(map(len, _COMMANDS))
+        shown = _COMMANDS if HELP_ALL in ctx.meta else _COMMON
+        width = max(map(len, shown))
         for title, group in _GROUPS.items():
-            rows = [(place.split(":")[1].ljust(width), says) for place, says in group.items()]
-            with formatter.section(title):
-                formatter.write_dl(rows)
+            named = ((place.split(":")[1], says) for place, says in group.items())
+            if rows := [(name.ljust(width), says) for name, says in named if name in shown]:
+                with formatter.section(title):
+                    formatter.write_dl(rows)
+
+    def format_epilog(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        if HELP_ALL in ctx.meta:
+            super().format_epilog(ctx, formatter)
+        else:
+            formatter.write_paragraph()
+            formatter.write_text(f"{_SEE_ALL}, such as run, leave and uninstall.")
 
     def main(
         self,
@@ -250,6 +285,7 @@ def _show_version(context: click.Context, _: click.Parameter, asked: bool) -> No
     "--version", is_flag=True, is_eager=True, expose_value=False, callback=_show_version,
     help="Show the version and the build id, and exit.",
 )  # fmt: skip
+@help_all_option("Show all commands and the exit codes, and exit.")
 def cli() -> None:
     """Peer-to-peer volunteer computing for ONNX models.
 

@@ -34,6 +34,15 @@ def stacked(*options: Callable[[Any], Any]) -> Callable[[Command], Command]:
     return decorate
 
 
+def renamed_option(
+    flag: str, name: str, *, was: str, **settings: Any
+) -> Callable[[Command], Command]:
+    """Add an option and its released flag ``was``, which is hidden. Both set ``name``."""
+    return stacked(
+        click.option(flag, name, **settings), click.option(was, name, hidden=True, **settings)
+    )
+
+
 def _set_json(context: click.Context, _: click.Parameter, value: bool) -> None:
     if value:
         context.ensure_object(Output).as_json = True

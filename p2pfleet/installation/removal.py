@@ -103,7 +103,7 @@ def _remove_later(ours: Installation, commands: list[Path], own_prefix: bool) ->
 
 
 def kept_folders() -> list[Path]:
-    """Return what ``p2pfleet kept list`` shows, without needing a working installation."""
+    """Return what ``p2pfleet cache list`` shows, without needing a working installation."""
     usual = Path.home() / ("Library/Caches" if sys.platform == "darwin" else ".cache")
     caches = {Path(one, "p2pfleet") for one in (usual, os.environ.get("XDG_CACHE_HOME") or usual)}
     if WINDOWS:

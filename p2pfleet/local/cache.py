@@ -157,7 +157,7 @@ class KeptFolder:
 
     def whereabouts(self) -> str:
         """Say where it is, how large, and how to delete it."""
-        delete = f"p2pfleet kept remove {self.path.name}"
+        delete = f"p2pfleet cache remove {self.path.name}"
         return f"{self.path} ({size_text(self.size())}); to delete: {delete}"
 
     def keep(self, job: str, saved: bool = False) -> None:

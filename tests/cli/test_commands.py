@@ -12,6 +12,7 @@ from pathlib import Path
 
 import click
 import pytest
+from click.shell_completion import ShellComplete
 
 from p2pfleet.cli.main import cli
 from p2pfleet.cli.output import duration, table
@@ -57,6 +58,7 @@ def test_the_commands_are_those_that_scripts_rely_on() -> None:
         "agreement withdraw", "embed", "classify", "transcribe",
         "rerank", "convert", "submit", "job list", "job show", "job watch",
         "job results", "job report", "job retry", "job cancel", "job remove", "unit run", "verify",
+        "cache list", "cache remove",
         "kept list", "kept remove", "generate", "peers", "reputation", "credit",
         "energy", "policy preview", "privacy", "machines list", "machines add", "machines remove",
         "devices list", "devices pair", "devices remove",
@@ -69,27 +71,66 @@ def test_the_commands_are_those_that_scripts_rely_on() -> None:
 
 
 def test_the_overview_says_of_each_command_what_its_own_help_says(invoke: Invoke) -> None:
-    told = " ".join(invoke("--help").stdout.split())
+    told = " ".join(invoke("--help-all").stdout.split())
     context = click.Context(cli)
     for name in cli.list_commands(context):
         command = cli.get_command(context, name)
         assert command is not None
-        assert f" {name} {command.get_short_help_str(500)} " in told
+        assert command.hidden or f" {name} {command.get_short_help_str(500)} " in told
 
 
-def test_the_overview_lists_every_command_once_under_its_users(invoke: Invoke) -> None:
-    sections = re.findall(r"(?m)^(\w[\w ]*):\n((?: .*\n)+)", invoke("--help").stdout)
-    groups = {
+def listed_in(text: str) -> dict[str, list[str]]:
+    sections = re.findall(r"(?m)^(\w[\w ]*):\n((?: .*\n)+)", text)
+    return {
         title: re.findall(r"(?m)^  (\S+)", rows)
         for title, rows in sections
         if title not in ("Options", "Exit codes")
     }
+
+
+def test_the_full_overview_lists_every_command_once_under_its_users(invoke: Invoke) -> None:
+    groups = listed_in(invoke("--help-all").stdout)
     assert [(title, names[0]) for title, names in groups.items()] == [
         ("Volunteer", "join"), ("Publish", "demo"), ("Run a project", "project"),
         ("Develop", "unit"),
     ]  # fmt: skip
     listed = [name for names in groups.values() for name in names]
-    assert sorted(listed) == sorted({path[0] for path in COMMANDS} | set(cli.commands))
+    assert sorted(listed) == sorted({path[0] for path in COMMANDS} - {"kept"} | set(cli.commands))
+
+
+def test_the_help_lists_the_common_commands_and_says_where_the_others_are(invoke: Invoke) -> None:
+    told = invoke("--help").stdout
+    assert listed_in(told) == {
+        "Volunteer": ["join", "status", "ui", "pause", "resume", "doctor"],
+        "Publish": ["demo", "embed", "classify", "transcribe", "generate", "job"],
+        "Run a project": ["project"],
+    }
+    assert "'p2pfleet --help-all'" in told
+    assert "130  interrupted" in invoke("--help-all").stdout
+
+
+def test_the_shell_completes_every_name_but_the_replaced_ones() -> None:
+    def completed(*words: str) -> set[str]:
+        shell = ShellComplete(cli, {}, "p2pfleet", "_P2PFLEET_COMPLETE")
+        return {one.value for one in shell.get_completions(list(words[:-1]), words[-1])}
+
+    assert completed("") == {path[0] for path in COMMANDS} - {"kept"}
+    assert completed("kept", "") == {"list", "remove"}
+    assert "--help-all" in completed("frobnicate", "--")
+    for command, flag in [("new", "add"), ("update", "remove"), ("recover", "keep")]:
+        flags = completed("project", command, "--")
+        assert f"--{flag}-host" in flags
+        assert not [one for one in flags if "server" in one]
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [("stauts", ["status"]), ("unistall", ["uninstall"]), ("JOBS", ["job"]), ("keptt", [])],
+)
+def test_a_mistyped_command_gets_a_suggestion(invoke: Invoke, typed: str, meant: list[str]) -> None:
+    advice = document(invoke(typed, "--json"))["error"]["advice"]
+    assert re.findall(r"Did you mean '(\w+)'", advice) == meant
+    assert "--help-all" in advice
 
 
 @pytest.mark.parametrize("path", COMMANDS, ids=" ".join)
@@ -159,7 +200,7 @@ def test_an_unknown_command_is_a_usage_error(invoke: Invoke) -> None:
 def test_no_command_at_all_shows_what_there_is(invoke: Invoke) -> None:
     result = invoke()
     assert result.exit_code == ExitCode.USAGE
-    assert "submit" in result.stderr
+    assert "embed" in result.stderr
 
 
 def test_a_bug_is_one_line_that_asks_for_a_report(

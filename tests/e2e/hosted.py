@@ -63,7 +63,7 @@ def write_program(folder: Path, python: str, command: list[str], bits: int) -> N
 
 
 class Printed(NamedTuple):
-    """What ``--server`` prints for the server."""
+    """What ``--add-host`` prints for the server."""
 
     command: str
     key: str
@@ -239,7 +239,7 @@ class HostedInternet:
         (laptop.home / "about.md").write_text("We transcribe interviews.")
         made = laptop.fleet(
             "project", "new", "Oral histories", "--about", "about.md", "--contact",
-            "me@example.org", "--server", NAME, *options,
+            "me@example.org", "--add-host", NAME, *options,
         ).stdout  # fmt: skip
         return Printed.of(made), re.findall(r"(?m)^link +(\S+)", made)[0]
 

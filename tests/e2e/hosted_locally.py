@@ -58,6 +58,7 @@ class LocalProject(ExitStack):
 
     def _add_host(self, folder: Path, described) -> None:
         page, port, bulk = (str(free_port()) for _ in range(3))
+        # tests/compat also runs this with 0.5.0, which has no --add-host.
         where = ("--server", f"http://127.0.0.1:{page}", "--server-port", port)
         made = self.owner("project", "update", *described, *where)
         self.link, server = made["link"], made["server"]

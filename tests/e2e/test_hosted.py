@@ -56,7 +56,7 @@ def test_a_change_reaches_the_hosts_while_the_laptops_node_is_stopped(tmp_path):
 
         other = "b.example.org"
         second = net.server(other)
-        net.host(second, Printed.of(laptop.fleet("project", "update", "--server", other).stdout))
+        net.host(second, Printed.of(laptop.fleet("project", "update", "--add-host", other).stdout))
         assert shown(laptop)["addresses"] == shown(laptop, other)["addresses"]
         assert link.replace(NAME, other).encode() in laptop.get(other, 443, "/")[2]
         assert laptop.fleet("project", "replace-key").stderr.count("has the change") == 2
@@ -66,7 +66,7 @@ def test_a_change_reaches_the_hosts_while_the_laptops_node_is_stopped(tmp_path):
         files = affine_model(tmp_path / "m.onnx"), *inputs(tmp_path / "in", 1)
         assert "a host publishes no jobs" in first.fleet("submit", *files, check=False).stderr
 
-        told = laptop.fleet("project", "update", "--remove-server", NAME).stderr
+        told = laptop.fleet("project", "update", "--remove-host", NAME).stderr
         assert f"The link is now https://{other}#" in told
         assert told.count("has the change") == 2
         assert re.search("(?m)^host .* removed or replaced this host", first.fleet("status").stdout)
@@ -126,7 +126,7 @@ def test_a_closed_projects_host_admits_members_and_follows_a_new_key(tmp_path):
 def test_the_printed_proxy_configuration_passes_the_page_and_websockets(tmp_path):
     with hosted_internet(tmp_path) as net:
         laptop, server, page = net.machine("laptop"), net.server(), f"https://{NAME}/voices"
-        printed, link = net.new_project(laptop, "--server", page)
+        printed, link = net.new_project(laptop, "--add-host", page)
         text = net.set_up(server, printed, "").stdout
         location = text[text.index("location ") :]
         assert location in (Path(__file__).parents[2] / "docs" / "hosts.md").read_text()
@@ -179,7 +179,7 @@ def test_a_host_without_a_name_gets_a_certificate_for_its_address(tmp_path):
     with hosted_internet(tmp_path) as net:
         laptop, server, ana = net.machine("laptop"), net.server(named=False), net.machine("ana")
         address = net.names[server.host.ip] = server.host.ip
-        printed, link = net.new_project(laptop, "--server", address)
+        printed, link = net.new_project(laptop, "--add-host", address)
         net.set_up(server, printed)
         server.start("run")
         wait_until("a certificate", lambda: laptop.certificate(address))

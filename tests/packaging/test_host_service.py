@@ -40,13 +40,13 @@ echo About >about.md
 /opt/venv/bin/python -P -c 'from p2pfleet.node.project.owner import description as d
 d.DEFAULT_BITS = 8
 from p2pfleet.cli.main import main; main()' project new Voices --about about.md --contact a@b.org \\
-    --server {name} --data-dir /root/laptop >printed
+    --add-host {name} --data-dir /root/laptop >printed
 host() {{
     grep ^p2pfleet-secret printed | $fleet $(sed -n 's/^p2pfleet project/project/p' printed) "$@"
 }}
 host --acme-directory https://localhost:14000/dir --accept-terms >first
 $fleet project host --disk-mb 777 --json >repeated.json
-$fleet project update --server {name} --data-dir /root/laptop >printed
+$fleet project update --add-host {name} --data-dir /root/laptop >printed
 host --json >replaced.json
 $fleet status --json --data-dir /var/lib/p2pfleet >status.json
 curl -fsSk https://{name}/project.json >project.json

@@ -124,7 +124,7 @@ def test_a_run_says_why_it_reuses_little_of_its_output():
     options = "--local", "--prefix", "dog "
     done = embed(TEXTS[8:18], *options)
     assert (causes(done), "--prefix has changed" in done["said"]) == (["options"], True)
-    command("kept", "remove", "--all")
+    command("cache", "remove", "--all")
     assert causes(embed(TEXTS[8:18], *options)) == ["deleted"]
     with Path("model/model.onnx").open("ab") as model:
         model.write(b"\x28\x07")  # another model_version

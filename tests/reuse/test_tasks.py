@@ -226,7 +226,7 @@ def test_a_project_takes_only_its_rows_from_a_local_run_and_tells_no_peer(node, 
     assert sum(len(np.load(one)["embedding"]) for one in Path("folder/outputs").iterdir()) == 40
     assert b"secret" not in b"".join(one.read_bytes() for one in Path("data").glob("node.sqlite*"))
 
-    command("kept", "remove", "--all")
+    command("cache", "remove", "--all")
     node.kill()
     node.start()
     again = embed(texts + TEXTS[:1])

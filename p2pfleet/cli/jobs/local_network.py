@@ -1,7 +1,7 @@
 """``--local``: a network on this machine that runs as long as the command.
 
 Its only node is a publisher inside the command, which computes each row once. Volunteers are
-started only for options that concern them. Tasks with the same model share a kept folder, so that
+started only for options that concern them. Tasks with the same model share a cache folder, so that
 they reuse rows. The folder of ``submit`` is kept only until its results are saved.
 """
 
@@ -89,7 +89,7 @@ class LocalRun:
     ) -> JobView:
         """Run the job, or resume that of the interrupted command, and record what is kept."""
         if self.folder.displaced and self.is_task and resume and not self.alone:
-            output.note("another command is using this model's kept rows, so they are not reused")
+            output.note("another command is using this model's cached rows, so they are not reused")
         is_new = not any(one.saved for one in self.folder.record.jobs.values())
         try:
             found = publish(output, asked, made, partial(self._start, output, start, resume))
@@ -117,7 +117,7 @@ class LocalRun:
                 if self.folder.make_room() is not None:
                     with_job_node(output, self.place, partial(trim, self.folder))
             if is_new or asked.verbose:
-                output.note(f"rows kept for reuse in {self.folder.whereabouts()}")
+                output.note(f"rows cached for reuse in {self.folder.whereabouts()}")
         elif succeeded(found) or not found["settled"]:
             self.folder.release()
         return found
@@ -130,7 +130,7 @@ class LocalRun:
                     self.place, "job", "retry", made.job[:12], "--output", asked.to.path
                 )
                 output.note(f"to try the missing units again: {retry}")
-            output.note(f"the job is kept in {self.folder.whereabouts()}")
+            output.note(f"the job is cached in {self.folder.whereabouts()}")
 
     async def _start(self, output: Output, start: Start, resume: bool, link: Link) -> SubmitReply:
         answer = await start(link)
@@ -185,11 +185,11 @@ def local_run(
                 cause = "" if error.code == ExitCode.INTERRUPTED else error.advice
                 error.advice = (
                     f"{cause} To go on, run the same command again{where}"
-                    f"{'' if request.resume else ', without --anew'}. The finished work is kept "
-                    f"for up to {UNSAVED_DAYS} days in {folder.whereabouts()}"
+                    f"{'' if request.resume else ', without --anew'}. The finished work is "
+                    f"cached for up to {UNSAVED_DAYS} days in {folder.whereabouts()}"
                 ).lstrip()
             elif error.code == ExitCode.DAMAGED and folder.record.jobs:
-                error.advice += f" Earlier rows are kept in {folder.whereabouts()}"
+                error.advice += f" Earlier rows are cached in {folder.whereabouts()}"
             if error is stop:
                 raise stop from None
             raise

@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from p2pfleet.cli.help_all import HELP_ALL, help_all_option
 from p2pfleet.cli.options import Command, stacked
 from p2pfleet.cli.output import exit_codes
 from p2pfleet.core.errors import ExitCode, option, suggest, usage_error
@@ -158,15 +159,8 @@ def job_options(brief: bool = False, has_window: bool = False) -> Callable[[Comm
     ]
     if brief:
         text = "Also show the job's limits, audits, scheduling and other options, and exit."
-        options.append(click.help_option("--help-all", help=text, callback=_help_all))
+        options.append(help_all_option(text))
     return stacked(*options)
-
-
-def _help_all(context: click.Context, _: click.Parameter, asked: bool) -> None:
-    if asked and not context.resilient_parsing:
-        context.meta["help_all"] = True
-        click.echo(context.get_help())
-        context.exit()
 
 
 class PublishingCommand(click.Command):
@@ -181,7 +175,7 @@ class PublishingCommand(click.Command):
         sections: dict[str, list[tuple[str, str]]] = {title: [] for title in (*GROUPS, *_GROUPS)}
         for name in filter(options.get, titles | options):
             shown = copy(options[name])
-            shown.hidden = shown.hidden and "help_all" not in ctx.meta
+            shown.hidden = shown.hidden and HELP_ALL not in ctx.meta
             if record := shown.get_help_record(ctx):
                 row = record[0].ljust(_FLAG_WIDTH), record[1]
                 sections[titles.get(name, "Other options")].append(row)

@@ -18,6 +18,7 @@ from p2pfleet.cli.options import (
     FOLDER,
     in_folder,
     owners_folder,
+    renamed_option,
     stacked,
 )
 from p2pfleet.cli.output import Output, exit_codes
@@ -110,7 +111,7 @@ def described(first: bool) -> Callable[[Any], Any]:
         click.option("--contact", required=first, help="An e-mail or web address, shown to all."),
         click.option(
             "--host", metavar="NAME",
-            help="This machine's public host name or IP address (default: detect its addresses).",
+            help="This machine's own public name or IP address (default: detect its addresses).",
         ),
         click.option(
             "--page", metavar="URL",
@@ -167,8 +168,8 @@ def new(
     """Start a project called NAME, with this machine as its owner, and print its link.
 
     Volunteers give the link to 'p2pfleet join'. They must reach one machine of the project. With
-    --server that is a host, which you set up with the command that this one prints. Otherwise it is
-    this machine: start its node with 'p2pfleet run', which also serves the project's page.
+    --add-host that is a server, which you set up with the command that this one prints. Otherwise
+    it is this machine: start its node with 'p2pfleet run', which also serves the project's page.
 
     The command also makes a recovery key, which takes the project back if its key is stolen or
     lost. Move that file off this machine.
@@ -181,7 +182,7 @@ def new(
     source, wanted = given_source(source), servers.given_server(server, server_port)
     if wanted and (host or page_port or "page" in fields):
         raise usage_error(
-            "With --server, the server has the project's address and serves its page.",
+            "With --add-host, the server has the project's address and serves its page.",
             "Omit --host, --page and --page-port.",
         )
     if added and not closed:
@@ -257,8 +258,8 @@ def new(
 @click.option("--name", help="The project's name.")
 @described(first=False)
 @servers.server_options
-@click.option(
-    "--remove-server", "retired", multiple=True, metavar="NAME",
+@renamed_option(
+    "--remove-host", "retired", was="--remove-server", multiple=True, metavar="NAME",
     help="Remove the host with this name or URL; may be repeated.",
 )  # fmt: skip
 @source_option
@@ -295,7 +296,7 @@ def update(
     Whatever is not given stays as it is. A network that you own but that has no description yet
     becomes a project; that needs --about and --contact.
 
-    --server adds a host, or gives the host of that name a new key, for a lost or rebuilt server.
+    --add-host with the name of an existing host gives it a new key, for a lost or rebuilt server.
     The command passes a change to the hosts even if this machine's node is stopped.
     """
     from p2pfleet.config.editing import set_keys

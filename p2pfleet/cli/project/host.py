@@ -111,9 +111,9 @@ def host(
 ) -> None:
     """Make this server a project's host, and start it as a service.
 
-    'p2pfleet project new --server' and 'project update --server' print this command with its TOKEN,
-    which is public, and the host's secret key. The command asks for that key, or reads it from
-    standard input.
+    'p2pfleet project new --add-host' and 'project update --add-host' print this command with its
+    TOKEN, which is public, and the host's secret key. The command asks for that key, or reads it
+    from standard input.
 
     Repeat the command, with or without TOKEN, after a failure or to change an option.
     Whatever is not given stays as it is.
@@ -222,7 +222,7 @@ def _ports(settings: dict[str, Any]) -> dict[int, str]:
     node = int(settings["listen"][0].rpartition("/")[2])
     found = {
         node: "Stop the program that has it. Or, on the owner's machine, run 'p2pfleet project "
-        "update --server NAME --server-port PORT'.",
+        "update --add-host NAME --add-host-port PORT'.",
         settings["bulk_port"]: "Choose another one with --bulk-port.",
     }
     if settings["page_acme"]:

@@ -420,7 +420,7 @@ def _out_of_reach(project: Project, link: Link | None) -> str:
     return (
         f"Warning: the project lists {where}, so outside its owner's LAN this machine will "
         f"probably find no peers. Ask {project.description.contact or 'the owner'} to give it a "
-        "server: p2pfleet project update --server NAME"
+        "server: p2pfleet project update --add-host NAME"
     )
 
 

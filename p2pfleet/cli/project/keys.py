@@ -16,7 +16,7 @@ from p2pfleet.adapters.control.client import RESTART, ControlClient
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.node.init import agree_option, finish_setup, note_upnp
 from p2pfleet.cli.node.joining import restart_node
-from p2pfleet.cli.options import FILE, owners_folder
+from p2pfleet.cli.options import FILE, owners_folder, renamed_option
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.cli.project import describe
 from p2pfleet.cli.project.keep_before import note_kept, parse_date
@@ -152,8 +152,8 @@ def replace_key(output: Output, folder: Path, abandon_jobs: bool, key_dir: Path 
 @click.option("--name", help="The project's name (default: as in the recovery file).")
 @describe.described(first=False)
 @describe.other_addresses
-@click.option(
-    "--keep-server", "vouched", multiple=True, metavar="NAME",
+@renamed_option(
+    "--keep-host", "vouched", was="--keep-server", multiple=True, metavar="NAME",
     help="Keep this host too; may be repeated. The host at LINK and those that were added from "
     "this data folder are kept anyway.",
 )  # fmt: skip
@@ -268,12 +268,13 @@ def recover(
         if one.entry not in own:
             output.note(
                 f"The host at {one.page} is kept. If 'p2pfleet status' there names another node "
-                f"than {peer_text(one.peer)}, run 'p2pfleet project update --server' with its name."
+                f"than {peer_text(one.peer)}, run 'p2pfleet project update --add-host' with its "
+                "name."
             )
     for one in left:
         output.note(
             f"The host at {one.page} is left out, since a thief may have added it. If it is yours, "
-            f"add it again: p2pfleet project update{folder_option(folder)} --server {one.page}"
+            f"add it again: p2pfleet project update{folder_option(folder)} --add-host {one.page}"
         )
     page = f": make sure that {place.page} leads to this machine or to a new export"
     output.note(

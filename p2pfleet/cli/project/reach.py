@@ -24,7 +24,7 @@ def note_unreachable(output: Output, folder: Path, project: Project) -> None:
             "Warning: the project has no public IPv4 address or name, so volunteers outside its "
             "LAN cannot reach it, wherever its page is."
         )
-        output.note(f"  Give it a small server with a name: {again} --server NAME")
+        output.note(f"  Give it a small server with a name: {again} --add-host NAME")
         output.note(f"  Or forward the node's port on the router, and run: {again} --host NAME")
 
 
@@ -46,9 +46,9 @@ def note_reach(output: Output, folder: Path, project: Project) -> None:
         host = ipaddress.ip_address(urlsplit(project.description.page).hostname or "")
         if at_home(f"/ip{host.version}/{host}"):
             output.note(
-                "The link works only on this LAN. For others, give --server, or forward the page's "
-                f"port and give --host, or put 'p2pfleet project export DIR{folder_option(folder)}'"
-                f" on a web host and run: {again} --page URL"
+                "The link works only on this LAN. For others, give --add-host, or forward the "
+                "page's port and give --host, or put 'p2pfleet project export DIR"
+                f"{folder_option(folder)}' on a web host and run: {again} --page URL"
             )
         else:
             output.note(

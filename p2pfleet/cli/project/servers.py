@@ -1,4 +1,4 @@
-"""The owner's side of hosts: ``--server``, what to run there, and delivering a change."""
+"""The owner's side of hosts: ``--add-host``, what to run there, and delivering a change."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from p2pfleet.cli.options import stacked
+from p2pfleet.cli.options import renamed_option, stacked
 from p2pfleet.cli.output import Output, duration
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.config.node_file import load_config
@@ -33,14 +33,14 @@ from p2pfleet.system.console import quote
 DELIVER_S = 30.0
 
 server_options = stacked(
-    click.option(
-        "--server", metavar="NAME",
+    renamed_option(
+        "--add-host", "server", was="--server", metavar="NAME",
         help="Make the server with this DNS name or public IP address a host of the project, and "
         "print the command to run there. Behind a proxy, it may be a URL with a port or a path.",
     ),
-    click.option(
-        "--server-port", type=click.IntRange(1024, 65534),
-        help=f"The TCP port at which nodes dial that server (default: {FIRST_PORT}).",
+    renamed_option(
+        "--add-host-port", "server_port", was="--server-port", type=click.IntRange(1024, 65534),
+        help=f"The TCP port at which nodes dial that host (default: {FIRST_PORT}).",
     ),
 )  # fmt: skip
 
@@ -59,9 +59,9 @@ class NewHost:
 
 
 def given_server(text: str | None, port: int | None) -> hosts.Server | None:
-    """Read ``--server`` and ``--server-port``. Raises :class:`P2pfleetError`."""
+    """Read ``--add-host`` and ``--add-host-port``. Raises :class:`P2pfleetError`."""
     if text is None and port is not None:
-        raise usage_error("--server-port needs --server.", "Give both.")
+        raise usage_error("--add-host-port needs --add-host.", "Give both.")
     return None if text is None else hosts.parse_server(text, port or FIRST_PORT)
 
 

@@ -14,7 +14,7 @@ from p2pfleet.node.project.description import Project
 
 visitors_option = click.option(
     "--visitors/--no-visitors", default=None,
-    help="Let anybody compute in a browser, from the page that this node or the new --server "
+    help="Let anybody compute in a browser, from the page that this node or the new host "
     "serves (default: as before; on for a new project, unless it is closed).",
 )  # fmt: skip
 

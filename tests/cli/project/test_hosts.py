@@ -1,4 +1,4 @@
-"""``--server`` and ``project host``. No node runs, no name is looked up and no authority asked."""
+"""``--add-host`` and ``project host``. No node runs, and no DNS server or authority is asked."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def delivered(monkeypatch, request):
 
 @pytest.fixture
 def made(invoke):
-    return document(invoke(*NEW, "--server", NAME))
+    return document(invoke(*NEW, "--add-host", NAME))
 
 
 def host(server, *options, key=None, folder="server"):
@@ -80,7 +80,7 @@ def pages(folder):
 
 
 def test_the_laptop_names_the_host_serves_nothing_and_keeps_no_key(invoke, home):
-    result = invoke(*NEW, "--server", "Voices.Example.org.")
+    result = invoke(*NEW, "--add-host", "Voices.Example.org.")
     made = document(result)
     peer = made["server"]["peer"]
     assert (made["page"], made["hosts"]) == (PAGE, [{"peer": peer, "page": PAGE}])
@@ -146,7 +146,7 @@ def test_a_repetition_needs_no_key_and_changes_only_what_is_given(made):
 
 def test_a_wrong_paste_is_named_and_changes_nothing(invoke, made):
     server = made["server"]
-    other = document(invoke(*UPDATE, "--server", OTHER))["server"]
+    other = document(invoke(*UPDATE, "--add-host", OTHER))["server"]
     command, key = server["command"], server["key"]
     for line, typed, words in (
         (command[:-1], key, "cut off"),
@@ -177,7 +177,7 @@ def test_the_command_leaves_the_laptops_folder_alone(made, home):
 
 @pytest.mark.parametrize(
     ("taken", "remedy"),
-    [(80, "--behind-proxy"), (443, "ip_unprivileged_port_start"), (4741, "--server-port"),
+    [(80, "--behind-proxy"), (443, "ip_unprivileged_port_start"), (4741, "--add-host-port"),
      (4742, "--bulk-port")],
 )  # fmt: skip
 def test_a_port_that_cannot_be_opened_is_named_first(made, monkeypatch, taken, remedy):
@@ -199,48 +199,61 @@ def test_a_port_that_cannot_be_opened_is_named_first(made, monkeypatch, taken, r
      ("", "not a server's name"), ("a.org:4741", "both"), (f"a.org/{'b' * 150}", "limit")],
 )  # fmt: skip
 def test_a_server_that_cannot_work_is_refused_with_the_remedy(invoke, home, server, words):
-    refused = invoke(*NEW, "--server", server)
+    refused = invoke(*NEW, "--add-host", server)
     assert (refused.exit_code, words in refused.stderr, home.exists()) == (2, True, False)
 
 
 @pytest.mark.parametrize("url", ["https://a.org/voices", "https://a.org:8443", "https://10.0.0.1"])
 def test_a_url_with_a_port_or_path_is_for_a_proxy(invoke, url):
-    server = document(invoke(*NEW, "--server", url, "--no-visitors"))["server"]
+    server = document(invoke(*NEW, "--add-host", url, "--no-visitors"))["server"]
     assert server["command"].endswith(" --behind-proxy --no-visitors")
     assert "Give --behind-proxy" in host(server, "--no-proxy", "--accept-terms").stderr
     assert (document(host(server))["page"], config().visitors) == (url, False)
 
 
 def test_a_closed_projects_host_is_a_member_and_its_swarm_key_is_not_in_the_command(invoke, home):
-    server = document(invoke(*NEW, "--server", NAME, "--closed"))["server"]
+    server = document(invoke(*NEW, "--add-host", NAME, "--closed"))["server"]
     document(host(server, "--behind-proxy"))
     peer = parse_peer(server["peer"])
     assert config().network.swarm_key == config(home).network.swarm_key
     assert read_token(server["command"].split()[3]).project.network.swarm_key is None
     assert (listed(config().network)[peer].admitted, config().visitors) == (True, False)
-    again = document(invoke(*UPDATE, "--server", NAME))["server"]
+    again = document(invoke(*UPDATE, "--add-host", NAME))["server"]
     assert not listed(config(home).network)[peer].admitted
     assert host(again).exit_code == 0
 
 
+def test_the_released_flags_work_alone_and_beside_the_new_ones(invoke, home, delivered):
+    first = document(invoke(*NEW, "--server", NAME, "--server-port", 5001))
+    assert "/tcp/5001/" in first["addresses"][0]
+    old = document(invoke(*UPDATE, "--server", OTHER, "--add-host-port", 5002))
+    new = document(invoke(*UPDATE, "--add-host", "c.example.org", "--server-port", 5003))
+    assert (old.keys(), old["server"].keys()) == (new.keys(), new["server"].keys())
+    assert sorted(one.split("/")[4] for one in new["addresses"]) == ["5001", "5002", "5003"]
+    assert (
+        invoke(*UPDATE, "--remove-server", OTHER, "--remove-host", "c.example.org").exit_code == 0
+    )
+    assert pages(home) == [PAGE]
+
+
 def test_hosts_are_added_replaced_and_removed(invoke, home, made, delivered):
-    added = invoke(*UPDATE, "--server", OTHER)
+    added = invoke(*UPDATE, "--add-host", OTHER)
     assert (document(added)["link"], "The link stays" in added.stderr) == (made["link"], True)
-    again = document(invoke(*UPDATE, "--server", NAME))
+    again = document(invoke(*UPDATE, "--add-host", NAME))
     assert (again["link"], len(again["hosts"]), len(again["addresses"])) == (made["link"], 2, 2)
     assert made["server"]["peer"] not in str(again)
-    removed = invoke(*UPDATE, "--remove-server", NAME)
+    removed = invoke(*UPDATE, "--remove-host", NAME)
     assert document(removed)["page"] == f"https://{OTHER}"
     assert "The link is now" in removed.stderr
     assert delivered == [[PAGE], [f"https://{OTHER}"], [f"https://{OTHER}", PAGE]]
-    last = document(invoke(*UPDATE, "--remove-server", OTHER, "--host", "me.example.org"))
+    last = document(invoke(*UPDATE, "--remove-host", OTHER, "--host", "me.example.org"))
     assert (last["hosts"], last["page"]) == ([], f"http://me.example.org:{config(home).page.port}")
     assert [one.split("/")[2] for one in last["addresses"]] == ["me.example.org"]
 
 
 def test_a_server_takes_its_new_key_and_then_refuses_the_old_command(invoke, made):
     document(host(made["server"], "--behind-proxy"))
-    again = document(invoke(*UPDATE, "--server", NAME))["server"]
+    again = document(invoke(*UPDATE, "--add-host", NAME))["server"]
     assert document(host(again))["peer"] == document(host(None))["peer"] == again["peer"]
     assert "removed or replaced" in host(made["server"]).stderr
 
@@ -250,19 +263,19 @@ def test_a_server_takes_its_new_key_and_then_refuses_the_old_command(invoke, mad
 )
 def test_the_first_host_takes_over_the_owners_page_but_not_another(invoke, first, moves):
     before = document(invoke(*NEW, "--host", "192.168.1.5", *first))
-    after = document(invoke(*UPDATE, "--server", NAME))
+    after = document(invoke(*UPDATE, "--add-host", NAME))
     assert after["page"] == (PAGE if moves else before["page"])
     assert after["addresses"] == [f"/dns/{NAME}/tcp/4741/p2p/{after['server']['peer']}"]
 
 
 def test_a_change_that_would_break_a_host_or_have_no_effect_is_refused(invoke, home, made):
     for number in range(3):
-        document(invoke(*UPDATE, "--server", f"h{number}.example.org"))
+        document(invoke(*UPDATE, "--add-host", f"h{number}.example.org"))
     before = read_project(home)
     for options, words in (
-        (("--server", OTHER), "limit"),
-        (("--remove-server", OTHER), "names no host"),
-        (("--remove-address", made["addresses"][0]), "--remove-server"),
+        (("--add-host", OTHER), "limit"),
+        (("--remove-host", OTHER), "names no host"),
+        (("--remove-address", made["addresses"][0]), "--remove-host"),
         (("--publisher", made["server"]["peer"]), "cannot publish"),
         (("--no-visitors",), "p2pfleet project host --no-visitors"),
         (("--visitors",), "p2pfleet project host --visitors"),
@@ -274,7 +287,7 @@ def test_a_change_that_would_break_a_host_or_have_no_effect_is_refused(invoke, h
 
 
 def test_every_other_change_keeps_the_hosts_and_reaches_them(invoke, home, made, delivered):
-    document(invoke(*UPDATE, "--server", OTHER))
+    document(invoke(*UPDATE, "--add-host", OTHER))
     before = read_project(home)
     many = [f"--address=/dnsaddr/n{number}.org" for number in range(12)]
     for words in (
@@ -308,16 +321,18 @@ def test_a_new_key_drops_a_thiefs_host(invoke, home, made):
     assert pages(home) == [PAGE]
 
 
-@pytest.mark.parametrize("vouched", [(), (OTHER,)])
+@pytest.mark.parametrize(
+    ("flag", "vouched"), [("", ()), ("--keep-host", (OTHER,)), ("--keep-server", (OTHER,))]
+)
 def test_recovery_elsewhere_keeps_the_links_host_and_the_named_ones(
-    invoke, home, made, monkeypatch, vouched
+    invoke, home, made, monkeypatch, flag, vouched
 ):
-    document(invoke(*UPDATE, "--server", OTHER))
+    document(invoke(*UPDATE, "--add-host", OTHER))
     stolen = steal(home)
     monkeypatch.setattr(keys, "fetch_project", lambda _: (stolen, True))
     done = invoke(
         "project", "recover", made["link"], "--recovery-file", made["recovery_file"],
-        "--data-dir", "new", *(f"--keep-server={one}" for one in vouched),
+        "--data-dir", "new", *(f"{flag}={one}" for one in vouched),
     )  # fmt: skip
     assert pages(Path("new")) == [f"https://{one}" for one in (*vouched, NAME)]
     assert "https://thief.org is left out" in done.stderr
@@ -334,9 +349,9 @@ def test_a_project_that_nobody_can_reach_says_so(invoke):
     told.append(invoke("project", "export", "site"))
     join = ("join", "site/project.json", "--profile", "publisher", "--data-dir", "ana")
     told.append(invoke(*join))
-    assert ["--server NAME" in one.stderr and not one.exit_code for one in told] == [True] * 3
-    assert "--server NAME\n" in told[0].stderr, "a command to copy ends its line"
-    document(invoke(*UPDATE, "--server", NAME))
+    assert ["--add-host NAME" in one.stderr and not one.exit_code for one in told] == [True] * 3
+    assert "--add-host NAME\n" in told[0].stderr, "a command to copy ends its line"
+    document(invoke(*UPDATE, "--add-host", NAME))
     assert "Warning" not in invoke("project", "export", "site").stderr + invoke(*join).stderr
 
 
@@ -368,7 +383,7 @@ def test_root_follows_no_link_out_of_the_services_folder(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(("given", "netloc"), [("11.0.0.1",) * 2, ("2a01:4f8::1", "[2a01:4f8::1]")])
 def test_a_public_address_needs_no_proxy(invoke, given, netloc):
-    done = invoke(*NEW, "--server", given)
+    done = invoke(*NEW, "--add-host", given)
     assert "six days" in done.stderr
     assert document(host(document(done)["server"], "--accept-terms"))["proxy"] is None
     assert (config().page.url, config().page.acme) == (f"https://{netloc}", LETS_ENCRYPT)

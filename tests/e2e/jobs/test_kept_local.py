@@ -106,13 +106,13 @@ def test_a_local_client_keeps_its_tasks_and_no_other_data(capsys) -> None:
         client.publish(Job(affine_model(Path("affine.onnx")), {"x": secret}))
         assert has_secret()
     assert not has_secret()
-    assert [one["saved"] for one in command("kept", "list")] == [True]
+    assert [one["saved"] for one in command("cache", "list")] == [True]
     with Client.local(1, quorum=1) as client:
         assert client.status()["data_dir"] == home
         assert [job["rows"]["settled"] for job in ControlClient(Path(home)).call("jobs")] == [2]
         np.testing.assert_array_equal(client.embed(model, WORDS[5:8], progress=True)[:2], first)
     told = capsys.readouterr().err
     assert "results of 2 of 3 rows" in told
-    assert told.count("p2pfleet kept remove") == 1
+    assert told.count("p2pfleet cache remove") == 1
     with closing(SqliteStore.open(Path(home, "node.sqlite"))) as store:
         assert len(dict(store.load_addresses())) == 1

@@ -171,7 +171,7 @@ def test_local_with_a_quorum_is_computed_by_volunteers() -> None:
     check_table("v.parquet")
     assert (job["volunteers"], job["basis"]["own"]) == (2, 0)
     assert job["votes"] >= 2
-    (kept,) = json.loads(succeed("kept", "list", "--json").stdout)
+    (kept,) = json.loads(succeed("cache", "list", "--json").stdout)
     assert [path.name for path in Path(kept["path"]).glob("node-*")] == ["node-0"]
     again = json.loads(succeed(*EMBED, *options, "--anew").stdout)["job"]
     assert (again["publisher"], again["volunteers"]) == (job["publisher"], 2)

@@ -21,8 +21,8 @@ from p2pfleet.node.project.description import MAX_DOCUMENT_BYTES, Project, parse
 TOKEN_PREFIX, KEY_PREFIX = "p2pfleet-host-1:", "p2pfleet-secret-1:"
 KEY_MAX = 1000
 """A terminal takes no line of more than 1,024 bytes on macOS, or 4,096 on Linux."""
-NEW_KEY = "on the owner's machine, run 'p2pfleet project update --server NAME' for a new one"
-COPY = "Copy the whole command that --server printed on the owner's machine."
+NEW_KEY = "on the owner's machine, run 'p2pfleet project update --add-host NAME' for a new one"
+COPY = "Copy the whole command that --add-host printed on the owner's machine."
 _Key = Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
 
 
@@ -106,7 +106,7 @@ def read_key(text: str, peer: PeerId) -> HostKey:
     except (ValueError, msgspec.MsgspecError):
         raise refused("The key is cut off or was changed.") from None
     if peer_of(key.seed) != peer:
-        raise refused("That key belongs to another host, or to another run of --server.")
+        raise refused("That key belongs to another host, or to another run of --add-host.")
     return key
 
 

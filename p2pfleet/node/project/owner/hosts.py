@@ -45,7 +45,7 @@ def name_of(page: str) -> str:
 
 
 def parse_server(text: str, port: int) -> Server:
-    """Read the value of ``--server``. Only a whole URL may be one that needs a proxy.
+    """Read the value of ``--add-host``. Only a whole URL may be one that needs a proxy.
 
     Raises:
         P2pfleetError: It is no name or URL, or a bare name that no authority can certify.
@@ -58,26 +58,26 @@ def parse_server(text: str, port: int) -> Server:
         announced(name_of(page), port)
     except P2pfleetError as error:
         raise usage_error(
-            f"--server {text[:120]!r} is not a server's name or URL.",
+            f"--add-host {text[:120]!r} is not a server's name or URL.",
             "Give a name such as voices.example.org, or for use behind a proxy a URL such as "
             "https://example.org/voices",
         ) from error
     page = page.replace(f"://{name_of(page)}.", f"://{name_of(page)}", 1)
     if len(page) > HOST_PAGE_MAX:
         raise usage_error(
-            f"--server has {len(page)} characters; the limit is {HOST_PAGE_MAX}.", "Shorten it."
+            f"--add-host has {len(page)} characters; the limit is {HOST_PAGE_MAX}.", "Shorten it."
         )
     if "://" not in text and not is_certifiable(name_of(page)):
         raise usage_error(
             f"p2pfleet cannot get a certificate for {name_of(page)}: it is not a public name or "
             "address.",
             "Point a name at the server (a free dynamic DNS name will do), and give that. If you "
-            f"have a proxy with a certificate of your own, give the whole URL: --server {page}",
+            f"have a proxy with a certificate of your own, give the whole URL: --add-host {page}",
         )
     if urlsplit(page).port == port:
         raise usage_error(
             f"Port {port} cannot serve both the page and the nodes.",
-            "Leave the port out of --server, or choose another --server-port.",
+            "Leave the port out of --add-host, or choose another --add-host-port.",
         )
     return Server(page, port)
 
@@ -173,7 +173,7 @@ def planned(
     if wanted is not None and len(kept) >= HOSTS_MAX:
         raise usage_error(
             f"The project has {len(kept)} hosts, which is the limit.",
-            "Nothing was changed. Remove one with --remove-server NAME.",
+            "Nothing was changed. Remove one with --remove-host NAME.",
         )
     for one in kept:
         if one.peer in publishers:
@@ -185,7 +185,7 @@ def planned(
         if entries_of(dropped, [one]):
             raise usage_error(
                 "That is the address of a host.",
-                f"Nothing was changed. To remove the host: --remove-server {one.page}",
+                f"Nothing was changed. To remove the host: --remove-host {one.page}",
             )
     leaving = entries_of(entries, gone)
     pages = [one.page for one in kept] + ([wanted.page] if wanted else [])
@@ -208,7 +208,7 @@ def own_hosts(folder: Path) -> JsonFile[tuple[str, ...]]:
     """
     from p2pfleet.adapters.store import JsonFile
 
-    advice = "Delete it. 'project recover' then needs --keep-server for all hosts but the link's."
+    advice = "Delete it. 'project recover' then needs --keep-host for all hosts but the link's."
     return JsonFile(folder / "hosts.json", (), advice, tuple[str, ...])
 
 

@@ -21,7 +21,7 @@ LAST_SILENT_RELEASE: Final = "0.5.0"
 _START: Final = (
     "On that server, run 'sudo p2pfleet project host', which starts it and names the ports to open."
 )
-_LOST: Final = "If the server is lost, the owner runs 'p2pfleet project update --server NAME'."
+_LOST: Final = "If the server is lost, the owner runs 'p2pfleet project update --add-host NAME'."
 _FREE: Final = "Free some space on that server, or collect the results of finished jobs."
 _UPGRADE: Final = (
     "On that server, run 'sudo p2pfleet upgrade'; if that finds nothing newer, add --source with "
@@ -95,7 +95,7 @@ def _reported(names: tuple[str, ...], health: HostHealth | None) -> Iterator[_Pr
         yield "certificate", text, f"Without one, its link does not work. {again}"
     if "removed" in names:
         yield "removed", "runs with a key that the project no longer lists", (
-            "On that server, run the command that 'p2pfleet project update --server NAME' prints."
+            "On that server, run the command that 'p2pfleet project update --add-host NAME' prints."
         )  # fmt: skip
 
 

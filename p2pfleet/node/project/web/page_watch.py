@@ -189,7 +189,7 @@ class PageWatch:
                     ),
                     "Run 'p2pfleet project host' on that server, which starts it and names the "
                     "ports to open. If the server is lost, run 'p2pfleet project update"
-                    f"{folder_option(self._folder)} --server NAME'.",
+                    f"{folder_option(self._folder)} --add-host NAME'.",
                 )
             elif lasts and self._served:
                 say(
@@ -213,7 +213,7 @@ class PageWatch:
             say(
                 "host",
                 f"The owner of {name!r} has removed or replaced this host.",
-                "To make it one again, the owner runs 'p2pfleet project update --server NAME'. "
+                "To make it one again, the owner runs 'p2pfleet project update --add-host NAME'. "
                 f"Otherwise run 'p2pfleet service uninstall', and delete {self._folder}.",
             )
         if self._certificate_trouble is not None:

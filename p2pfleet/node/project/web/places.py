@@ -43,7 +43,7 @@ log = logging.getLogger(__name__)
 LOOK_S: Final = 2.0
 LOG_EVERY_S: Final = 600.0
 _MORE_PLACES: Final = (
-    "Add a host with 'p2pfleet project update --server NAME' on the owner's machine, move to a "
+    "Add a host with 'p2pfleet project update --add-host NAME' on the owner's machine, move to a "
     "larger server, or raise 'places' in the host's node.toml."
 )
 _OTHER_ADDRESS: Final = (

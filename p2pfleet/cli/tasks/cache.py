@@ -1,4 +1,4 @@
-"""``kept``: list and delete the folders of ``--local`` and ``Client.local``."""
+"""``cache``: list and delete the folders of ``--local`` and ``Client.local``."""
 
 from __future__ import annotations
 
@@ -26,14 +26,15 @@ from p2pfleet.local.cache import (
 
 
 @click.group(
-    help=f"""List or delete the results that --local and Client.local keep for reuse.
+    help=f"""List or delete the cached results of --local and Client.local.
 
-    They include copies of the model and of your input, with all its columns. Saved results are kept
+    They include copies of the model and of your input, with all its columns. Saved results stay
     for {SAVED_DAYS} days after their last use and up to {SAVED_BYTES >> 30} GiB, and unsaved work
-    for {UNSAVED_DAYS} days. They are in the cache folder, or in {HOME_VARIABLE}.
+    for {UNSAVED_DAYS} days. They are in the cache folder, or in {HOME_VARIABLE}. Downloaded and
+    converted models are stored separately, and this command leaves them alone.
     """
 )
-def kept() -> None:
+def cache() -> None:
     pass
 
 
@@ -58,10 +59,10 @@ def _described(folder: KeptFolder, in_use: bool) -> dict[str, Any]:
     }  # fmt: skip
 
 
-@kept.command("list", epilog=exit_codes())
+@cache.command("list", epilog=exit_codes())
 @with_output
-def list_kept(output: Output) -> None:
-    """List the kept folders, with their size and the date after which they are deleted."""
+def list_folders(output: Output) -> None:
+    """List the cache's folders, with their size and the date after which they are deleted."""
     with _folders() as folders:
         found = [_described(*one) for one in folders.items()]
     rows = [
@@ -71,25 +72,25 @@ def list_kept(output: Output) -> None:
     lines = table(("name", "size", "saved", "in use", "until", "for"), rows)
     places = " and ".join(sorted({str(one.path.parent) for one in folders}))
     lines.append(f"{size_text(sum(one['bytes'] for one in found))} in {places}")
-    output.result(found, lines if found else ["nothing is kept"])
+    output.result(found, lines if found else ["no results are cached"])
 
 
-@kept.command(epilog=exit_codes())
+@cache.command(epilog=exit_codes())
 @click.argument("names", metavar="[NAME]...", nargs=-1)
-@click.option("--all", "everything", is_flag=True, help="Delete all kept folders.")
+@click.option("--all", "everything", is_flag=True, help="Delete all cached results.")
 @click.option("--yes", is_flag=True, help="Delete unsaved work without asking.")
 @with_output
 def remove(output: Output, names: tuple[str, ...], everything: bool, yes: bool) -> int:
-    """Delete kept folders. Your output files stay.
+    """Delete folders of cached results. Your output files stay.
 
     A folder that is in use is not deleted, and the exit code is then 1.
     """
-    see = "'p2pfleet kept list' shows the names."
+    see = "'p2pfleet cache list' shows the names."
     if bool(names) == everything:
         raise usage_error("give either the names of folders or --all.", see)
     with _folders() as folders:
         if unknown := set(names) - {one.path.name for one in folders}:
-            raise usage_error(f"no kept folder is named {min(unknown)[:80]!r}.", see)
+            raise usage_error(f"the cache has no folder named {min(unknown)[:80]!r}.", see)
     chosen = [one for one in folders if everything or one.path.name in names]
     idle = {one.path: one.record for one in chosen if not folders[one]}
     unsaved = ", ".join(one.path.name for one in chosen if one.path in idle and not one.is_saved)
