@@ -1,4 +1,4 @@
-"""Give and end the owner's trust in a project's publishers (``docs/volunteering/trust.md``).
+"""Give and end the owner's trust in a project's publishers (``docs/volunteering/systems.md``).
 
 Trust is stored with the project in which it was given, and holds for that key on the whole machine.
 """

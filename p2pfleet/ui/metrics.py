@@ -1,4 +1,4 @@
-"""The nodes' views as Prometheus metrics (``docs/dashboard.md``)."""
+"""The nodes' views as Prometheus metrics (``docs/reference/dashboard.md``)."""
 
 from __future__ import annotations
 

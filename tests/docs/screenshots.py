@@ -186,13 +186,18 @@ def project(folder: Path | None) -> None:
                 chromium() as browser,
                 meanwhile(embedding(owner, "North Atlantic, 1860 to 1869", 60_000)),
             ):
-                wait_until("some is final", lambda: view()["work"]["amounts"].get("texts"), 600)
+                wait_until(
+                    "some is final", lambda: view()["work"]["amounts"].get("texts", 0) > 9000, 600
+                )
                 for size, scheme in itertools.product(SIZES, ("light", "dark")):
                     viewport = dict(zip(("width", "height"), SIZES[size], strict=True))
                     page = browser.new_page(viewport=viewport, color_scheme=scheme)
                     page.goto(public.address_of(listener, settings))
                     if (size, scheme) == ("desktop", "light"):
-                        page.screenshot(path=PICTURE.with_stem("project-page"), full_page=True)
+                        # Only the top, so that the README's first command stays near.
+                        top = {"x": 0, "y": 0, "width": viewport["width"], "height": 939}
+                        path = PICTURE.with_stem("project-page")
+                        page.screenshot(path=path, clip=top, full_page=True)
                     if folder is not None:
                         page.screenshot(
                             path=folder / f"project-{size}-{scheme}.png", full_page=True

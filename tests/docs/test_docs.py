@@ -29,6 +29,7 @@ def prose(page: Path) -> str:
     return re.sub(r"(?ms)^```.*?^```$", "", page.read_text("utf-8"))
 
 
+@functools.cache
 def anchors(page: Path) -> set[str]:
     titles = re.findall(r"(?m)^#+ (.+)$", prose(page))
     return {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles}
@@ -42,6 +43,16 @@ def broken_links(page: Path) -> list[str]:
         if not target.exists() or (anchor and anchor not in anchors(target)):
             broken.append(link)
     return broken
+
+
+def missing_pages(text: str) -> list[str]:
+    """Pages and anchors that a message, docstring or comment names, and that do not exist."""
+    named = re.findall(r"\b((?:docs|nodes|protocol|testnet)/[\w/-]+\.md)(#[\w-]+)?", text)
+    return [
+        file + anchor
+        for file, anchor in named
+        if not (ROOT / file).exists() or (anchor and anchor[1:] not in anchors(ROOT / file))
+    ]
 
 
 @functools.cache
@@ -132,16 +143,34 @@ def test_the_scikit_learn_example_is_the_script_that_the_release_test_runs() -> 
     assert f"```python\n{script}```" in (DOCS / "python.md").read_text("utf-8")
 
 
-@pytest.mark.parametrize(("page", "path"), [("hosts.md", "voices"), ("project-page.md", "papers")])
-def test_the_nginx_recipe_is_the_one_that_a_host_prints(page: str, path: str) -> None:
+def test_the_only_nginx_recipe_for_the_page_is_the_one_that_a_host_prints() -> None:
     from p2pfleet.cli.project.host import proxy_text
 
-    printed = proxy_text(f"https://example.org/{path}", 8742)
-    assert " ".join(printed.split()) in " ".join((ROOT / "docs" / page).read_text().split())
+    texts = (" ".join(page.read_text("utf-8").split()) for page in DOCS.rglob("*.md"))
+    (recipe,) = (text for text in texts if "proxy_pass http://127.0.0.1:8742" in text)
+    assert " ".join(proxy_text("https://example.org/papers", 8742).split()) in recipe
 
 
 def test_every_relative_link_has_a_target() -> None:
     assert [f"{page.relative_to(ROOT)}: {x}" for page in FILES for x in broken_links(page)] == []
+
+
+def test_every_page_that_code_or_configuration_names_exists() -> None:
+    """That includes the node.toml of each release from 0.2.0 on, since users keep theirs."""
+    kinds = {".py", ".js", ".html", ".toml", ".yaml", ".yml", ".sh", ".sbatch", ".ipynb"}
+    files = [
+        path
+        for name in (*FOLDERS, ".github")
+        for path in (ROOT / name).rglob("*")
+        if (path.suffix in kinds or (name == "nodes" and path.suffix in {"", ".service"}))
+        and path.is_file()
+        and {"node_modules", "0.1.0"}.isdisjoint(path.parts)
+        and path != Path(__file__)
+    ]
+    texts = {path: path.read_text("utf-8", "replace") for path in files}
+    found = {path: missing_pages(text) for path, text in texts.items() if ".md" in text}
+    assert len(found) > 100
+    assert {path: missing for path, missing in found.items() if missing} == {}
 
 
 def test_every_repository_path_exists() -> None:
@@ -164,6 +193,8 @@ def test_the_checks_find_mistakes(tmp_path: Path) -> None:
     )
     assert broken_links(page) == ["#other", "gone.md"]
     assert missing_paths(page) == ["core/gone.py", "tests/gone", "gone/errors.py"]
+    text = "See docs/hosts.md#ports, ``docs/gone.md`` or (docs/hosts.md#gone)."
+    assert missing_pages(text) == ["docs/gone.md", "docs/hosts.md#gone"]
     assert installs_by_name(page) == ["tool install -q p2pfleet"]
 
 

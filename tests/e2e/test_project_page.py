@@ -32,7 +32,7 @@ pytestmark = pytest.mark.e2e
 expect.set_options(timeout=PATIENCE_S * 1000)
 
 MARKUP = "<img src=x onerror=alert(1)>"
-GUIDE = Path(__file__).parents[2] / "docs" / "project-page.md"
+GUIDE = Path(__file__).parents[2] / "docs" / "reference" / "hosts.md"
 PUBLISHER = 'roles = ["publisher"]\nlisten = ["/ip4/127.0.0.1/tcp/0"]\npage_listen = "127.0.0.1"\n'
 
 

@@ -70,7 +70,7 @@ def test_heavy_operators_count_two_operations_per_multiply_add(op: str, expected
 
 
 def test_the_documentation_lists_exactly_the_reviewed_operators() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "model-reference.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs/reference/models.md").read_text(encoding="utf-8")
     table = page.partition("| kind | operators |")[2].partition("\n\n")[0]
 
     assert set(re.findall(r"`(\w+)`", table)) == REVIEWED

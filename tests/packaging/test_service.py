@@ -85,7 +85,7 @@ def boot(folder: Path, profile: str, more: str = "", gpu_unit: str = "") -> dict
     (units / "look.service").write_text(LOOK)
     (units / "look.sh").write_text(SCRIPT.format(command=command))
     save_network(folder / "n.toml", NetworkFile(NetworkParameters("served", testnet=True)))
-    # Set up by root and before the service exists, as in docs/service.md.
+    # Set up by root and before the service exists, as in docs/reference/install.md.
     subprocess.run(
         [*command.split(), "init", "--profile", profile, "--network", folder / "n.toml",
          "--data-dir", folder / "state" / "p2pfleet"],

@@ -1,4 +1,4 @@
-"""The dashboard behind nginx with HTTPS, configured by the example in ``docs/dashboard.md``."""
+"""The dashboard behind nginx with HTTPS, configured as in ``docs/reference/dashboard.md``."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests import debian
 from tests.e2e.local import wait_until
 from tests.ports import free_port
 
-MANUAL = Path(__file__).parents[2] / "docs" / "dashboard.md"
+MANUAL = Path(__file__).parents[2] / "docs" / "reference" / "dashboard.md"
 HOST = "home.test"  # the tests' browser resolves it to 127.0.0.1
 AROUND = """\
 daemon off; master_process off; pid nginx.pid; events {}

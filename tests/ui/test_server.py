@@ -240,7 +240,7 @@ def test_a_port_in_use_and_a_weak_token_are_explained(tmp_path, monkeypatch):
 
 
 def test_the_manual_lists_every_metric():
-    manual = (Path(__file__).parents[2] / "docs" / "dashboard.md").read_text()
+    manual = (Path(__file__).parents[2] / "docs" / "reference" / "dashboard.md").read_text()
 
     assert set(re.findall(r"`p2pfleet_(\w+)`", manual)) == METRICS.keys()
 

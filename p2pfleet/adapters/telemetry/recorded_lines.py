@@ -132,8 +132,7 @@ def moments(paths: Iterable[Path]) -> Iterator[Moment]:
                     break
                 raise P2pfleetError(
                     f"{path}, line {number}: {error}.",
-                    "Correct or remove this line; see docs/volunteering/telemetry.md for the "
-                    "format.",
+                    "Correct or remove this line; see docs/reference/energy.md for the format.",
                 ) from None
             before = moment.utc_ms
             yield moment

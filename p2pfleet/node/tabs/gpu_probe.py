@@ -1,4 +1,4 @@
-"""Test a tab's GPU against known values, and measure it (``docs/volunteering/gpu.md``).
+"""Test a tab's GPU against known values, and measure it (``docs/reference/volunteering.md``).
 
 The probe is a small generation job, so it takes the same path as a real one.
 """

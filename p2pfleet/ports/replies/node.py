@@ -79,7 +79,7 @@ class HostProblem(TypedDict):
 
 
 class HostStatus(HostView):
-    """A host as the owner or a publisher sees it (``docs/hosts.md``)."""
+    """A host as the owner or a publisher sees it (``docs/reference/json.md``)."""
 
     state: str
     summary: str

@@ -1,4 +1,4 @@
-"""Find the settled result of a row by its key (``docs/long-jobs.md``).
+"""Find the settled result of a row by its key (``docs/reference/jobs.md``).
 
 ``tasks/row_keys.py`` makes the keys. In the node, ``index`` says which jobs have computed a
 key, ``terms`` which jobs were checked strictly enough, and ``lookup`` which of their results are

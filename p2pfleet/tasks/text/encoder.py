@@ -35,7 +35,7 @@ UNIT_MULTIPLICATIONS = 5 * 10**9
 """Light models get more than ``UNIT_TOKENS_MIN`` tokens, so that a call outweighs its overhead."""
 LARGE_UNIT_MULTIPLICATIONS = 5 * 10**10
 UNIT_TOKENS_MIN, UNIT_TOKENS_MAX = 512, 4096
-"""With 512 tokens, a layer's activations stay in the processor's cache (``docs/tasks.md``)."""
+"""With 512 tokens, a layer's activations stay in the processor's cache."""
 UNIT_ATTENTION = 4 * 512**2
 """Token pairs per unit: about 150 MiB of attention scores in a model with 12 heads."""
 

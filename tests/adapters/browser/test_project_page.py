@@ -31,7 +31,7 @@ from .gateway import gateway, loaded, work_of
 from .real_tab import ENGINE, threaded_browser
 from .scripted_tab import ScriptedTab, Socket, onnx_compute
 
-MANUAL = Path(__file__).parents[3] / "docs" / "project-page.md"
+MANUAL = Path(__file__).parents[3] / "docs" / "reference" / "hosts.md"
 WIDE = models.matmul(1024)
 ROWS = models.bundle(x=np.ones((300, 1024), np.float32))
 

@@ -1224,7 +1224,8 @@ def test_owners_are_told_of_every_preference_its_defaults_and_of_every_reason() 
         name: (_as_told(getattr(VEHICLE, name)), _as_told(getattr(HOME, name)))
         for name in Preferences.__struct_fields__
     }
-    assert [name for name in get_args(Code) if f"`{name}`" not in text] == []
+    reasons = (Path(__file__).parents[4] / "docs/reference/energy.md").read_text("utf-8")
+    assert [name for name in get_args(Code) if f"`{name}`" not in reasons] == []
 
 
 def test_only_what_comes_and_goes_has_to_last_and_only_what_the_clock_ends_needs_no_quiet() -> None:
