@@ -25,6 +25,7 @@ from tests.durations import Durations, slow_files
 from tests.foreground import sitecustomize  # noqa: F401 - for nodes in this process
 
 assert p2pfleet.__version__
+pytest.register_assert_rewrite("tests.support")
 
 if sys.version_info >= (3, 14):  # for tests that import libp2p first
     import p2pfleet.adapters.network

@@ -28,6 +28,7 @@ from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.publisher.submit.submission import SubmitRequest
 from tests.api.lone_computer import LoneComputer
 from tests.sandbox import models
+from tests.support.waiting import wait_until
 
 F32 = np.float32
 DOUBLE = models.doubling()
@@ -163,12 +164,12 @@ def test_what_is_cancelled_is_not_computed_and_ends_its_job(
     with computer.held():
         futures = [client.submit(DOUBLE, x=np.ones(1, F32)) for _ in range(3)]
         assert futures[0].cancel()
-        wait_until(lambda: bool(computer.new_jobs))
+        wait_until("a job arrives", lambda: bool(computer.new_jobs))
         (job,) = computer.new_jobs
         assert [future.cancel() for future in futures[1:]] == [True, True]
         with pytest.raises(CancelledError):
             futures[2].result(30)
-        wait_until(lambda: job.state == "cancelled")
+        wait_until("it is cancelled", lambda: job.state == "cancelled")
     assert len(job.letters) == 2
     assert job.states == {}
 
@@ -365,7 +366,7 @@ def test_a_closed_client_says_so_and_cancels_what_it_owes(computers: list[LoneCo
     client = Client().start()
     with computers[-1].held():
         future = client.submit(DOUBLE, x=np.ones(1, F32))
-        wait_until(lambda: bool(computers[-1].jobs))
+        wait_until("a job arrives", lambda: bool(computers[-1].jobs))
         client.close()
         client.close()
     assert future.cancelled()
@@ -417,7 +418,7 @@ def test_a_forgotten_client_ends_but_not_before_its_futures(computers: list[Lone
         new = set(threading.enumerate()) - others
         return all(thread.name != "p2pfleet-client" for thread in new)
 
-    wait_until(ended)
+    wait_until("it has ended", ended)
 
 
 def test_files_of_a_killed_program_go_when_the_next_one_comes(tmp_path: Path) -> None:
@@ -453,13 +454,6 @@ def test_importing_the_package_stays_quick() -> None:
         assert getattr(p2pfleet, name) is getattr(p2pfleet.api, name)
     with pytest.raises(AttributeError):
         _ = p2pfleet.Cluent  # type: ignore[attr-defined]
-
-
-def wait_until(holds: Any) -> None:
-    deadline = time.monotonic() + 30
-    while not holds():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 # ---- the error bound -------------------------------------------------------------------------

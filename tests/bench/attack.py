@@ -44,8 +44,8 @@ from tests.e2e.local import (
     inputs,
     publisher,
     running_testnet,
-    wait_until,
 )
+from tests.support.waiting import wait_until
 
 KINDS = ("spammer", "forger", "clinger")
 MOST_RATIO = 1.2

@@ -29,7 +29,8 @@ sys.path.insert(0, str(Path(__file__).parent))
 from rows import WALL_NOISE, Row, Series, Target, table
 
 from p2pfleet.adapters.store import FilePacks
-from tests.adapters.network.harness import QUICK, node, ref_of, until
+from tests.adapters.network.harness import QUICK, node, ref_of
+from tests.support.waiting import until
 
 TARGETS = {"bulk channel": 300.0, "libp2p stream": 60.0}
 LIMIT = "raw TCP"

@@ -38,7 +38,8 @@ from p2pfleet.node.signals import Interruptions
 from p2pfleet.testnet.netns import Host, Internet, LinkConditions
 from tests.bench.line_network import bridged_hosts
 from tests.bench.loads import FEATURES, MINILM, Load
-from tests.e2e.local import STARTER, document, wait_until
+from tests.e2e.local import STARTER, document
+from tests.support.waiting import wait_until
 
 VOLUNTEERS = 2
 ARMS = ("with", "without")

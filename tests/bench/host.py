@@ -26,7 +26,8 @@ import psutil
 
 from tests.bench.slots import memory_of
 from tests.e2e.hosted_locally import LocalProject, blobs_of, configure, executed
-from tests.e2e.local import COMMAND, wait_until
+from tests.e2e.local import COMMAND
+from tests.support.waiting import wait_until
 from tests.weights.models import chain, chained
 
 LIMIT_BYTES, WIDTH, UNITS = 10**9, 4096, 2

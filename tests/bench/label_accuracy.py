@@ -40,7 +40,7 @@ from p2pfleet.tables.inputs.bundle_file import read_bundles
 from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.generate import Generate
 from tests.bench.sandboxed import as_sent
-from tests.generation.test_labelled_reviews import reviews
+from tests.support.generation.reviews import reviews
 
 HINTS = {
     "after": "{text}\n\nAnswer with exactly one of: {names}",

@@ -40,8 +40,8 @@ from tests.bench.label_accuracy import labelled
 from tests.bench.quantised import MODELS, converted
 from tests.bench.sandboxed import MOST_TOKENS, under_schema
 from tests.generation.exports import FOLDER, tools
-from tests.generation.test_labelled_reviews import COUNT, PROMPT, SCHEMA, reviews
 from tests.generation.tiny_model import write_model
+from tests.support.generation.reviews import COUNT, PROMPT, SCHEMA, reviews
 
 CHECKOUT = Path(__file__).parents[2]
 RELEASE = "bfcd60c"

@@ -26,7 +26,7 @@ from p2pfleet.config.machine_share import share_of
 from tests.bench.slots import MB, memory_of
 from tests.e2e.local import COMMAND
 from tests.e2e.small_network import Volunteer, cpu_s, small_network
-from tests.generation.test_labelled_reviews import SCHEMA, reviews
+from tests.support.generation.reviews import SCHEMA, reviews
 
 MODEL = "hf:HuggingFaceTB/SmolLM3-3B"
 DEFAULTS = share_of(cores=8, memory_mb=15_872)

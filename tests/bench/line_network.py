@@ -21,7 +21,7 @@ from p2pfleet.local.cluster import LocalNetwork, Seat
 from p2pfleet.local.fork_server import PROGRAM
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.testnet.netns import Host, Internet
-from tests.e2e.local import wait_until
+from tests.support.waiting import wait_until
 
 UP_MBIT, DOWN_MBIT = 20, 100
 DEVICE = "fast"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import pickle
 import re
-import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -20,15 +19,9 @@ from p2pfleet.core.errors import P2pfleetError, suggest
 from p2pfleet.node.data_dir import DataDir
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import DONE, JOB, NETWORK, SUBMITTED, job, serving
+from tests.support.cli.machine import printed
 
 FOLDER = DataDir(Path("/my data"), None)
-
-
-def printed(text: str, start: str) -> list[str]:
-    """Return the arguments of the command in ``text`` that begins with ``start``."""
-    found = re.search(rf"p2pfleet ({start}.*?)(?:   |$)", text, re.MULTILINE)
-    assert found, text
-    return shlex.split(found[1])
 
 
 SOURCE = {

@@ -20,8 +20,9 @@ from p2pfleet.cli.node import login_service
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.system import local_network
 from p2pfleet.system.login import LaunchAgent
-from tests.adapters.network.harness import identity, node, trio_test, until
+from tests.adapters.network.harness import identity, node, trio_test
 from tests.cli.conftest import Invoke, document
+from tests.support.waiting import until
 
 SETTING = "Privacy & Security > Local Network"
 NO_ROUTE = OSError(errno.EHOSTUNREACH, "No route to host")

@@ -19,7 +19,7 @@ from p2pfleet.node.scratch import scratch_folder
 from p2pfleet.tables.outputs import output_guard
 from p2pfleet.tables.outputs.output_guard import OutputGuard, sha256_of
 from p2pfleet.tasks.openai_batch import write_error_file
-from tests.client.test_single_file import Job
+from tests.support.jobs.results import Job
 
 
 @pytest.fixture

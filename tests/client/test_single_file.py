@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import csv
 import json
 import os
-from collections.abc import Mapping, Sequence
 from datetime import date
 from decimal import Decimal
 from pathlib import Path
@@ -23,75 +21,12 @@ from p2pfleet.client.single_file import JobResults
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.evidence.batches import Batching
 from p2pfleet.jobs.task_record import Part, Record
-from p2pfleet.tables.inputs.row_index import RowIndexWriter, row_index_path
+from p2pfleet.tables.inputs.row_index import row_index_path
 from p2pfleet.tables.outputs import result_rows
-from tests.evidence.served import Served
+from tests.support.jobs.results import JOB, RETRY, Job, Place
 
-JOB, RETRY = "ab" * 32, "cd" * 32
 F32 = np.float32
 TABLES = pytest.mark.parametrize("form", ["parquet", "csv", "tsv", "jsonl"])
-Unit = Mapping[str, Any] | str | None
-"""A unit's outputs, the reason why it failed, or ``None`` if it is open."""
-Place = tuple[int, int] | str
-"""A row's unit and offset, or the reason why it was not sent."""
-
-
-class Job:
-    """A job in a data folder."""
-
-    def __init__(self, root: Path) -> None:
-        self.root, self.id, self.node = root, JOB, Served(root)
-        self.notes: list[str] = []
-        self.index = row_index_path(root, JOB)
-
-    def units(
-        self, *units: Unit, names: Sequence[str] | None = None, retry_of: Sequence[int] = ()
-    ) -> None:
-        names = [f"part{n}" for n in range(len(units))] if names is None else names
-        retried = {"job": JOB, "units": retry_of} if retry_of else None
-        self.node.add(RETRY if retry_of else JOB, units, names, retried)
-
-    def results(self) -> JobResults:
-        return JobResults(self.node, self.root, self.id, self.notes.append)
-
-    def row_counts(self) -> tuple[int, int] | None:
-        return self.results().write(self.root / "counted.npz", "npz").rows
-
-    def rows(self, *tables: tuple[str, Any, Sequence[Place]], task: Any = None) -> None:
-        with RowIndexWriter(self.index, task) as index:
-            for source, columns, places in tables:
-                index.add(
-                    pa.record_batch(columns),
-                    [None if isinstance(one, str) else one[0] for one in places],
-                    [0 if isinstance(one, str) else one[1] for one in places],
-                    {row: one for row, one in enumerate(places) if isinstance(one, str)},
-                    source=source,
-                )
-
-    def write(self, form: str, stack: bool = False) -> Path:
-        path = self.root / f"out.{form}"
-        self.results().write(path, form, stack)
-        return path
-
-    def arrays(self) -> dict[str, Any]:
-        with np.load(self.write("npz")) as archive:
-            return {name: archive[name].tolist() for name in archive}
-
-    def read(self, form: str, *parsed: str, stack: bool = False) -> dict[str, list[Any]]:
-        """The columns of a table. In CSV, those that are ``parsed`` hold JSON."""
-        path = self.write(form, stack)
-        if form == "parquet":
-            return dict(pq.read_table(path).to_pydict())
-        if form == "jsonl":
-            lines = path.read_bytes().splitlines()
-            rows = [json.loads(line, parse_constant=pytest.fail) for line in lines]
-        else:
-            with path.open(encoding="utf-8-sig", newline="") as file:
-                rows = [
-                    {k: (json.loads(v) if k in parsed else v) if v else None for k, v in r.items()}
-                    for r in csv.DictReader(file, delimiter="," if form == "csv" else "\t")
-                ]
-        return {name: [row[name] for row in rows] for name in rows[0]}
 
 
 @pytest.fixture

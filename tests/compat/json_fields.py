@@ -35,10 +35,11 @@ from p2pfleet.cli.main import cli
 from p2pfleet.node.tabs.pairing import CODE_LENGTH
 from tests.adapters.browser.real_tab import CACHE
 from tests.adapters.browser.scripted_tab import ScriptedTab, onnx_compute
-from tests.e2e.local import affine_model, wait_until
+from tests.e2e.local import affine_model
 from tests.generation.tiny_model import write_model
 from tests.ports import free_port
 from tests.sound.tiny import bursts, wav, whisper
+from tests.support.waiting import wait_until
 from tests.tasks.tiny import pair_model, picture_model, text_model
 
 PASSPHRASE = "a passphrase for tests"

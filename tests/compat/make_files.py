@@ -37,11 +37,11 @@ from json_fields import (
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.resources import resource_path
 from tests.adapters.browser.scripted_tab import onnx_compute
-from tests.e2e.local import wait_until
 from tests.e2e.tabs.gateway import scripted_tabs
 from tests.generation import tiny
+from tests.support.jobs.training import learn
+from tests.support.waiting import wait_until
 from tests.tasks.tiny import picture_model
-from tests.training.test_fit import learn
 
 ROWS = "affine.onnx rows.csv --columns a,b --split 0:1"
 JOBS = {

@@ -30,10 +30,11 @@ from unittest.mock import patch
 from p2pfleet import Client, __version__
 from tests.compat.interrupted import PLACEHOLDER, computed_units, environment
 from tests.e2e.hosted_locally import LocalProject, configure
-from tests.e2e.local import STARTER, node, wait_until
+from tests.e2e.local import STARTER, node
 from tests.generation import tiny
 from tests.generation.tiny_model import END, TEMPLATE, write_model
 from tests.reuse.commands import command
+from tests.support.waiting import wait_until
 from tests.tasks.tiny import WORDS, text_model
 
 TEXTS = [" ".join(words) for words in product(WORDS[5:9], repeat=3)][:32]

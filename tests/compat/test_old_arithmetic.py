@@ -15,10 +15,11 @@ from onnx.helper import make_node as node
 from p2pfleet.adapters.control import client as control
 from tests.compat.interrupted import environment
 from tests.compat.stored_tasks import EMBED, OUTPUT, TEXTS, read_rows, run, write_embedder
-from tests.compat.test_old_volunteers import net, released_volunteer  # noqa: F401
-from tests.e2e.local import finished, wait_until
+from tests.e2e.local import finished
 from tests.masked_cpus.package import build
 from tests.sandbox.quantised_models import WIDTH, forms, tensors, unoptimised
+from tests.support.e2e.releases import net, released_volunteer  # noqa: F401
+from tests.support.waiting import wait_until
 from tests.tasks.tiny import tokens_of, unit
 
 pytestmark = [

@@ -12,7 +12,7 @@ from p2pfleet.core.model.ids import cid_text
 from p2pfleet.runtime.crypto.signing import stored_manifest
 from tests.archives import extract
 from tests.compat.conftest import RELEASES
-from tests.node.test_foreign_data import Node
+from tests.support.node.stored_jobs import Node
 
 DATA = Path(__file__).with_name("data")
 

@@ -11,8 +11,9 @@ from p2pfleet import Client, JobWarning, P2pfleetError
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.adapters.store.database import read_only
 from tests.e2e.hosted_locally import LocalProject
-from tests.e2e.jobs.test_night import PARTS, await_line, collected, start_task
-from tests.e2e.local import p2pfleet, wait_until
+from tests.e2e.local import p2pfleet
+from tests.support.e2e.hosted_jobs import PARTS, await_line, collected, start_task
+from tests.support.waiting import wait_until
 from tests.tasks.tiny import WORDS, text_model
 
 pytestmark = [

@@ -12,8 +12,8 @@ from p2pfleet import __version__
 from p2pfleet.adapters.control.client import ControlClient
 from tests.compat.released import command
 from tests.e2e import local
-from tests.e2e.local import wait_until
-from tests.e2e.test_key_changes import Lab, follow, open_lab, status
+from tests.support.e2e.key_changes import Lab, follow, open_lab, status
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 lab = pytest.fixture(open_lab, name="lab")

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.compat.test_old_volunteers import net, released_volunteer  # noqa: F401
 from tests.e2e.local import finished
 from tests.generation import networks
-from tests.generation.test_long_texts import ANSWER, LENGTHS, TEXT, answers, phi
+from tests.support.e2e.releases import net, released_volunteer  # noqa: F401
+from tests.support.generation.long_texts import ANSWER, LENGTHS, TEXT, answers, phi
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 

@@ -19,9 +19,10 @@ from p2pfleet.node.project.description import read_project, sign_project
 from p2pfleet.runtime.crypto.signing import Signer
 from tests.compat.conftest import RELEASES, with_version
 from tests.compat.released import Release
-from tests.compat.test_old_nodes import run
-from tests.e2e.local import COMMAND, affine_model, document, finished, inputs, node, wait_until
+from tests.e2e.local import COMMAND, affine_model, document, finished, inputs, node
 from tests.ports import free_port
+from tests.support.e2e.releases import run
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 

@@ -7,9 +7,10 @@ import pytest
 
 from p2pfleet.adapters.control import client as control
 from tests.compat.conftest import RELEASES
-from tests.compat.test_old_volunteers import model, net, released_volunteer  # noqa: F401
-from tests.e2e.local import finished, inputs, wait_until
+from tests.e2e.local import finished, inputs
 from tests.hostile import building
+from tests.support.e2e.releases import model, net, released_volunteer  # noqa: F401
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 

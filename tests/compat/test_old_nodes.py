@@ -3,33 +3,17 @@
 from __future__ import annotations
 
 import json
-import os
-import subprocess
-from pathlib import Path
 
 import numpy as np
 import pytest
 
 from tests.compat.conftest import RELEASES, with_version
-from tests.e2e.local import COMMAND, affine_model, inputs
+from tests.e2e.local import affine_model, inputs
+from tests.support.e2e.releases import CHECKOUT, run
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
-CHECKOUT = Path(__file__).parents[2]
 UNITS = 60
-
-
-def run(code: Path, *arguments, codes=(0,)) -> str:
-    done = subprocess.run(
-        [*COMMAND, *map(str, arguments)],
-        env=os.environ | {"PYTHONPATH": str(code)},
-        capture_output=True,
-        text=True,
-        timeout=300,
-        check=False,
-    )
-    assert done.returncode in codes, done.stdout + done.stderr
-    return done.stdout
 
 
 @with_version(*RELEASES)

@@ -19,11 +19,12 @@ from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.evidence.reader import read_manifest
 from tests.adapters.browser.real_tab import CACHE
 from tests.compat.conftest import RELEASES, with_version
-from tests.compat.test_old_nodes import CHECKOUT, run
 from tests.e2e import local
-from tests.e2e.local import COMMAND, wait_until
+from tests.e2e.local import COMMAND
 from tests.e2e.tabs import gateway
-from tests.e2e.tabs.test_visitors import HONEST, altered
+from tests.support.browser.visitors import HONEST, altered
+from tests.support.e2e.releases import CHECKOUT, run
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 

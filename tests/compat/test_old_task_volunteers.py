@@ -8,12 +8,12 @@ import pytest
 from p2pfleet import Client
 from p2pfleet.tasks.text.encoder import TextEncoder
 from tests.compat.conftest import RELEASES
-from tests.compat.test_old_volunteers import released_volunteer
 from tests.e2e import small_network as small
-from tests.e2e.local import wait_until
-from tests.reuse.test_tasks import TEXTS, assert_right
+from tests.reuse.commands import TEXTS, assert_right
+from tests.support.e2e.releases import released_volunteer
+from tests.support.models.weights import large_text_model
+from tests.support.waiting import wait_until
 from tests.tasks.tiny import text_model, tokens_of, unit
-from tests.weights.test_cached_weights import large_text_model
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 

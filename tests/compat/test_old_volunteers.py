@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import onnx
 import pytest
-from onnx import TensorProto, helper
 
 from p2pfleet.adapters.control import client as control
 from p2pfleet.core.model.decoding import Decoding
 from tests.e2e import small_network as small
-from tests.e2e.local import finished, inputs, wait_until
+from tests.e2e.local import finished, inputs
 from tests.generation import masked
 from tests.generation.networks import publish
 from tests.generation.tiny import decoder
+from tests.support.e2e.releases import model, net, released_volunteer
+from tests.support.waiting import wait_until
+
+__all__ = ["net"]
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
@@ -27,38 +28,6 @@ UNITS, MANY = 12, 200
 def old_jobs_can_be_listed(monkeypatch):
     """The client asks no other release for its jobs. The tests read only their ids and states."""
     monkeypatch.setattr(control, "STABLE_METHODS", (*control.STABLE_METHODS, "jobs"))
-
-
-def model(path: Path, operator: str, domain: str = "", outputs: int = 1) -> Path:
-    def value(name: str) -> onnx.ValueInfoProto:
-        return helper.make_tensor_value_info(name, TensorProto.FLOAT, ["n", 16])
-
-    names = [f"y{number}" for number in range(outputs)]
-    nodes = [helper.make_node(operator, ["x"], [name], domain=domain) for name in names]
-    graph = helper.make_graph(nodes, "g", [value("x")], [value(name) for name in names])
-    opsets = [helper.make_opsetid("", 17), *([helper.make_opsetid(domain, 1)] if domain else [])]
-    onnx.save(helper.make_model(graph, opset_imports=opsets, ir_version=8), path)
-    return path
-
-
-@pytest.fixture
-def net(tmp_path: Path) -> Iterator[small.SmallNetwork]:
-    with small.small_network(tmp_path / "net") as network:
-        yield network
-
-
-def released_volunteer(net: small.SmallNetwork, old: Path, **keys: Any) -> small.Volunteer:
-    current = small._node
-
-    def node(*arguments: Any, **more: Any) -> Any:
-        process = current(*arguments, **more)
-        command = ["env", f"PYTHONPATH={old}", *process._arguments]
-        process._arguments = command
-        return process
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(small, "_node", node)
-        return net.volunteer(**keys)
 
 
 def test_volunteers_that_cannot_run_a_model_skip_its_job(

@@ -23,7 +23,8 @@ from tests.compat.json_fields import connect_device
 from tests.compat.released import Release, command, folder_of, machine_paths, restricted
 from tests.e2e import local
 from tests.ports import free_port
-from tests.training.test_fit import learn
+from tests.support.jobs.training import learn
+from tests.support.waiting import wait_until
 
 
 def shown_project(release: Release) -> dict[str, object]:
@@ -135,7 +136,7 @@ def test_a_member_keeps_its_projects_its_credit_and_its_paired_device(
     config.write_text(f"devices_port = {free_port()}\n{config.read_text()}")
     with local.node(home, "run", "--data-dir", home) as node:
         assert connect_device(home, facts["device_secret"]) == facts["device_secret"]
-        local.wait_until("both run", lambda: len(node.client.call("status")["projects"]) == 2)
+        wait_until("both run", lambda: len(node.client.call("status")["projects"]) == 2)
         (credit,) = node.client.call("credit")["publishers"]
         assert credit["publisher"] == facts["show"]["owner"]
 

@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 
 from tests.compat.conftest import RELEASES
-from tests.compat.test_old_volunteers import model, released_volunteer
 from tests.e2e import small_network as small
-from tests.e2e.local import finished, inputs, wait_until
+from tests.e2e.local import finished, inputs
+from tests.support.e2e.releases import model, released_volunteer
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 

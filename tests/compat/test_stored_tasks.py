@@ -37,8 +37,8 @@ from tests.compat.stored_tasks import (
     run,
     write_input,
 )
-from tests.e2e.local import wait_until
 from tests.generation.tiny_model import expected, tokenizer
+from tests.support.waiting import wait_until
 from tests.tasks.tiny import tokens_of, unit
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore:model has no modules")]

@@ -13,10 +13,17 @@ from p2pfleet.convert import Converter, find_model, staging
 from p2pfleet.convert.checkpoint import Checkpoint
 from p2pfleet.models import open_repository
 from p2pfleet.tasks.embed import Embed
-from tests.convert.test_checkpoint import TEXT, config
-from tests.convert.test_conversion import cache, model  # noqa: F401
-from tests.convert.test_refusals import LLAMA, WEIGHTS, adapter, publish, quantised
-from tests.models.test_resolving import COMMIT, hub  # noqa: F401
+from tests.support.models.checkpoints import (
+    LLAMA,
+    TEXT,
+    WEIGHTS,
+    adapter,
+    config,
+    publish,
+    quantised,
+)
+from tests.support.models.converter import cache, model  # noqa: F401
+from tests.support.models.hub import COMMIT, hub  # noqa: F401
 from tests.tasks.tiny import write
 
 

@@ -12,20 +12,9 @@ from p2pfleet.convert.checkpoint import Checkpoint
 from p2pfleet.convert.staging import stage_settings
 from p2pfleet.models import open_repository
 from p2pfleet.tasks.embed import Embed
-from tests.models.test_resolving import hub  # noqa: F401
+from tests.support.models.checkpoints import MODULES, PICTURES, SOUND, TEXT, config
+from tests.support.models.hub import hub  # noqa: F401
 from tests.tasks.tiny import write
-
-TEXT = {"tokenizer.json": {}}
-PICTURES = {"preprocessor_config.json": {"size": 224}}
-SOUND = {"preprocessor_config.json": {"sampling_rate": 16_000}}
-MODULES = [
-    {"path": "", "type": "sentence_transformers.models.Transformer"},
-    {"path": "1_Pooling", "type": "sentence_transformers.sentence_transformer.modules.Pooling"},
-]
-
-
-def config(name="BertModel", model_type="bert", **more):
-    return {"config.json": {"architectures": [name], "model_type": model_type, **more}}
 
 
 def own(model_type, *classes, name="XModel"):

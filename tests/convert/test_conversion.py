@@ -11,7 +11,6 @@ import subprocess
 import sys
 import venv
 import zipfile
-from pathlib import Path
 
 import numpy as np
 import psutil
@@ -22,49 +21,10 @@ from p2pfleet import P2pfleetError
 from p2pfleet.cli.main import cli
 from p2pfleet.convert import Converter, checked_export, conversion, environment, find_model, proof
 from p2pfleet.tasks.embed import Embed
-from tests.convert.test_checkpoint import MODULES
+from tests.support.models.converter import MEANS, TEXTS, cache, expect, model
 from tests.tasks.tiny import TABLE, run, softmax, text_model, tokens_of, write
 
-TEXTS = {"a short text": "red cat", "a long text": "dog " * 5 + "blue " * 20}
-MEANS = [tokens_of(" ".join(text.split()[:10])).mean(0) for text in TEXTS.values()]
-STAND_IN = """
-import os, shutil, sys
-from pathlib import Path
-here, (kind, source, target, probes) = Path(__file__).parent, map(Path, sys.argv[1:])
-with (here / "runs").open("a") as runs:
-    print(sorted(os.environ), file=runs)
-shutil.copy(here / "model.onnx", target)
-shutil.copy(here / "checks.json", probes.parent)
-"""
-
-
-@pytest.fixture(autouse=True)
-def cache(tmp_path, monkeypatch):
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    return tmp_path / "cache" / "p2pfleet"
-
-
-@pytest.fixture
-def model(tmp_path, monkeypatch):
-    """A text encoder with mean pooling, whose library gives ``MEANS``."""
-    folder = text_model(tmp_path / "tiny")
-    (folder / "model.onnx").rename(tmp_path / "model.onnx")
-    (tmp_path / "exporter.py").write_text(STAND_IN)
-    monkeypatch.setattr(checked_export, "EXPORTER", tmp_path / "exporter.py")
-    monkeypatch.setattr(Converter, "python", lambda *_: Path(sys.executable))
-    monkeypatch.setattr(environment, "POLL_S", 0.01)
-    monkeypatch.setattr(proof, "TEXTS", TEXTS)
-    expect(folder, task="embed", values=np.array(MEANS).tolist())
-    return write(folder, {
-        "model.safetensors": 0,
-        "config.json": {"model_type": "bert", "max_position_embeddings": 12},
-        "modules.json": MODULES,
-        "1_Pooling/config.json": {"pooling_mode": "mean"},
-    })  # fmt: skip
-
-
-def expect(model, **check):
-    write(model.parent, {"checks.json": [{"probes": "texts", **check}]})
+__all__ = ["cache", "model"]
 
 
 def runs(model):

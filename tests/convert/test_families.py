@@ -29,10 +29,10 @@ from tests.convert.families import (
     UNUSED_TENSORS,
     WITH_EXPERTS,
 )
-from tests.convert.test_models import library
-from tests.generation.test_labels import calls  # noqa: F401
-from tests.generation.test_masks import arrays
 from tests.generation.tiny_model import END, chat, write_model
+from tests.support.generation.labels import calls  # noqa: F401
+from tests.support.generation.masks import arrays
+from tests.support.models.converter import library
 
 pytestmark = pytest.mark.long
 

@@ -7,8 +7,8 @@ import pytest
 from p2pfleet.convert.proof import Mismatch, prove
 from p2pfleet.models import ModelSource
 from p2pfleet.sandbox.inside.generation.loop import Reader
-from tests.generation.test_long_texts import FACTORS, PHI, SHORT_TOKENS, TEXT, phi, write
 from tests.generation.tiny import Plain, decoder
+from tests.support.generation.long_texts import FACTORS, PHI, SHORT_TOKENS, TEXT, phi, write
 
 
 @pytest.fixture

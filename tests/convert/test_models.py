@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import csv
 import json
-import os
 import re
 import shutil
 import subprocess
@@ -23,8 +22,8 @@ import pytest
 from PIL import Image
 
 from p2pfleet import Client, P2pfleetError
-from p2pfleet.convert import Converter
 from p2pfleet.convert.checkpoint import MODEL_TYPES
+from tests.support.models.converter import in_converter, library
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
@@ -56,18 +55,6 @@ def empty_caches(tmp_path_factory):
 @pytest.fixture(autouse=True)
 def in_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-
-
-def in_converter(*arguments):
-    variables = os.environ | {"ORT_DISABLE_TELEMETRY": "1", "USE_HUB_KERNELS": "NO"}
-    command = [Converter(lambda _: True).python("the test"), "-I", *arguments]
-    return subprocess.run(command, env=variables, check=True, stdout=subprocess.PIPE).stdout
-
-
-def library(function, model, rows):
-    Path("rows.json").write_text(json.dumps(rows))
-    in_converter(Path(__file__).with_name("library.py"), function, model)
-    return json.loads(Path("expected.json").read_text())
 
 
 def p2pfleet(line):

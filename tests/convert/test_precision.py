@@ -39,6 +39,7 @@ from p2pfleet.tasks.generate import Generate
 from tests.e2e.local import p2pfleet
 from tests.generation.tiny import LAYOUTS, Plain, decoder, prepared
 from tests.generation.tiny_model import chat, tokenizer, write_model
+from tests.support.models.checkpoints import tied
 from tests.tasks.tiny import text_model, write
 
 ROUNDED = ("int8", "int4")
@@ -108,29 +109,6 @@ def test_the_loss_is_the_share_of_equal_tokens_and_the_divergence_from_the_origi
     assert loss == pytest.approx(
         {"tokens": 2, "same_next_token": 0.5, "kl_divergence": 0.27533}, 1e-4
     )
-
-
-def tied(table, layers=0):
-    """Look ``table`` up, apply ``layers`` as Gemm, and use the table as the output layer."""
-    node, tensor = helper.make_node, helper.make_tensor_value_info
-    width, random = table.shape[1], np.random.default_rng(1)
-    arrays = {"table": table, "bias": random.normal(size=width).astype("f4")}
-    nodes = [node("Gather", ["table", "input_ids"], ["x0"])]
-    for at in range(layers):
-        arrays[f"w{at}"] = random.normal(0, width**-0.5, (width, width)).astype("f4")
-        nodes.append(node("Gemm", [f"x{at}", f"w{at}", "bias"], [f"x{at + 1}"], transB=1))
-    nodes.append(node("Transpose", ["table"], ["head"]))
-    nodes.append(node("MatMul", [f"x{layers}", "head"], ["logits"]))
-    graph = helper.make_graph(
-        nodes,
-        "tied",
-        [tensor("input_ids", TensorProto.INT64, ["n"])],
-        [tensor("logits", TensorProto.FLOAT, ["n", len(table)])],
-        [numpy_helper.from_array(array, name) for name, array in arrays.items()],
-    )
-    return helper.make_model(
-        graph, opset_imports=[helper.make_opsetid("", 17)], ir_version=8
-    ), arrays
 
 
 @pytest.mark.parametrize("precision", ROUNDED)

@@ -17,7 +17,7 @@ from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.system import Memory
 from p2pfleet.tasks.generate import Generate
 from tests.cli.conftest import home, invoke, node  # noqa: F401
-from tests.models.test_resolving import COMMIT, Hub, hub  # noqa: F401
+from tests.support.models.hub import COMMIT, Hub, hub  # noqa: F401
 
 QWEN3_4B = {
     "architectures": ["Qwen3ForCausalLM"], "model_type": "qwen3", "torch_dtype": "bfloat16",

@@ -17,8 +17,8 @@ from p2pfleet import P2pfleetError
 from p2pfleet.cli.main import cli
 from p2pfleet.convert import Converter, checked_export, environment, find_model, proof, published
 from p2pfleet.tasks.embed import Embed
-from tests.convert.test_checkpoint import MODULES
-from tests.models.test_resolving import hub  # noqa: F401
+from tests.support.models.checkpoints import MODULES
+from tests.support.models.hub import hub  # noqa: F401
 from tests.tasks.tiny import TABLE, node, run, text_model, tokens_of, write
 
 TEXTS = {"a short text": "red cat", "another text": "dog blue"}

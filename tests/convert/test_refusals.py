@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import sys
 from pathlib import Path
 
@@ -13,23 +12,21 @@ from p2pfleet.convert import Converter, find_model
 from p2pfleet.convert.architectures import KINDS, check_not_quantised
 from p2pfleet.models.layout import Unsupported
 from p2pfleet.tasks import task_class
-from tests.convert.test_checkpoint import MODULES, PICTURES, SOUND, TEXT, config
-from tests.models.test_resolving import hub  # noqa: F401
-
-WEIGHTS, ONNX = {"model.safetensors": 0}, {"onnx/model.onnx": 0}
-LLAMA = config("LlamaForCausalLM", "llama") | TEXT
-
-
-def model(*names, **settings):
-    return config(*names, **settings) | TEXT | WEIGHTS
-
-
-def quantised(method, model_type="llama"):
-    return model("XForCausalLM", model_type, quantization_config={"quant_method": method})
-
-
-def adapter(file="adapter_model.safetensors", **settings):
-    return {file: 0, "adapter_config.json": {"peft_type": "LORA", **settings}}
+from tests.support.models.checkpoints import (
+    LLAMA,
+    MODULES,
+    ONNX,
+    PICTURES,
+    SOUND,
+    TEXT,
+    WEIGHTS,
+    adapter,
+    config,
+    model,
+    publish,
+    quantised,
+)
+from tests.support.models.hub import hub  # noqa: F401
 
 
 def module(name):
@@ -39,10 +36,6 @@ def module(name):
 
 def extractor(name):
     return {"preprocessor_config.json": {"sampling_rate": 16_000, "feature_extractor_type": name}}
-
-
-def publish(mock, files):
-    mock.files = {file: json.dumps(content).encode() for file, content in files.items()}
 
 
 PARAKEET = model("ParakeetForCTC", "parakeet_ctc") | extractor("ParakeetFeatureExtractor")

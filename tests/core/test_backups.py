@@ -24,7 +24,7 @@ from tests.core.bench import (
     working,
 )
 from tests.core.samples import ALICE, BAD, BOB, CAROL, GOOD, PAULA, Poll, Voter, digest
-from tests.core.state.voting.test_commit_reveal import FLUSH_MS, WINDOW_MS, committed
+from tests.support.core.votes import FLUSH_MS, WINDOW_MS, committed
 
 DEBT_MS = DEBT_WINDOWS * WINDOW_MS
 BACKUP = (ef.SaveSeed, ef.SaveFrame)

@@ -13,7 +13,7 @@ from p2pfleet.core.state.publisher.executions import LOCAL_FAULTS_MAX
 from p2pfleet.sim.compute import Task
 from tests.core.cluster import Cluster
 from tests.core.cluster_machine import Machine
-from tests.core.test_cluster import check_ledger, check_records
+from tests.support.core.fleet import check_ledger, check_records
 
 FAULTS = ("wall", "killed", "crash", "input", None, None)
 

@@ -9,7 +9,7 @@ from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.model.job import Confidence, Trust
 from tests.core.cluster import Cluster, sign
 from tests.core.samples import BAD, GOOD, Voter, peer
-from tests.core.test_cluster import VOLUNTEERS, finish, fleet, records, torment
+from tests.support.core.fleet import VOLUNTEERS, finish, fleet, records, torment
 
 STOP = Confidence(error_ppb=10_000_000, faulty_ppm=200_000, replicas_max=12)
 AUDITED = Trust(audit_ppm=200_000, window_ms=1_000)

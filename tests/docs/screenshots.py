@@ -31,11 +31,12 @@ from p2pfleet.ui.fleet import Fleet
 from p2pfleet.ui.public import server as public
 from p2pfleet.ui.server import serving
 from tests.adapters.browser.real_tab import start_tab, tab_browser
-from tests.e2e.local import COMMAND, STARTER, document, wait_until
-from tests.e2e.node.test_replayed_day import MINUTE, T0, part
+from tests.e2e.local import COMMAND, STARTER, document
 from tests.e2e.tabs import gateway
-from tests.e2e.tabs.test_browsers import items
 from tests.sound.tiny import bursts, wav, whisper
+from tests.support.browser.visitors import items
+from tests.support.e2e.cars import MINUTE, T0, part
+from tests.support.waiting import wait_until
 from tests.tasks.tiny import WORDS, text_model
 from tests.ui.browser import chromium
 

@@ -33,7 +33,8 @@ from cryptography import x509
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.testnet.netns import Internet, obstacle
 from tests import debian
-from tests.e2e.local import COMMAND, wait_until
+from tests.e2e.local import COMMAND
+from tests.support.waiting import wait_until
 
 NAME, AUTHORITY = "voices.example.org", "ca.example.org"
 DIRECTORY = f"https://{AUTHORITY}:14000/dir"

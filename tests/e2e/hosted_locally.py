@@ -12,8 +12,9 @@ from pathlib import Path
 import numpy as np
 import onnxruntime
 
-from tests.e2e.local import COMMAND, NodeProcess, document, p2pfleet, wait_until
+from tests.e2e.local import COMMAND, NodeProcess, document, p2pfleet
 from tests.ports import free_port
+from tests.support.waiting import wait_until
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 

@@ -8,8 +8,7 @@ import os
 import signal
 import subprocess
 import tempfile
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -23,9 +22,9 @@ from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.local.fork_server import PROGRAM, ForkedProcess, ForkServer
 from p2pfleet.node.signals import Interruptions
+from tests.support.waiting import PATIENCE_S, wait_until
 
 COMMAND = list(PROGRAM)
-PATIENCE_S = 90.0
 
 
 class SharedForkServer(ForkServer):
@@ -82,15 +81,6 @@ def document(*arguments: str | Path, cwd: Path | None = None, fresh: bool = Fals
     done = p2pfleet(*arguments, "--json", cwd=cwd, fresh=fresh)
     assert done.returncode == 0, f"{arguments}: {done.returncode}\n{done.stdout}\n{done.stderr}"
     return json.loads(done.stdout)
-
-
-def wait_until(what: str, holds: Callable[[], Any], patience_s: float = PATIENCE_S) -> Any:
-    """Look again and again (another process can only be asked), until ``holds`` gives a truth."""
-    deadline = time.monotonic() + patience_s
-    while not (found := holds()):
-        assert time.monotonic() < deadline, f"not within {patience_s:.0f} s: {what}"
-        time.sleep(0.1)
-    return found
 
 
 class NodeProcess:

@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from p2pfleet.testnet.netns import Host
-from tests.e2e.local import COMMAND, NodeProcess, wait_until
+from tests.e2e.local import COMMAND, NodeProcess
+from tests.support.waiting import wait_until
 
 
 class Machine:

@@ -12,7 +12,8 @@ import psutil
 
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
-from tests.e2e.local import NodeProcess, wait_until
+from tests.e2e.local import NodeProcess
+from tests.support.waiting import wait_until
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 NETWORK = NetworkFile(NetworkParameters("testnet-small", testnet=True))

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 import pytest
 
 from tests import debian
-from tests.e2e.local import wait_until
+from tests.support.waiting import wait_until
 
 CONFIGURATION = """
 daemon off; master_process off; pid {folder}/pid; error_log stderr;

@@ -36,8 +36,9 @@ from p2pfleet.config.network_file import save_network
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.evidence.verify import verify_results
 from p2pfleet.publisher.submit.fingerprint import Fingerprint
-from tests.e2e.local import real_priority, wait_until
+from tests.e2e.local import real_priority
 from tests.sandbox import models
+from tests.support.waiting import wait_until
 from tests.training.steps import LEAST_SQUARES, line, zeros
 
 pytestmark = pytest.mark.e2e

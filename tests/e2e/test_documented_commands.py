@@ -13,7 +13,7 @@ import re
 import shlex
 import shutil
 import urllib.request
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from http.cookiejar import CookieJar
 from pathlib import Path
 
@@ -25,19 +25,18 @@ from PIL import Image
 
 from p2pfleet.testnet.netns import Internet
 from tests.e2e.hosts import Tag, wants_hosts
-from tests.e2e.local import wait_until
 from tests.e2e.machine import Machine
 from tests.e2e.static_site import static_site
 from tests.generation.tiny_model import write_model
 from tests.sound.tiny import bursts, wav, whisper
+from tests.support.e2e.jobs import DIGITS, ROOT, fetched
+from tests.support.waiting import wait_until
 from tests.tasks.tiny import picture_model, text_model
 
 pytestmark = [pytest.mark.e2e, wants_hosts]
 
-ROOT = Path(__file__).parents[2]
 README, NETWORKS = ROOT / "README.md", ROOT / "docs" / "networks.md"
 SERVICE = ROOT / "docs" / "service.md"
-DIGITS = ROOT / "testnet" / "jobs" / "digits"
 INVITATION = "p2pfleet-invitation-1:..."
 LINK = "https://papers.example.org"
 VARIES = r"[\d.]+(?= s\b| voters)"
@@ -85,14 +84,6 @@ def shows_dashboard(machine, address):
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), cookies)
     with machine.host.inside(), opener.open(address, timeout=60) as page:
         return b"<title>" in page.read()
-
-
-def fetched(machine, address):
-    """Return a page's text; empty if nothing serves it."""
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with suppress(OSError), machine.host.inside(), opener.open(address, timeout=60) as page:
-        return page.read().decode()
-    return ""
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ from p2pfleet.core.model.ids import parse_peer
 from p2pfleet.node.data_dir import remembered_network
 from tests.adapters.network.harness import node
 from tests.e2e.hosted_locally import LocalProject, assert_right, executed
-from tests.e2e.jobs.test_through_a_host import UNITS, job_files
-from tests.e2e.local import wait_until
+from tests.support.e2e.hosted_jobs import UNITS, job_files
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(900)]
 

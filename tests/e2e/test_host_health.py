@@ -15,9 +15,10 @@ import pytest
 
 from tests.e2e.hosted import NAME, hosted_internet, stop, wants_pebble
 from tests.e2e.hosted_locally import assert_right, executed
-from tests.e2e.jobs.test_through_a_host import UNITS, job_files
-from tests.e2e.local import own_jobs, wait_until
-from tests.e2e.test_project_figures import TEXTS
+from tests.e2e.local import own_jobs
+from tests.support.e2e.hosted_jobs import UNITS, job_files
+from tests.support.e2e.key_changes import TEXTS
+from tests.support.waiting import wait_until
 from tests.tasks.tiny import text_model
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(900), wants_pebble]

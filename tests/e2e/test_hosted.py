@@ -22,7 +22,8 @@ from tests.e2e.hosted import (
     stop,
     wants_pebble,
 )
-from tests.e2e.local import affine_model, inputs, wait_until
+from tests.e2e.local import affine_model, inputs
+from tests.support.waiting import wait_until
 from tests.ui.proxy import AROUND, TEMPORARY
 
 pytestmark = [pytest.mark.e2e, wants_pebble]

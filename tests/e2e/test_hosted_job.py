@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import base64
-import hashlib
 import json
 import re
 import shlex
@@ -13,17 +11,16 @@ from pathlib import Path
 import numpy as np
 import pandas as pd
 import pytest
-from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from huggingface_hub import snapshot_download
-from playwright.sync_api import Page, expect, sync_playwright
+from playwright.sync_api import expect
 
 from tests.adapters.browser.real_tab import CACHE, needs_tabs
 from tests.compat.conftest import old, with_version  # noqa: F401 - a fixture
-from tests.e2e.hosted import AUTHORITY, HostedInternet, Machine, hosted_internet, wants_pebble
+from tests.e2e.hosted import HostedInternet, hosted_internet, wants_pebble
 from tests.e2e.hosted_locally import assert_right
-from tests.e2e.local import COMMAND, affine_model, document, inputs, wait_until
-from tests.ui.browser import find_chromium
+from tests.e2e.local import COMMAND, affine_model, document, inputs
+from tests.support.browser.pages import browser_of
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, wants_pebble]
 
@@ -59,24 +56,6 @@ def volunteer(net: HostedInternet, name: str, link: str, *ports: int, program=("
     machine.spawn(*program, "run")
     wait_until("a peer", lambda: machine.client.alive() and machine.client.call("status")["peers"])
     return machine
-
-
-def browser_of(net: HostedInternet, machine: Machine) -> Page:
-    """Start Chromium there. It accepts only certificates that pebble's intermediate has signed."""
-    issuer = x509.load_pem_x509_certificate(machine.get(AUTHORITY, 15000, "/intermediates/0")[2])
-    key = issuer.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-    pinned = base64.b64encode(hashlib.sha256(key).digest()).decode()
-    program = machine.home / "chromium"
-    program.write_text(f'#!/bin/sh\nexec {shlex.join(machine.command(find_chromium()))} "$@"\n')
-    program.chmod(0o700)
-    context = net.stack.enter_context(sync_playwright()).chromium.launch_persistent_context(
-        machine.home / "profile",
-        executable_path=program,
-        args=["--disable-gpu", f"--ignore-certificate-errors-spki-list={pinned}"],
-    )
-    page = net.stack.enter_context(context).pages[0]
-    page.set_default_timeout(300_000)
-    return page
 
 
 def test_two_nodes_and_a_tab_embed_a_laptops_table_and_the_page_counts_it(tmp_path, monkeypatch):

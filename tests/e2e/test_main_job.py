@@ -22,8 +22,8 @@ from tests.e2e.local import (
     p2pfleet,
     publisher,
     running_testnet,
-    wait_until,
 )
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -7,14 +7,9 @@ import pytest
 from p2pfleet.core.model.ids import parse_peer
 from p2pfleet.core.rules.hosts import needless_hosts
 from tests.e2e.hosted_locally import LocalProject, assert_right, executed
-from tests.e2e.jobs.test_through_a_host import (
-    UNITS,
-    assert_only_audited,
-    custody,
-    detach,
-    job_files,
-)
-from tests.e2e.local import affine_model, document, inputs, p2pfleet, wait_until
+from tests.e2e.local import affine_model, document, inputs, p2pfleet
+from tests.support.e2e.hosted_jobs import UNITS, assert_only_audited, custody, detach, job_files
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.timeout(900)]
 

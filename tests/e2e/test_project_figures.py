@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 import time
 from contextlib import ExitStack
@@ -21,10 +20,12 @@ from p2pfleet.node.project.owner.names import names_file
 from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.tasks.pictures import encoder as pictures
 from tests.e2e import local
-from tests.e2e.local import own_jobs, wait_until
+from tests.e2e.local import own_jobs
 from tests.ports import free_port
 from tests.sound.tiny import bursts, wav, whisper
-from tests.tasks.tiny import WORDS, picture_model, text_model
+from tests.support.e2e.key_changes import TEXTS
+from tests.support.waiting import wait_until
+from tests.tasks.tiny import picture_model, text_model
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore::p2pfleet.JobWarning")]
 
@@ -91,9 +92,6 @@ def embed(project, texts, *options):
         "--output", folder / f"{len(list(folder.iterdir()))}.csv", *options,
         "--data-dir", folder / "laptop",
     )  # fmt: skip
-
-
-TEXTS = [" ".join(words) for words in itertools.product(WORDS[5:], repeat=4)]
 
 
 def test_a_short_command_leaves_its_exact_figures_on_the_page(project):

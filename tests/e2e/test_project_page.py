@@ -23,10 +23,10 @@ from p2pfleet.node.signals import Interruptions
 from p2pfleet.testnet.project import make_project
 from tests import debian
 from tests.e2e import local
-from tests.e2e.local import PATIENCE_S, wait_until
 from tests.ports import free_port
+from tests.support.browser.public_page import self_signed
+from tests.support.waiting import PATIENCE_S, wait_until
 from tests.ui.browser import MISSING, chromium, find_chromium
-from tests.ui.test_public import self_signed
 
 pytestmark = pytest.mark.e2e
 expect.set_options(timeout=PATIENCE_S * 1000)

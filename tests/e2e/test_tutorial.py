@@ -31,9 +31,10 @@ import pytest
 
 from p2pfleet.cli.main import cli
 from tests.e2e.hosted import DIRECTORY, HostedInternet, Machine, hosted_internet, wants_pebble
-from tests.e2e.local import wait_until
+from tests.packaging.conftest import CHECKOUT
 from tests.packaging.stranger import PATIENCE_S, Terminal, terminal
-from tests.packaging.test_release import CHECKOUT, _copy_checkout
+from tests.support.installation import _copy_checkout
+from tests.support.waiting import wait_until
 
 PAGE, FILES = CHECKOUT / "docs" / "tutorial.md", CHECKOUT / "docs" / "tutorial"
 SERVER = "guestbooks.example.org"

@@ -12,7 +12,7 @@ import pytest
 
 from p2pfleet.testnet.netns.internet import Router
 from tests import debian
-from tests.e2e.local import wait_until
+from tests.support.waiting import wait_until
 
 # miniupnpd refuses a reserved external address. No packet leaves the emulated internet.
 PUBLIC = "11.0.0.0/16"

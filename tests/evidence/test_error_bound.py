@@ -6,7 +6,7 @@ import pytest
 
 from p2pfleet.core.model.audit import AuditTally, RowTally
 from p2pfleet.evidence.error_bound import JobPart, error_bound_of, joint_basis
-from tests.runtime.test_basis import basis
+from tests.support.runtime.screening import basis
 
 BLOCK = 50
 CLEAN = basis(20_000, AuditTally(executed=400, covered=19_600))

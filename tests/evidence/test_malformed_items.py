@@ -6,7 +6,6 @@ import json
 
 import numpy as np
 import pytest
-from onnx import TensorProto, helper
 
 from p2pfleet import Job, JobWarning, UnitFailed
 from p2pfleet.adapters.store import SqliteStore
@@ -21,31 +20,8 @@ from p2pfleet.evidence.verify import examine, verify_results
 from p2pfleet.jobs.output_names import FORMATS
 from tests.evidence.stored_job import bundle, resuming, store_job
 from tests.generation.tiny_model import tokenizer, write_model
+from tests.support.jobs.results import BATCHED, F32, JUNK, doubled, doubler
 from tests.tasks.tiny import text_model
-
-F32 = np.float32
-BATCHED = RunOptions(batch=2, items=12)
-JUNK = {
-    "no bundle": b"abc",
-    "name": bundle(z=np.zeros((1, 4), F32)),
-    "no outputs": bundle(),
-    "dtype": bundle(y=np.zeros((1, 4), np.int32)),
-    "width": bundle(y=np.zeros((1, 3), F32)),
-    "rows": bundle(y=np.zeros((2, 4), F32)),
-    "rank": bundle(y=np.zeros((1, 1, 4), F32)),
-}
-
-
-def doubler(inputs=(1, 4), outputs=(1, 4)):
-    x = helper.make_tensor_value_info("x", TensorProto.FLOAT, inputs)
-    y = helper.make_tensor_value_info("y", TensorProto.FLOAT, outputs)
-    graph = helper.make_graph([helper.make_node("Add", ["x", "x"], ["y"])], "double", [x], [y])
-    opsets = [helper.make_opsetid("", 17)]
-    return helper.make_model(graph, opset_imports=opsets, ir_version=8).SerializeToString()
-
-
-def doubled(number, shape=(1, 4)):
-    return bundle(y=np.full(shape, 2 * number, F32))
 
 
 def verdicts(model, items):

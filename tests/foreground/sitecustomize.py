@@ -33,6 +33,7 @@ def _move_records(guard):
 _PATCHES = {
     "p2pfleet.node.machine": _patch,
     "p2pfleet.tables.outputs.output_guard": _move_records,
+    "p2pfleet.adapters.outputs.output_guard": _move_records,  # in release 0.5.0
 }
 
 

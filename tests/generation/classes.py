@@ -23,7 +23,7 @@ from p2pfleet.runtime.executor.comparison import verdict
 from p2pfleet.sandbox.inside.numeric import numeric_class
 from p2pfleet.tables.inputs import arrays_from_bundle
 from tests.generation.exports import exported
-from tests.generation.test_groups import Grouped
+from tests.support.generation.groups import Grouped
 from tests.weights.conftest import Store
 
 TOKENS = 64

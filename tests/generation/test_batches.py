@@ -23,10 +23,10 @@ from p2pfleet.publisher.submit.batching import Audience
 from p2pfleet.publisher.submit.generation.batching import prompts_per_batch
 from p2pfleet.runtime.crypto.private_jobs import encrypted_length
 from tests.runtime.conftest import packs  # noqa: F401
-from tests.runtime.executor.test_screening import AUDITED, CIPHER, answer, own_job, screen
 from tests.runtime.fake_sandbox import FakeChild
 from tests.runtime.workbench import JOB, bench, ref_to
 from tests.sandbox.guarded import guarded
+from tests.support.runtime.screening import AUDITED, CIPHER, answer, own_job, screen
 
 OPTIONS = RunOptions(3, 3, decoding=Decoding(3))
 PROMPTS = encode_batch([prompt_bundle([token]) for token in (10, 20, 30)])

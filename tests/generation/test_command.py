@@ -9,38 +9,17 @@ from pathlib import Path
 import pytest
 
 from p2pfleet import Client, JobWarning
-from tests.cli.test_hints import printed
-from tests.e2e.jobs.test_job_scripts import script
-from tests.e2e.jobs.test_tasks import JARGON
-from tests.e2e.local import p2pfleet, running_testnet
+from tests.e2e.local import p2pfleet
 from tests.generation.tiny_model import TEMPLATE, chat, expected, tokenizer, write_model
+from tests.support.cli.machine import printed
+from tests.support.e2e.jobs import JARGON, script
+from tests.support.generation.command import lines, model, net, succeed
+
+__all__ = ["model", "net"]
 
 pytestmark = pytest.mark.e2e
 
 PROMPTS = ("Hello", "Why is the sky blue?", "Grüß dich")
-
-
-@pytest.fixture(scope="module")
-def net(tmp_path_factory):
-    with running_testnet(tmp_path_factory.mktemp("generate") / "net", 3) as network:
-        yield network
-
-
-@pytest.fixture(autouse=True)
-def model(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("P2PFLEET_DATA_DIR", str(tmp_path / "data"))
-    return write_model(tmp_path / "tiny")
-
-
-def succeed(*arguments):
-    done = p2pfleet(*arguments)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done
-
-
-def lines(name):
-    return [json.loads(line) for line in Path(name).read_bytes().splitlines()]
 
 
 @pytest.mark.long

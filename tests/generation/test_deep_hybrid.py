@@ -12,11 +12,13 @@ from tests.e2e.local import finished
 from tests.e2e.small_network import small_network
 from tests.generation.masked import CHOSEN, JSON
 from tests.generation.networks import publish, volunteer
-from tests.generation.test_jobs import MASKED, PROMPTS, penalised, staged
-from tests.generation.test_labels import calls  # noqa: F401
-from tests.generation.test_long import older_cpu  # noqa: F401
 from tests.generation.tiny_model import chat
-from tests.masked_cpus.test_masked_cpus import here
+from tests.support.generation.jobs import MASKED, PROMPTS, penalised, staged
+from tests.support.generation.labels import calls  # noqa: F401
+from tests.support.models.processors import (
+    here,
+    older_cpu,  # noqa: F401
+)
 
 pytestmark = [pytest.mark.long, pytest.mark.e2e]
 

@@ -2,27 +2,26 @@
 
 from __future__ import annotations
 
-import contextlib
-import itertools
-
-import numpy as np
 import pytest
 
-from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.tables.inputs import arrays_from_bundle
-from tests.e2e.local import document, finished, wait_until
+from tests.e2e.local import document, finished
 from tests.e2e.small_network import small_network
 from tests.generation import masked
 from tests.generation.networks import answers, outputs, publish, volunteer
-from tests.generation.tiny import VOCABULARY, Plain, decoder
+from tests.generation.tiny import Plain, decoder
+from tests.support.generation.jobs import (
+    DECODING,
+    MASKED,
+    PROMPTS,
+    paused,
+    penalised,
+    staged,
+)
 
 pytestmark = pytest.mark.e2e
 
-PROMPTS = np.random.default_rng(4).integers(0, VOCABULARY, (6, 7)).tolist()
-DECODING = Decoding(16)
 GAP = DECODING.gap_ppm / 10**6
-MASKED = Decoding(40, masked.ENDS)
-CLASSES = itertools.count()
 
 
 @pytest.fixture(scope="module")
@@ -31,40 +30,6 @@ def net(tmp_path_factory):
         for role in ("honest", "honest", "cheat"):
             volunteer(network, role)
         yield network
-
-
-@contextlib.contextmanager
-def paused(*volunteers):
-    for one in volunteers:
-        one.client.call("pause")
-    try:
-        yield
-    finally:
-        for one in volunteers:
-            one.client.call("resume")
-
-
-def penalised(net, before):
-    """Return the volunteers that the publisher has held something against since ``before``."""
-    now = net.records()
-    return [v for v in net.volunteers if now.get(v.peer, (0, 0))[1] > before.get(v.peer, (0, 0))[1]]
-
-
-def staged(net, model, first, second, decoding=DECODING, **terms):
-    """Run a job that ``first`` answers alone, before ``second`` and then the rest join."""
-
-    def votes():
-        return net.owner.client.call("job", job=job)["votes"]
-
-    # A record is kept by class of model, so a cheat that was caught before counts again.
-    terms = {"model_class": f"class-{next(CLASSES)}", "window_s": 0.2, **terms}
-    with paused(*(one for one in net.volunteers if one not in (first, second))):
-        with paused(second):
-            job = publish(net, model, PROMPTS, decoding, **terms)
-            wait_until("the first has answered all", lambda: votes() >= len(PROMPTS))
-        wait_until("the second has answered one", lambda: votes() > len(PROMPTS))
-    assert finished(net.owner.client, job)["settled"] == len(PROMPTS)
-    return answers(net, job, len(PROMPTS))
 
 
 def plain(model):

@@ -11,8 +11,6 @@ from __future__ import annotations
 import json
 import os
 import subprocess
-import sys
-import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache
 from pathlib import Path
@@ -23,43 +21,23 @@ import pytest
 
 from p2pfleet import Client
 from p2pfleet.tasks.masks.schema import schema_regex
-from tests.e2e.local import document, wait_until
+from tests.e2e.local import document
 from tests.e2e.small_network import small_network
-from tests.generation.exports import FOLDER, MODEL, call, tools
+from tests.generation.exports import MODEL, tools
 from tests.generation.networks import volunteer
-from tests.generation.test_jobs import paused, penalised
-from tests.generation.test_long import older_cpu  # noqa: F401
-from tests.masked_cpus.test_masked_cpus import here
+from tests.support.generation.jobs import paused, penalised
+from tests.support.generation.reviews import COUNT, PROMPT, SCHEMA, reviews
+from tests.support.models.processors import (
+    here,
+    older_cpu,  # noqa: F401
+)
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.e2e, here]
 
-COUNT = int(os.environ.get("P2PFLEET_TEST_TEXTS") or 200)
 TIE = 1e-3
-SCHEMA = {
-    "type": "object",
-    "properties": {
-        "sentiment": {"enum": ["positive", "negative"]},
-        "stars": {"type": "integer", "minimum": 1, "maximum": 5},
-    },
-    "required": ["sentiment", "stars"],
-    "additionalProperties": False,
-}
-PROMPT = "Film review: {}\nGive its sentiment and 1 to 5 stars as JSON."
 CHOICES = ["good", "very good", "very bad", "bad", "1", "10"]
 QUESTION = "Film review: {}\nHow is the film?"
-
-
-@cache
-def reviews():
-    """Return the texts, negative and positive in turn."""
-    folder = FOLDER / "gensim"
-    if not any(folder.glob("*.whl")):
-        folder.mkdir(parents=True, exist_ok=True)
-        call(sys.executable, "-m", "pip", "download", "--no-deps", "gensim==4.4.0", "-d", folder)
-    with zipfile.ZipFile(next(folder.glob("*.whl"))) as wheel:
-        lines = wheel.read("gensim/test/test_data/pang_lee_polarity.cor").splitlines()
-    texts = [line.decode("cp1252").partition(" ")[2].strip() for line in lines]
-    return [text for pair in zip(texts[:100], texts[100:], strict=True) for text in pair][:COUNT]
 
 
 def library(folder, **request):

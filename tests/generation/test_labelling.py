@@ -11,10 +11,10 @@ import pytest
 from pydantic import BaseModel, field_validator
 
 from p2pfleet import Client, JobWarning
-from tests.e2e.jobs.test_tasks import JARGON
 from tests.e2e.local import p2pfleet
-from tests.generation.test_command import lines, model, net, succeed  # noqa: F401
 from tests.generation.tiny_model import TEMPLATE, write_model
+from tests.support.e2e.jobs import JARGON
+from tests.support.generation.command import lines, model, net, succeed  # noqa: F401
 
 pytestmark = pytest.mark.e2e
 

@@ -1,52 +1,29 @@
 """Forced tokens, whole choices and tree attention, beside plain onnxruntime."""
 
 import json
-import struct
 
 import numpy as np
 import pytest
 from msgspec.structs import replace
 
 from p2pfleet.core.wire.generation import prompt_bundle, with_draft
-from p2pfleet.publisher.submit.generation.trial import CHOICES_TOLERANCE
-from p2pfleet.runtime.executor.comparison import verdict
 from p2pfleet.sandbox.inside.generation import packer, whole_choices
 from p2pfleet.sandbox.inside.generation.masks import read_masks
-from p2pfleet.sandbox.inside.generation.tree_cache import Request, TreeCache
+from p2pfleet.sandbox.inside.generation.tree_cache import Request
 from p2pfleet.sandbox.inside.generation.whole_choices import ChoiceScores
 from p2pfleet.sandbox.inside.units import ModelError
 from p2pfleet.tasks.masks import Masks
 from p2pfleet.tasks.masks.spellings import usual_spellings
 from tests.generation import masked
 from tests.generation.masked import CHOICES, CHOSEN, ENDS, JSON, spelled, with_masks
-from tests.generation.test_groups import Grouped, steps  # noqa: F401
-from tests.generation.test_loop import Loop
-from tests.generation.test_masks import GREEDY, PROMPTS, SAMPLED, arrays, packed
-from tests.generation.tiny import LAYOUTS, Plain, decoder, prepared, tokens_of
-from tests.tasks.test_masks import trained
+from tests.generation.tiny import LAYOUTS, Plain, decoder, tokens_of
+from tests.support.generation.groups import Grouped, steps  # noqa: F401
+from tests.support.generation.labels import calls, entry, model, same
+from tests.support.generation.loop import Loop
+from tests.support.generation.masks import GREEDY, PROMPTS, SAMPLED, arrays
+from tests.support.generation.prompts import trained
 
-
-def model(layout="genai", prepare=prepared, **how):
-    return with_masks(prepare(decoder(layout, **how)), masked.encoded(2))
-
-
-def same(outputs, expected):
-    pairs = zip(outputs, expected, strict=True)
-    return all(verdict(one, other, CHOICES_TOLERANCE) == "same" for one, other in pairs)
-
-
-@pytest.fixture
-def calls(monkeypatch):
-    """The tokens and the rows of logits of each call with tree attention."""
-    seen, run = [], TreeCache._run
-
-    def counted(cache, call, at):
-        logits = run(cache, call, at)
-        seen.append((len(call.tokens), len(at)))
-        return logits
-
-    monkeypatch.setattr(TreeCache, "_run", counted)
-    return seen
+__all__ = ["calls"]
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
@@ -72,12 +49,6 @@ def test_a_choice_has_the_probability_of_all_its_spellings(layout):
         assert found == pytest.approx(expected, abs=1.5e-4)
         assert found[-1] == pytest.approx(expected[-1], rel=2e-4)
         assert tokens_of(output) == [*spelled(CHOICES[expected[:-1].argmax()]), ENDS[0]]
-
-
-def entry(choices=(), forced=-1):
-    """Return a mask of four tokens, which allows only the first."""
-    values = 4, 1, 2, len(choices), 0, 1, 1, 1, 0, -1, forced, *choices
-    return "2:" + packed(struct.pack(f"<4I4H2hi{len(choices)}i", *values))
 
 
 def test_a_choice_does_not_win_by_its_first_token():

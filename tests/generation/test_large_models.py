@@ -30,7 +30,7 @@ from p2pfleet.system import Memory
 from p2pfleet.tables.inputs import arrays_from_bundle
 from p2pfleet.tables.inputs.bundle_file import SUFFIX, write_bundles
 from tests.generation.tiny import decoder
-from tests.publisher.submit.test_trial import publisher, running  # noqa: F401
+from tests.support.jobs.publisher import publisher, running  # noqa: F401
 
 MIB, HOUR_MS = 2**20, 3_600_000
 WEIGHTS = 2400 * MIB

@@ -14,24 +14,19 @@ import pytest
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.core.model.decoding import Decoding
 from tests.compat.conftest import old  # noqa: F401
-from tests.compat.test_old_volunteers import released_volunteer
-from tests.e2e.local import finished, wait_until
+from tests.e2e.local import finished
 from tests.e2e.small_network import small_network
 from tests.generation import classes
 from tests.generation.exports import exported
 from tests.generation.networks import CHECKOUT, answers, publish, volunteer
 from tests.generation.tiny import LAYOUTS, VOCABULARY, Plain, decoder
-from tests.masked_cpus.package import build
-from tests.masked_cpus.test_masked_cpus import here
+from tests.support.e2e.releases import released_volunteer
+from tests.support.models.processors import here, older_cpu
+from tests.support.waiting import wait_until
+
+__all__ = ["older_cpu"]
 
 pytestmark = [pytest.mark.long, pytest.mark.e2e]
-
-
-@pytest.fixture(scope="module")
-def older_cpu(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("avx")
-    build("avx", folder)
-    return folder
 
 
 @pytest.fixture

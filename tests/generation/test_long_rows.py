@@ -20,12 +20,12 @@ from tests.e2e.local import p2pfleet
 from tests.e2e.small_network import small_network
 from tests.generation import tiny
 from tests.generation.networks import volunteer
-from tests.generation.test_groups import INPUTS, Grouped, as_alone, steps  # noqa: F401
-from tests.generation.test_labels import calls, model  # noqa: F401
-from tests.generation.test_loop import Loop
 from tests.generation.tiny import Plain, decoder, prepared, tokens_of
 from tests.generation.tiny_model import expected, write_model
-from tests.publisher.submit.test_trial import publisher, running  # noqa: F401
+from tests.support.generation.groups import INPUTS, Grouped, as_alone, steps  # noqa: F401
+from tests.support.generation.labels import calls, model  # noqa: F401
+from tests.support.generation.loop import Loop
+from tests.support.jobs.publisher import publisher, running  # noqa: F401
 
 LONG = np.random.default_rng(0).integers(0, 256, 900).tolist()
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import base64
 import struct
-import zlib
 
 import numpy as np
 import pytest
@@ -20,22 +18,14 @@ from p2pfleet.runtime.executor.signature import check_answer
 from p2pfleet.sandbox.inside.generation.choices import ChoiceTree
 from p2pfleet.sandbox.inside.generation.mask_format import MASKS_BYTES_MAX, MASKS_MAX
 from p2pfleet.sandbox.inside.units import ModelError
-from p2pfleet.tables.inputs import arrays_from_bundle
 from tests.generation import masked
 from tests.generation.masked import CHOICES, CHOSEN, ENDS, JSON, REASONED, spelled, with_masks
-from tests.generation.test_groups import Grouped
-from tests.generation.test_loop import Loop
 from tests.generation.tiny import LAYOUTS, Plain, decoder, prepared, prompt_files, tokens_of
 from tests.generation.tiny_model import END, tokenizer
-from tests.publisher.submit.test_trial import publisher, running  # noqa: F401
-
-GREEDY = Decoding(40, ENDS)
-SAMPLED = replace(GREEDY, temperature_ppm=10**6, top_p_ppm=950_000, seed=3)
-PROMPTS = np.random.default_rng(5).integers(0, 256, (8, 6)).tolist()
-
-
-def arrays(output):
-    return arrays_from_bundle(output, len(output))
+from tests.support.generation.groups import Grouped
+from tests.support.generation.loop import Loop
+from tests.support.generation.masks import GREEDY, PROMPTS, SAMPLED, arrays, packed
+from tests.support.jobs.publisher import publisher, running  # noqa: F401
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
@@ -163,10 +153,6 @@ def table(classes=(0, 1), moves=((0, -1),), choices=(), copies=1, after=b""):
     for values, dtype in ((classes, "<u2"), (moves, "<i2"), (choices, "<i4")):
         data += np.array(values, dtype).tobytes()
     return packed(data * copies + after)
-
-
-def packed(data):
-    return base64.b64encode(zlib.compress(data, 1)).decode()
 
 
 MALFORMED = {

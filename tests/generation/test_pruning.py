@@ -15,9 +15,9 @@ from p2pfleet.runtime.executor.drafts import Drafts, skippable_under
 from p2pfleet.sandbox.inside.generation.masks import read_masks
 from p2pfleet.sandbox.inside.generation.whole_choices import ChoiceScores
 from tests.generation.masked import CHOSEN
-from tests.generation.test_groups import Grouped
-from tests.generation.test_labels import calls, entry, model  # noqa: F401
-from tests.generation.test_masks import GREEDY, PROMPTS
+from tests.support.generation.groups import Grouped
+from tests.support.generation.labels import calls, entry, model  # noqa: F401
+from tests.support.generation.masks import GREEDY, PROMPTS
 
 SKIPPABLE = skippable_under(PRUNED_TOLERANCE)
 RULE = allowance(PRUNED_TOLERANCE, "probabilities", "float32")

@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from tests.generation.exports import tools
-from tests.tasks.test_prompts import model, prepare, units  # noqa: F401
+from tests.support.generation.prompts import model, prepare, units  # noqa: F401
 
 pytestmark = pytest.mark.long
 

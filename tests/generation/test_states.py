@@ -13,11 +13,11 @@ from p2pfleet.sandbox.inside.generation.tree_cache import Request
 from p2pfleet.sandbox.inside.units import ModelError
 from tests.generation import masked
 from tests.generation.masked import CHOSEN, JSON
-from tests.generation.test_groups import Grouped, steps  # noqa: F401
-from tests.generation.test_labels import calls, model, same  # noqa: F401
-from tests.generation.test_loop import Loop
-from tests.generation.test_masks import GREEDY, SAMPLED, arrays
 from tests.generation.tiny import Plain, decoder, prepared, tokens_of
+from tests.support.generation.groups import Grouped, steps  # noqa: F401
+from tests.support.generation.labels import calls, model, same  # noqa: F401
+from tests.support.generation.loop import Loop
+from tests.support.generation.masks import GREEDY, SAMPLED, arrays
 
 FORMS = pytest.mark.parametrize(
     ("layout", "states"),

@@ -23,8 +23,8 @@ from p2pfleet.publisher.submit.limits import Usage, fitted
 from p2pfleet.sandbox.config import ENGINE_SINCE
 from p2pfleet.tables.inputs.bundle_file import SUFFIX, write_bundles
 from tests.generation.tiny import VOCABULARY, decoder, prompt_files
-from tests.publisher.submit.test_trial import publisher, running  # noqa: F401
 from tests.sandbox import models
+from tests.support.jobs.publisher import publisher, running  # noqa: F401
 
 DECODING = Decoding(40, (2,), 700_000, 900_000, 5)
 PROMPTS = [[5, 6, 7], list(range(10, 40)), [9] * 12]

@@ -54,7 +54,7 @@ async def child(calls, *arguments, **named):
 
 def other_precision(job):
     """Return what executes the job's masks on the model ``P2PFLEET_TEST_COPY``, unconfined."""
-    from tests.generation.test_groups import Grouped
+    from tests.support.generation.groups import Grouped
     from tests.weights.conftest import Store
 
     @cache

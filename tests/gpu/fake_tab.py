@@ -12,8 +12,9 @@ from p2pfleet.sandbox.inside.generation.remote_graph import TABLE_ROWS
 from p2pfleet.sandbox.inside.model import open_session
 from p2pfleet.sandbox.inside.units import Result, Spec
 from p2pfleet.tables.inputs import arrays_from_bundle
-from tests.generation.test_groups import CONFIG, Grouped
 from tests.generation.tiny import POSITIONS
+from tests.support.generation.groups import Grouped
+from tests.support.generation.loop import CONFIG
 
 
 class FakeTab(Grouped):

@@ -18,8 +18,9 @@ from p2pfleet.convert import quantiser
 from p2pfleet.node.tabs.gpu_probe import SOFTWARE_VARIABLE
 from tests.adapters.browser.real_tab import CACHE, needs_tabs
 from tests.e2e import small_network as small
-from tests.e2e.local import COMMAND, p2pfleet, wait_until
+from tests.e2e.local import COMMAND, p2pfleet
 from tests.generation import tiny
+from tests.support.waiting import wait_until
 
 FAULTY_ATTENTION = {"device.js": ("/subgroup/", "/nothing/")}
 VERBOSE = {"worker.js": ("logSeverityLevel: 3", "logSeverityLevel: 0")}

@@ -3,82 +3,26 @@
 from __future__ import annotations
 
 import re
-from contextlib import asynccontextmanager
 
 import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from p2pfleet.adapters.browser import admission
-from p2pfleet.core.model.decoding import Decoding
-from p2pfleet.core.model.ids import cid_of
-from p2pfleet.core.model.job import Limits, RunOptions
 from p2pfleet.core.wire.generation import draft_of, prompt_bundle, with_draft
 from p2pfleet.models import reading
-from p2pfleet.models.generation.decoder import store_decoder
 from p2pfleet.ports.tabs import Unsuited
-from p2pfleet.publisher.submit.generation.memory import with_one_cache
-from p2pfleet.sandbox import open_executors
-from tests.adapters.browser.gateway import StoredBytes, fault_of, gateway, loaded, work_of
-from tests.adapters.browser.real_tab import ENGINE, threaded_browser
+from tests.adapters.browser.gateway import fault_of, loaded
 from tests.generation import masked, tiny
-from tests.generation.test_groups import PROMPTS, Grouped
-from tests.generation.test_labels import same
-from tests.generation.test_long_texts import PHI, TEXT, phi, write
-from tests.generation.test_loop import CONFIG
 from tests.gpu.support import FAULTY_ATTENTION, VERBOSE, int4
 from tests.sandbox import models
 from tests.sandbox.guarded import guarded
+from tests.support.generation.gpu import LIMITS, SAMPLED, rig, together
+from tests.support.generation.groups import PROMPTS
+from tests.support.generation.labels import same
+from tests.support.generation.long_texts import PHI, TEXT, phi, write
 from tests.weights.models import chain, chained
 
-LIMITS = Limits(2**29, 200_000, 2**20)
-SAMPLED = Decoding(24, masked.ENDS, temperature_ppm=900_000, top_p_ppm=900_000, seed=11)
 PLAIN = [prompt_bundle(PROMPTS[at], length) for at, length in ((1, 2), (0, 5), (4, 4))]
-
-
-class Rig:
-    def __init__(self, tab, admit, blobs, log, sandbox):
-        self.sandbox = sandbox
-        self.tab, self.admit, self.blobs, self.log = tab, admit, blobs, log
-
-    async def work(self, model, options, limits=LIMITS):
-        manifest = work_of(models.doubling(), limits=limits).manifest
-        manifest = replace(manifest, model=cid_of(model), model_bytes=len(model))
-        stored = StoredBytes(model, tuple(self.blobs[one.cid] for one in options.weights))
-        return await self.admit(manifest, options, (), stored)
-
-    async def decoders(self, path, limits=LIMITS, masks=False, **changes):
-        """Return the decoder at ``path`` on the GPU, and a native one. Masks bring a tree."""
-        model, weights, _ = store_decoder(path, self.blobs.keep)
-        model = masked.with_masks(model, masked.encoded(2)) if masks else model
-        model = with_one_cache(model, weights)
-        work = await self.work(model, RunOptions(decoding=SAMPLED, weights=weights), limits)
-        joined = b"".join(self.blobs[one.cid] for one in weights)
-        return await loaded(self.tab, replace(work, **changes)), Grouped(
-            model, SAMPLED, weights=joined
-        )
-
-
-@asynccontextmanager
-async def rig(blobs, changes=None):
-    async with (
-        open_executors(CONFIG) as executors,
-        gateway(engine_folder=ENGINE) as there,
-        threaded_browser(webgpu=True) as browser,
-    ):
-        page, log = await browser.start_tab(f"{there.url}#gpu=force", changes), []
-        await browser.call(page.on, "console", lambda message: log.append(message.text))
-        sandbox = executors.strangers
-        yield Rig(await there.tabs.receive(), admission(sandbox, own=True), blobs, log, sandbox)
-
-
-async def together(child, inputs):
-    running, outputs = dict(enumerate(inputs)), {}
-    while running:
-        for number, done in (await child.advance(running)).items():
-            del running[number]
-            outputs[number] = done and done.outputs
-    return [outputs[number] for number in range(len(inputs))]
 
 
 def placements(log):

@@ -13,10 +13,10 @@ from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.transcribe import Transcribe
 from tests.adapters.browser.gateway import loaded
 from tests.adapters.browser.scripted_tab import onnx_compute
-from tests.gpu.test_decoder import rig
 from tests.sandbox import models
 from tests.sandbox.guarded import guarded
 from tests.sound import tiny
+from tests.support.generation.gpu import rig
 from tests.weights.models import chain, chained
 
 LOGS_ENGINES = {"engine.js": ("constructor() {", "constructor() { console.log('an engine');")}

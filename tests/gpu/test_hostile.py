@@ -8,12 +8,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from tests.e2e.jobs.test_hostile_models import FOLDER, TERMS, bundle_of
-from tests.e2e.local import affine_model, finished, wait_until
+from tests.e2e.local import affine_model, finished
 from tests.e2e.small_network import small_network
 from tests.gpu.support import browser_of, volunteer
-from tests.gpu.test_large import within_its_memory
 from tests.hostile import HARMLESS_SAMPLES, HOSTILE, from_folder
+from tests.support.e2e.jobs import FOLDER, TERMS, bundle_of
+from tests.support.generation.gpu import within_its_memory
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.long

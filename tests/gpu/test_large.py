@@ -5,59 +5,29 @@ pytest -s -m long tests/gpu/test_large.py
 
 from __future__ import annotations
 
-import contextlib
-import threading
-
-import msgspec
 import numpy as np
 import onnx
-import psutil
 import pytest
 from onnx import helper, numpy_helper
 
-from p2pfleet.config.machine_share import share_of
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.tables.inputs import arrays_from_bundle
 from tests.e2e.local import document, finished, p2pfleet
 from tests.e2e.small_network import small_network
 from tests.generation import tiny
 from tests.generation.networks import answers, outputs, publish
-from tests.gpu.support import browser_of, in_background, rows_of, volunteer
-from tests.gpu.test_nodes import one_checks_the_other
+from tests.gpu.support import in_background, rows_of, volunteer
 from tests.sound import recordings
+from tests.support.generation.gpu import DEFAULTS, one_checks_the_other, within_its_memory
 from tests.weights.models import chain, chained, external
 
 pytestmark = [pytest.mark.long, pytest.mark.e2e]
-
-DEFAULTS = msgspec.structs.asdict(share_of(8, 16 * 1024))
 
 
 @pytest.fixture
 def net(tmp_path):
     with small_network(tmp_path / "net") as network:
         yield network
-
-
-@contextlib.contextmanager
-def within_its_memory(one):
-    """Sample the proportional set size of a node and all that it has started."""
-    samples, stop = [], threading.Event()
-
-    def sample():
-        while not stop.wait(0.2):
-            with contextlib.suppress(psutil.Error):
-                family = one.process, *one.process.children(recursive=True)
-                samples.append(sum(each.memory_full_info().pss for each in family) >> 20)
-
-    (thread := threading.Thread(target=sample)).start()
-    try:
-        yield
-    finally:
-        stop.set()
-        thread.join()
-    print(f"peak: {max(samples):,} MiB of {DEFAULTS['total_memory_mb']:,}")
-    assert max(samples) < DEFAULTS["total_memory_mb"]
-    assert browser_of(one)["units"]
 
 
 def converted(name, folder, *options):

@@ -2,86 +2,27 @@
 
 from __future__ import annotations
 
-import json
-import uuid
-
 import pytest
 
-from tests.e2e.local import document, finished, p2pfleet, wait_until
+from tests.e2e.local import p2pfleet
 from tests.e2e.small_network import small_network
 from tests.generation import tiny_model
-from tests.generation.test_jobs import paused
 from tests.gpu.support import (
     FAULTY_ATTENTION,
     browser_of,
     changed_script,
     gpu_processes,
-    in_background,
-    int4,
-    rows_of,
     volunteer,
 )
+from tests.support.generation.gpu import (
+    TEXTS,
+    Labelling,
+    one_checks_the_other,
+)
+from tests.support.generation.jobs import paused
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
-
-TEXTS = [
-    "A kettle that leaks from the very first day on.",
-    "Fine tea, and it came two days earlier than the shop had promised.",
-    "Nobody here can say what this thing is good for at all.",
-]
-"""Each byte is a token, so each has over 32 after the common beginning."""
-PATIENT = "--cpu-s", 100, "--lease-s", 600
-FIELDS = {"stars": {"enum": [1, 2, 3]}, "again": {"type": "boolean"}}
-SCHEMA = {"type": "object", "properties": FIELDS, "required": [*FIELDS]}
-
-
-class Labelling:
-    """One ``generate`` command, which only volunteers compute."""
-
-    def __init__(self, net, kind, model=None, texts=TEXTS, quorum=2, terms=PATIENT):
-        self.net, self.folder = net, net.folder / uuid.uuid4().hex
-        self.folder.mkdir()
-        if model is None:
-            model = int4(tiny_model.write_model(self.folder / "tiny"), vocabulary=258).parent
-        (self.folder / "in.txt").write_text("\n".join(texts))
-        (self.folder / "schema.json").write_text(json.dumps(SCHEMA))
-        self.command = "generate", model, "in.txt", "--anew", "--no-hint", *{
-            "schema": ("--schema", "schema.json"), "choices": ("--choices", "good,bad,so so"),
-        }[kind]  # fmt: skip
-        terms += "--quorum", quorum, "--own-cores", 0, "--window", 0.2, "--batch", 1
-        self.job, self.done = in_background(net, self.folder, *self.command, *terms)
-
-    def votes(self):
-        return self.net.owner.client.call("job", job=self.job)["votes"]
-
-    def check(self, patience_s=400):
-        """The publisher finds no fault, and the table equals that of a local run."""
-        over = finished(self.net.owner.client, self.job, patience_s)
-        assert (over["failed"], over["basis"]["wrong"], over["basis"]["near"]) == (0, 0, 0)
-        assert not any(against for _, against in self.net.records().values())
-        assert self.done.result().returncode == 0
-        document(*self.command, "--local", "--output", "local.csv", cwd=self.folder)
-        found, local = (rows_of(self.folder / name) for name in ("out.csv", "local.csv"))
-        for row, expected in zip(found, local, strict=True):
-            assert not row["error"]
-            for name, value in expected.items():
-                assert row[name] == value or abs(float(row[name]) - float(value)) < 1e-3
-        return found
-
-
-def confirmed(one):
-    return one.node.log().count("a draft is confirmed")
-
-
-def one_checks_the_other(net, kind, first, second, patience_s=400, **how):
-    count, before = len(how.get("texts", TEXTS)), confirmed(second)
-    with paused(second):
-        task = Labelling(net, kind, **how)
-        wait_until("the first has answered", lambda: task.votes() >= count, patience_s)
-    rows = task.check(patience_s)
-    assert confirmed(second) == before + count
-    assert all(net.records()[one.peer][0] for one in (first, second))
-    return rows
 
 
 @pytest.fixture(scope="module")

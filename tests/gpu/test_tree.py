@@ -14,15 +14,15 @@ from p2pfleet.sandbox.inside.units import ModelError
 from tests.adapters.browser.gateway import fault_of, until_ready
 from tests.generation import masked, tiny
 from tests.generation.masked import CHOSEN, JSON
-from tests.generation.test_groups import Grouped
-from tests.generation.test_labels import calls, model, same  # noqa: F401
-from tests.generation.test_long_texts import TEXT, phi, write
-from tests.generation.test_loop import Loop
-from tests.generation.test_masks import GREEDY
 from tests.gpu import attention
 from tests.gpu.fake_tab import FakeTab
-from tests.gpu.test_decoder import rig, together
 from tests.sandbox.guarded import guarded
+from tests.support.generation.gpu import rig, together
+from tests.support.generation.groups import Grouped
+from tests.support.generation.labels import calls, model, same  # noqa: F401
+from tests.support.generation.long_texts import TEXT, phi, write
+from tests.support.generation.loop import Loop
+from tests.support.generation.masks import GREEDY
 
 LABELS = [prompt_bundle([5, 6, 7, *range(n, n + 17)], mask=CHOSEN) for n in range(32)]
 MIXED = [

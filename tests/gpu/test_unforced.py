@@ -10,10 +10,11 @@ import numpy as np
 import pytest
 
 from p2pfleet.config.machine_share import share_of
-from tests.e2e.local import document, finished, p2pfleet, wait_until
+from tests.e2e.local import document, finished, p2pfleet
 from tests.e2e.small_network import small_network
 from tests.gpu.support import browser_of, changed_script, volunteer
 from tests.sandbox import models
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.long, pytest.mark.e2e]
 

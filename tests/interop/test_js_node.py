@@ -11,9 +11,10 @@ import pytest
 from p2pfleet.core.model.ids import parse_peer
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.core.model.puzzle import fits
-from tests.e2e.local import affine_model, inputs, wait_until
+from tests.e2e.local import affine_model, inputs
 from tests.e2e.small_network import small_network
 from tests.interop.guest import guest, missing, node_modules, sources
+from tests.support.waiting import wait_until
 
 REASON = missing()
 pytestmark = [

@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import json
 import os
-import platform
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -23,15 +22,11 @@ from tests.masked_cpus.handler import CODE, table
 from tests.masked_cpus.levels import LEVELS
 from tests.masked_cpus.package import UD1, build, cpuid_sites
 from tests.masked_cpus.workloads import CHECKOUT, RECORDED, SATURATING, load
+from tests.support.models.processors import here
 
 Bundles = dict[str, bytes]
 DEFAULTS = Tolerance()
 PATIENCE_S = 60
-# Where the copy can be built; elsewhere the recordings stand for it.
-here = pytest.mark.skipif(
-    (sys.platform, platform.machine()) != ("linux", "x86_64"),
-    reason="imitates x86-64 CPUs on Linux on x86-64 only",
-)
 INTEGERS = ("digits",)
 SUITE_SATURATING = "int8 products|u8s8_plain"
 

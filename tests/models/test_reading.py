@@ -20,17 +20,7 @@ from p2pfleet.models import protobuf, read_model
 from p2pfleet.models.local_model import LocalModel
 from p2pfleet.ports.sandbox import ExecutionFault
 from tests.hostile.building import BOOL, branch, function, model, node, proto, value
-
-WEIGHTS = np.array([1, 2, 3, 4], np.float32)
-ONES = np.ones(4, np.float32)
-
-
-def external(location: str, name: str = "w", **entries: object) -> TensorProto:
-    tensor = TensorProto(name=name, data_type=TensorProto.FLOAT, dims=[4])
-    tensor.data_location = TensorProto.EXTERNAL
-    for key, entry in {"location": location, **entries}.items():
-        tensor.external_data.add(key=key, value=str(entry))
-    return tensor
+from tests.support.models.weights import ONES, WEIGHTS, computed, external
 
 
 def adding(folder: Path, location: str, **entries: object) -> Path:
@@ -39,10 +29,6 @@ def adding(folder: Path, location: str, **entries: object) -> Path:
     path = folder / "model.onnx"
     path.write_bytes(model([node("Add", ["x", "w"], ["y"])], {"w": external(location, **entries)}))
     return path
-
-
-def computed(path: Path, **more: Any) -> list[float]:
-    return list(LocalModel(read_model(path)[0]).run({"x": ONES, **more})["y"])
 
 
 def refusal(path: Path) -> str:

@@ -15,8 +15,9 @@ from p2pfleet.core.model.energy import Preferences
 from p2pfleet.runtime.power import awake
 from p2pfleet.runtime.power.awake import Activity
 from p2pfleet.system import sleep
-from tests.node.tabs.test_devices import NETWORK, completes, submit, two_nodes
-from tests.sandbox.guarded import guarded, until
+from tests.sandbox.guarded import guarded
+from tests.support.node.devices import NETWORK, completes, submit, two_nodes
+from tests.support.waiting import until
 
 IDLE = Activity(publishing=False, own_share=False, asked=False, computing=False, executed=0)
 WORKING = IDLE._replace(asked=True, computing=True)

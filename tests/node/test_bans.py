@@ -18,8 +18,9 @@ from p2pfleet.node.tabs.ban_gate import BanGate
 from p2pfleet.ports.tabs import TabRefused
 from tests.adapters.network.harness import trio_test
 from tests.core.bench import publishing
-from tests.core.samples import ALICE, BOB, CAROL, OWNER, PAULA, received, seal
-from tests.core.state.replication.test_hosts import HOST, ban_list, meet, member
+from tests.core.samples import ALICE, BOB, CAROL, OWNER, PAULA
+from tests.support.core.hosts import HOST, ban_list, meet
+from tests.support.node.project import Member
 
 
 @pytest.mark.parametrize(
@@ -105,29 +106,6 @@ async def test_only_the_owner_sees_the_name_of_a_banned_volunteer(tmp_path):
     assert (listed[peer_text(ALICE)]["name"], listed[peer_text(ALICE)]["banned"]) == ("Ann", True)
     await owner.bans.project_unban("Ann")
     assert owner.names.view() == {peer_text(ALICE): "Ann"}
-
-
-class Member:
-    """A node of a project with a host, and its ban service."""
-
-    def __init__(self, folder: Path, me: PeerId, follows_owner: bool = True) -> None:
-        folder.mkdir(exist_ok=True)
-        self.bench = member(me)
-        self.node = self.bench.node
-        self.gate = BanGate(lambda: (CAROL,))
-        names = Names(folder, lambda _: False, lambda _: True)
-        clock = SimpleNamespace(wall_ms=lambda: 1)
-        self.bans = BanService(folder, self, names, self.gate, clock, follows_owner)
-
-    async def carry_out(self, event: ev.Event) -> None:
-        self.bench.tell(event)
-
-    async def publish(self, body) -> None:
-        self.bench.tell(received(self.node.me, seal(body)))
-
-    async def take(self, event: ev.Event) -> None:
-        self.bench.tell(event)
-        await self.bans.review()
 
 
 @trio_test()

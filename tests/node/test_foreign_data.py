@@ -9,56 +9,12 @@ from contextlib import closing
 
 import pytest
 
-from p2pfleet.adapters.store import SqliteStore
 from p2pfleet.core.effects import CloseJob, DeleteJob, ForgetJob, SaveUnits, UnitRow
 from p2pfleet.core.model.ids import cid_of, sha256
-from p2pfleet.core.model.job import BlobRef
-from p2pfleet.node.disk_use import open_packs
-from p2pfleet.node.job_cleanup import FinishedJobs, ForeignData, delete_foreign_data
+from p2pfleet.node.job_cleanup import delete_foreign_data
 from p2pfleet.node.project.figures.page import PublicFigures
 from p2pfleet.runtime.crypto.signing import stored_manifest
-from tests.node.test_job_cleanup import MODEL, TABLE, Publisher
-
-DAY_S = 86_400
-
-
-class Node(Publisher):
-    def __init__(self, folder):
-        self.notes = folder / "submitted"
-        self.notes.mkdir(exist_ok=True)
-        self.store = SqliteStore.open(folder / "node.sqlite")
-        self.folder, self.cached = folder, set()
-        self.packs = open_packs(folder, 2**30, self.store)
-        self.shelf = FinishedJobs(self.store, self.packs, self.notes)
-        self.shelf.tidy()
-        self.data = ForeignData(self.store, self.packs, self.cached)
-        self.data.load()
-        self.data.sweep()
-
-    def restart(self, without="nothing"):
-        self.close()
-        for file in self.folder.rglob(f"{without}*"):
-            file.unlink()
-        self.__init__(self.folder)
-
-    def work(self, number):
-        job = self.publish(number, own=False, state="active")
-        (self.notes / f"{job.hex()}.json").unlink()
-        self.packs.add_models(job, [cid_of(MODEL)])
-        return job
-
-    def end(self, job):
-        self.store.apply([CloseJob(job, "completed", None), ForgetJob(job)])
-        self.data.schedule()
-        return self.data.sweep()
-
-    def holds(self, data):
-        return any(data in one.read_bytes() for one in self.folder.rglob("*") if one.is_file())
-
-    def begin(self, data):
-        blob = self.packs.partial(BlobRef(cid_of(data), 0, len(data), sha256(data)))
-        blob.write(data[:-1])
-        return blob
+from tests.support.node.stored_jobs import DAY_S, MODEL, TABLE, Node
 
 
 @pytest.fixture

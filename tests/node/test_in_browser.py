@@ -17,11 +17,9 @@ import trio
 from click.testing import CliRunner
 from msgspec.structs import replace
 
-from p2pfleet import system
 from p2pfleet.adapters.browser import engine, find_chromium
 from p2pfleet.cli.main import cli
 from p2pfleet.cli.node import agreement
-from p2pfleet.config import node_file
 from p2pfleet.config.devices import DevicesConfig
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.choice import Choice
@@ -29,41 +27,21 @@ from p2pfleet.core.model.job import Limits
 from p2pfleet.core.model.needs import CLASS, GENERATION
 from p2pfleet.node import machine
 from p2pfleet.node.app import open_node
-from p2pfleet.node.tabs import devices, own_browser
+from p2pfleet.node.tabs import own_browser
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.views import idle_reason
 from p2pfleet.sandbox import selector
-from p2pfleet.sandbox.unconfined import UNCONFINED, UnconfinedSandbox
 from tests.adapters.browser.real_tab import CACHE, ENGINE
-from tests.node.tabs.test_devices import completes, config, paired, submit
 from tests.sandbox import models
-from tests.sandbox.guarded import ended, guarded, until
+from tests.sandbox.guarded import ended, guarded
+from tests.support.node.devices import completes, config, paired, submit
+from tests.support.node.own_browser import leave_linux
+from tests.support.waiting import until
+
+__all__ = ["leave_linux"]
 
 DIGITS = Path(__file__).parents[2] / "testnet" / "jobs" / "digits" / "digits.onnx"
 LIMITS = Limits(2**29, 10_000, 2**20)
-
-
-@pytest.fixture
-def leave_linux(monkeypatch: pytest.MonkeyPatch) -> Callable[[], list[bytes]]:
-    """After the call, nodes open as on Windows. It returns the models that run unconfined."""
-    monkeypatch.setenv("CHROMIUM", "no such browser")
-    monkeypatch.setattr(devices, "DEFAULT_DEVICES_PORT", 0)
-    unconfined: list[bytes] = []
-    start = UnconfinedSandbox.start
-
-    def noting(sandbox: UnconfinedSandbox, model: bytes, *terms: Any) -> Any:
-        unconfined.append(model)
-        return start(sandbox, model, *terms)
-
-    def leave() -> list[bytes]:
-        monkeypatch.setattr(selector, "LINUX", replace(selector.LINUX, available=False))
-        monkeypatch.setattr(selector, "BACKENDS", [selector.LINUX, UNCONFINED])
-        monkeypatch.setattr(UnconfinedSandbox, "start", noting)
-        for module in (system, node_file, machine, agreement):
-            monkeypatch.setattr(module, "HAS_NAMESPACES", False)
-        return unconfined
-
-    return leave
 
 
 @asynccontextmanager

@@ -8,70 +8,19 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 from click.testing import CliRunner
 
-from p2pfleet.adapters.store import FilePacks, SqliteStore
+from p2pfleet.adapters.store import SqliteStore
 from p2pfleet.adapters.store.pack_index import PackIndex
 from p2pfleet.cli.main import cli
 from p2pfleet.config.network_file import save_network
-from p2pfleet.core.effects import CloseJob, ForgetJob, SaveJob, SaveUnits, UnitRow, Write
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import JobId, cid_of
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
-from p2pfleet.core.wire.messages import job_id
 from p2pfleet.node.job_cleanup import FinishedJobs
 from p2pfleet.publisher.submit.rows.staging import StagedRows
-from tests.spec.folders import SIGNERS, Folder
-
-MODEL, TABLE = b"m" * 400, b"t" * 10
-QUOTA_BYTES = 2_000
-
-
-class Publisher:
-    """A data folder in which no node runs; ``Publisher(folder)`` again is the next process."""
-
-    def __init__(self, folder: Path) -> None:
-        self.notes = folder / "submitted"
-        self.notes.mkdir(exist_ok=True)
-        self.store = SqliteStore.open(folder / "node.sqlite")
-        self.packs = FilePacks(folder / "packs", QUOTA_BYTES, 0)
-        self.shelf = FinishedJobs(self.store, self.packs, self.notes)
-
-    def publish(self, number: int, *, own: bool = True, state: str = "completed") -> JobId:
-        """A job with the same model as all others, and with 300 bytes of output of its own."""
-        manifest = msgspec.structs.replace(
-            Folder().manifest, issued_ms=number, table=cid_of(TABLE), model=cid_of(MODEL)
-        )
-        sealed = SIGNERS["publisher"].seal(manifest)
-        job, output = job_id(sealed), self.output(number)
-        rows = (UnitRow(0, "settled", b"certificate"),)
-        writes: list[Write] = [SaveJob(job, sealed, own), SaveUnits(job, rows)]
-        if state != "active":
-            writes.append(CloseJob(job, state, None))
-        self.store.apply(writes)
-        self.packs.pin(job, [cid_of(MODEL), cid_of(TABLE), cid_of(output)])
-        for blob in (MODEL, TABLE, output):
-            self.packs.add(blob)
-        (self.notes / f"{job.hex()}.json").write_text("{}")
-        return job
-
-    @staticmethod
-    def output(number: int) -> bytes:
-        return number.to_bytes(2, "big") * 150
-
-    def remove(self, job: JobId) -> int:
-        """Forget the job, as the core does on request, then clear it; return the bytes freed."""
-        self.store.apply([ForgetJob(job)])
-        return self.shelf.clear(job)
-
-    def has(self, number: int) -> bool:
-        return self.packs.has(cid_of(self.output(number)))
-
-    def close(self) -> None:
-        self.packs.close()
-        self.store.close()
+from tests.support.node.stored_jobs import MODEL, TABLE, Publisher
 
 
 @pytest.fixture

@@ -27,7 +27,7 @@ from p2pfleet.ports.replies.peers import PEERS
 from tests.cli.fake_node import FakeNode
 from tests.compat.conftest import RELEASES
 from tests.compat.released import DATA
-from tests.node.test_rpc import METHODS
+from tests.support.node.methods import METHODS
 
 PACKAGE = Path(p2pfleet.__file__).parent
 SERVICES = (NodeService, JobService, BanService, FiguresService, HostWatch)

@@ -14,22 +14,8 @@ import trio
 from p2pfleet.adapters.control.client import STABLE_METHODS
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import JobId
-from p2pfleet.node.ban_service import BanService
-from p2pfleet.node.job_service import JobService
-from p2pfleet.node.project.figures.service import FiguresService
-from p2pfleet.node.project.web.host_watch import HostWatch
 from p2pfleet.node.rpc import rpc, rpc_methods
-from p2pfleet.node.service import NodeService
-
-JOB = JobId(b"\xab" * 32)
-# Without their fields: a request that passes the checks fails with an AttributeError.
-METHODS = rpc_methods(
-    [
-        object.__new__(one)
-        for one in (NodeService, JobService, BanService, FiguresService, HostWatch)
-    ],
-    lambda _: JOB,
-)
+from tests.support.node.methods import JOB, METHODS
 
 
 class Echoed(msgspec.Struct):

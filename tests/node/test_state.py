@@ -13,8 +13,9 @@ from p2pfleet.node.app import open_node
 from p2pfleet.node.tabs.own_browser import OwnBrowser
 from p2pfleet.node.tabs.own_tabs import OwnTabs
 from p2pfleet.runtime import activity
-from tests.node.tabs.test_devices import NETWORK, config
-from tests.sandbox.guarded import guarded, until
+from tests.sandbox.guarded import guarded
+from tests.support.node.devices import NETWORK, config
+from tests.support.waiting import until
 
 CAR = """listen = ["/ip4/127.0.0.1/tcp/0"]
 mdns = false

@@ -29,6 +29,7 @@ from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.power.metering import Metering
 from tests.adapters.telemetry.conftest import broker, mosquitto_program
 from tests.adapters.telemetry.mosquitto import Mosquitto
+from tests.support.waiting import until
 
 __all__ = ["broker", "mosquitto_program"]
 
@@ -139,10 +140,6 @@ async def _house(folder: Path, port: int, metering: Metering) -> dict[str, Any]:
         Preferences(), (), SystemClock(), actuator=Hands(), tell=tell, units=lambda: 0,
         book=PolicyStateFile(folder),
     )  # fmt: skip
-
-    async def until(condition: Any) -> None:
-        while not condition():  # noqa: ASYNC110
-            await trio.sleep(0.02)
 
     try:
         await controller.load()

@@ -17,10 +17,11 @@ from p2pfleet.node.data_dir import join_network
 from p2pfleet.node.project.description import put_project
 from p2pfleet.node.project.description.trust_file import read_trust, write_trust
 from tests.core.samples import BOB
-from tests.node.tabs.test_devices import NETWORK, completes, config, submit
-from tests.sandbox.guarded import guarded, until
+from tests.sandbox.guarded import guarded
+from tests.support.node.devices import NETWORK, completes, config, submit
+from tests.support.node.own_browser import leave_linux  # noqa: F401
+from tests.support.waiting import until
 
-from .test_in_browser import leave_linux  # noqa: F401
 from .trusting import Owner
 
 pytestmark = pytest.mark.e2e

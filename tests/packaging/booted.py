@@ -15,10 +15,10 @@ import psutil
 import pytest
 
 from tests.e2e.hosted import HostedInternet, Machine
-from tests.e2e.local import wait_until
 from tests.packaging import wheels
 from tests.packaging.stranger import PATIENCE_S, terminal
-from tests.packaging.test_service import BOOT, SYSTEMD
+from tests.support.installation import BOOT, SYSTEMD
+from tests.support.waiting import wait_until
 
 USER, HOME = "volunteer", "/home/volunteer"
 CGROUPS = [Path(one.mountpoint) for one in psutil.disk_partitions(True) if one.fstype == "cgroup2"]

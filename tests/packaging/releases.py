@@ -15,8 +15,8 @@ from p2pfleet.cli.installation import running
 from p2pfleet.installation.build import PACKAGE
 from p2pfleet.installation.layout import Installation
 from p2pfleet.ui.public.archive import own_archive
-from tests.e2e.local import wait_until
 from tests.packaging import wheels
+from tests.support.waiting import wait_until
 
 # Borrows the dependencies and the bytecode of the tests' environment, which saves a minute.
 QUICK = f"""

@@ -11,10 +11,10 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from p2pfleet.testnet.netns import Internet
-from tests.e2e.local import wait_until
 from tests.e2e.machine import Machine
-from tests.e2e.test_documented_commands import DIGITS, fetched
-from tests.ui.test_public_program import commands
+from tests.support.browser.public_page import commands
+from tests.support.e2e.jobs import DIGITS, fetched
+from tests.support.waiting import wait_until
 
 PATIENCE_S = 1800
 # The default puzzle takes a random time of up to a minute for each key.

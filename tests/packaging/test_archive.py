@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from p2pfleet.ui.public.archive import own_archive, pack
-from tests.ui.test_public_program import names
+from tests.support.browser.public_page import names
 
 pytestmark = pytest.mark.packaging
 

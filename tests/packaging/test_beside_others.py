@@ -14,7 +14,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from tests.packaging.conftest import CHECKOUT
-from tests.packaging.test_lowest_versions import FOLDERS, MODEL, TEST_TOOLS, TEXTS, run
+from tests.support.installation import FOLDERS, MODEL, TEST_TOOLS, TEXTS, run
 
 pytestmark = pytest.mark.packaging
 

@@ -17,8 +17,8 @@ from tests.e2e.hosts import wants_hosts
 from tests.e2e.machine import Machine
 from tests.packaging import wheels
 from tests.packaging.stranger import Project, new_project, terminal
-from tests.packaging.test_release import _copy_checkout
-from tests.ui.test_public_program import hosted
+from tests.support.browser.public_page import hosted
+from tests.support.installation import _copy_checkout
 
 pytestmark = [pytest.mark.packaging, pytest.mark.e2e, pytest.mark.long, wants_hosts]
 

@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.hosted import NAME, wants_pebble
-from tests.packaging.test_service import BOOT, CHECKOUT, LOOK, SYSTEMD
+from tests.packaging.conftest import CHECKOUT
+from tests.support.installation import BOOT, LOOK, SYSTEMD
 
 pytestmark = [
     pytest.mark.long,

@@ -91,6 +91,13 @@ def test_no_folder_of_the_package_is_crowded() -> None:
     assert {folder: count for folder, count in modules.items() if count > 25} == {}
 
 
+def test_nothing_imports_a_test_module() -> None:
+    """Put what several files need into ``tests/support``."""
+    imports = re.compile(r"^ *(from|import) (tests|\.).*[. ]test_\w+", re.MULTILINE)
+    files = (CHECKOUT / "tests").rglob("*.py")
+    assert [path for path in files if imports.search(path.read_text("utf-8"))] == []
+
+
 def test_no_module_docstring_begins_with_a_question_word() -> None:
     """Begin with a verb or with the name of the mechanism."""
     opening = re.compile(r'(#.*\n|\n)*r?"""\s*(What|How|Whether|Who(m|se)?|Which|Where|When|Why)\b')

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
 import sys
 import tomllib
 from pathlib import Path
@@ -14,21 +12,9 @@ import pytest
 from packaging.requirements import Requirement
 
 from tests.packaging.conftest import CHECKOUT
+from tests.support.installation import FOLDERS, MODEL, TEST_TOOLS, TEXTS, run
 
 pytestmark = [pytest.mark.packaging, pytest.mark.long]
-
-MODEL = "hf:Xenova/all-MiniLM-L6-v2"
-FOLDERS = "HF_HOME", "HF_HUB_CACHE", "XDG_CACHE_HOME", "XDG_DATA_HOME"
-TEST_TOOLS = "pytest", "pytest-xdist", "hypothesis"
-TEXTS = ["A cat sleeps on the sofa.", "The kitten naps on a couch.", "Interest rates rose again."]
-
-
-def run(*words: str | Path, folder: Path = CHECKOUT, **env: str) -> str:
-    done = subprocess.run(
-        words, cwd=folder, env=os.environ | env, capture_output=True, text=True, check=False
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
 
 
 def lowest_pins() -> list[str]:

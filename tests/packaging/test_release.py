@@ -25,11 +25,12 @@ import pytest
 import p2pfleet
 from tests.compat.conftest import old  # noqa: F401
 from tests.packaging import newest_python, wheels
-from tests.sandbox.test_grades import REPORTING
+from tests.packaging.conftest import CHECKOUT
+from tests.support.installation import _copy_checkout
+from tests.support.sandbox import REPORTING
 
 pytestmark = pytest.mark.packaging
 
-CHECKOUT = Path(__file__).parents[2]
 
 # Published as sources only, and pure Python: pip makes wheels of them without a compiler.
 PURE_SOURCES = {"python-baseconv", "varint"}
@@ -109,15 +110,6 @@ def installed(
     first = _run([*pip, "--require-hashes", "-r", requirements], environment, root, 240)
     second = _run([*pip, wheel], environment, root, 60)
     return Installed(folder, environment, first.stdout + second.stdout)
-
-
-def _copy_checkout(target: Path) -> Path:
-    for name in ("p2pfleet", "nodes", "testnet", "requirements"):
-        ignore = shutil.ignore_patterns("__pycache__")
-        shutil.copytree(CHECKOUT / name, target / name, ignore=ignore)
-    for name in ("Makefile", "install.py", "pyproject.toml", "README.md", "LICENSE"):
-        shutil.copy(CHECKOUT / name, target)
-    return target
 
 
 @pytest.mark.long

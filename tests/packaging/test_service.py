@@ -18,12 +18,11 @@ from p2pfleet.config.network_file import save_network
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.testnet.netns import obstacle
 from tests.adapters.browser.real_tab import ENGINE, needs_tabs
-from tests.node.tabs.test_devices import loaded
+from tests.packaging.conftest import CHECKOUT
+from tests.support.installation import BOOT, LOOK, SYSTEMD
+from tests.support.node.devices import loaded
 
-CHECKOUT = Path(__file__).parents[2]
-BOOT = Path(__file__).with_name("boot_service.sh")
 PROFILES = ("vehicle", "volunteer", "publisher", "bootstrap")
-SYSTEMD = Path("/lib/systemd/systemd")
 
 pytestmark = [
     pytest.mark.long,
@@ -43,13 +42,6 @@ StandardError=inherit
 {more}
 """
 TARGET = "[Unit]\nWants=p2pfleet.service look.service\n"
-LOOK = """[Unit]
-DefaultDependencies=no
-[Service]
-Type=oneshot
-ExecStart=/bin/bash /etc/systemd/system/look.sh
-ExecStopPost=/bin/kill -s RTMIN+14 1
-"""
 SCRIPT = """for second in $(seq 40); do
     {command} status --json --data-dir /var/lib/p2pfleet >/out/status.json &&
         ! grep -q "not been tested yet" /out/status.json && break

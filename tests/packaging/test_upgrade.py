@@ -21,35 +21,15 @@ from p2pfleet.node.data_dir import set_up
 from p2pfleet.testnet.netns import Internet
 from tests.compat.conftest import old  # noqa: F401
 from tests.e2e.hosts import Tag, wants_hosts
-from tests.e2e.local import wait_until
 from tests.packaging import newest_python
 from tests.packaging.releases import User, release
 from tests.packaging.stranger import Project, terminal
+from tests.support.installation import DESTROYS, at_start
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.packaging, pytest.mark.e2e, pytest.mark.timeout(3600)]
 
 
-def at_start(*lines: str) -> dict[str, str]:
-    """Return an addition that runs when the user's node starts, but not in the trial."""
-    body = "; ".join(lines)
-    return {
-        "cli__node__run": f"""
-def run_node(output, config, real=run_node, **more):
-    import sqlite3, threading, time
-    if config.network.parameters.name != "trial":
-        {body}
-    return real(output, config, **more)"""
-    }
-
-
-DESTROYS = at_start(
-    "db = sqlite3.connect(config.data_dir / 'node.sqlite')",
-    "tables = db.execute('SELECT name FROM sqlite_master WHERE type = ?', ['table']).fetchall()",
-    "db.executescript(''.join('DELETE FROM %s;' % one for one in tables))",
-    "db.execute('PRAGMA user_version = 99')",
-    "(config.data_dir / 'node.toml').write_text('later = 1')",
-    "os._exit(1)",
-)
 # Runs $ACTION in the installer or its step when that is about to print $AT, once.
 INTERRUPTS = """
 def kill(*parts):

@@ -33,7 +33,7 @@ from p2pfleet.installation.tools import Failure
 from p2pfleet.node.project.description.source import parse_source
 from p2pfleet.ui.public.command import install_command
 from tests.cli.fake_node import serving
-from tests.ui.test_public_program import git, hosted
+from tests.support.browser.public_page import git, hosted
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="it gives files to another user")
 

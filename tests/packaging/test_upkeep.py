@@ -18,22 +18,20 @@ from p2pfleet import __version__
 from tests.compat.conftest import old  # noqa: F401
 from tests.e2e.dashboard.conftest import press
 from tests.e2e.hosted import NAME, TO_PEBBLE, Machine, hosted_internet, wants_pebble
-from tests.e2e.local import wait_until
-from tests.e2e.test_documented_commands import DIGITS
 from tests.packaging.booted import HOME, Booted, wants_systemd
 from tests.packaging.releases import release
 from tests.packaging.stranger import PATIENCE_S
-from tests.packaging.test_upgrade import DESTROYS
+from tests.support.browser.public_page import commands
+from tests.support.e2e.jobs import DIGITS
+from tests.support.installation import DESTROYS, FIXED, REASON, wait_for
+from tests.support.waiting import wait_until
 from tests.ui.browser import MISSING, chromium, find_chromium
-from tests.ui.test_public_program import commands
 
 pytestmark = [
     pytest.mark.long, pytest.mark.packaging, pytest.mark.e2e, wants_pebble, wants_systemd,
     pytest.mark.skipif(not find_chromium(), reason=MISSING),
 ]  # fmt: skip
 
-MAJOR, MINOR = map(int, __version__.split(".")[:2])
-FIXED, REASON = f"{MAJOR}.{MINOR + 1}.0", "A model can read your files."
 DATA, HOSTS = f"{HOME}/.local/share/p2pfleet", "status --data-dir /var/lib/p2pfleet"
 
 
@@ -72,16 +70,6 @@ def compute(laptop: Machine, name: str, *volunteers: Booted) -> None:
 
 def is_stopped(pc: Booted) -> bool:
     return f"requires p2pfleet {FIXED}" in pc.fleet("status")["reason"]
-
-
-def wait_for(page, text: str) -> None:
-    """Wait until the dashboard shows ``text``, and fail at once if it shows a failure instead."""
-    main, close = page.locator("main"), page.get_by_role("button", name="Close")
-    ended = main.filter(has_text=text).or_(main.filter(has=close))
-    expect(ended.or_(main.filter(has_text="The dashboard has"))).to_be_visible(
-        timeout=PATIENCE_S * 1000
-    )
-    assert text in main.inner_text()
 
 
 def uninstall(pc: Booted, page, choice: str) -> list[str]:

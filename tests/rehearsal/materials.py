@@ -13,8 +13,8 @@ import soundfile
 
 from tests.archives import extract
 from tests.compat.conftest import RELEASES
-from tests.generation.test_labelled_reviews import reviews
 from tests.sound import recordings
+from tests.support.generation.reviews import reviews
 
 ROOT = Path(__file__).parents[2]
 CACHE = ROOT / ".cache" / "rehearsal"

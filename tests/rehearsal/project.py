@@ -11,10 +11,10 @@ from pathlib import Path
 
 from p2pfleet.testnet.netns import LinkConditions
 from tests.e2e.hosted import NAME, HostedInternet, Machine
-from tests.e2e.test_hosted_job import browser_of
 from tests.rehearsal import materials
 from tests.rehearsal.car import Day
 from tests.rehearsal.computer import Computer, say, until
+from tests.support.browser.pages import browser_of
 
 LAPTOP_LINE = LinkConditions(latency_ms=15, bandwidth_mbit=20)
 HOME_LINE = LinkConditions(latency_ms=15, bandwidth_mbit=100)

@@ -25,8 +25,7 @@ from p2pfleet.tasks.medium import TEXTS as MEDIUM
 from p2pfleet.tasks.text.encoder import TextEncoder
 from tests.e2e.local import affine_model, finished, node, publisher, running_testnet
 from tests.generation import tiny_model
-from tests.reuse.commands import command, invoke
-from tests.reuse.test_tasks import TEXTS, assert_right, embed, vectors
+from tests.reuse.commands import TEXTS, assert_right, command, embed, invoke, vectors
 from tests.tasks import tiny
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore:model has no modules")]

@@ -32,10 +32,12 @@ from p2pfleet.jobs.job_note import JobNote
 from p2pfleet.tables.inputs.row_index import read_row_index
 from p2pfleet.tasks.medium import TEXTS
 from p2pfleet.tasks.text.encoder import TextEncoder
-from tests.e2e.local import publisher, running_testnet, wait_until
+from tests.e2e.local import publisher, running_testnet
 from tests.generation import tiny_model
 from tests.generation.tiny import decoder
 from tests.reuse.commands import command, invoke
+from tests.support.jobs.reuse import once_computed
+from tests.support.waiting import wait_until
 from tests.tasks import tiny
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore::p2pfleet.JobWarning")]
@@ -270,22 +272,6 @@ class Week:
             "one trusted volunteer can decide all rows"
         )
         assert checked["basis"] == command("job", "show", checked["job"])["basis"]
-
-
-@contextmanager
-def once_computed(share, act):
-    """Call ``act`` when a command's progress first shows that share of its rows."""
-    waiting = [act] if act else []
-
-    def update(_, job):
-        reached = job["rows"] and job["rows"]["computed"] >= share * job["rows"]["total"]
-        if waiting and (reached or job["state"] == "expired"):
-            waiting.pop()()
-
-    with pytest.MonkeyPatch.context() as patches:
-        patches.setattr("p2pfleet.cli.progress.JobProgress.update", update)
-        yield
-    assert not waiting
 
 
 @pytest.fixture(scope="module")

@@ -12,11 +12,10 @@ from p2pfleet import Client
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.tasks.text.encoder import TextEncoder
 from tests.compat.interrupted import computed_units
-from tests.e2e.jobs.test_parts import paused
-from tests.e2e.jobs.test_ways_out import poison
 from tests.e2e.local import publisher, running_testnet
 from tests.reuse.commands import TEXTS, assert_right, causes, command, embed, invoke, vectors
-from tests.reuse.test_ordinary_week import once_computed
+from tests.support.e2e.jobs import paused, poison
+from tests.support.jobs.reuse import once_computed
 from tests.tasks import tiny
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore:model has no modules")]

@@ -7,21 +7,8 @@ from itertools import product
 import pytest
 
 from p2pfleet.core.model.audit import AuditTally, RowTally
-from p2pfleet.core.model.ids import cid_of
-from p2pfleet.core.model.job import Confidence, Exact, FixedQuorum, Limits, Trust
-from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.runtime.basis import basis_view
-
-QUORUM = FixedQuorum(2, 7)
-
-
-def basis(units, tally, stop=QUORUM, **more):
-    cid = cid_of(b"")
-    manifest = Manifest(
-        bytes(32), bytes(32), "job", cid, 1, cid, 1, units, 1, Limits(2**20, 1, 1), Exact(), stop,
-        1, 1_000, 0, 1, bytes(16), Trust(audit_ppm=20_000),
-    )  # fmt: skip
-    return basis_view(manifest, tally, units, **more)
+from p2pfleet.core.model.job import Confidence, FixedQuorum
+from tests.support.runtime.screening import QUORUM, basis
 
 
 def test_a_clean_sample_gives_the_rule_of_three():

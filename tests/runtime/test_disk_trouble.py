@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -25,19 +25,14 @@ from p2pfleet.runtime.crypto.signing import open_sealed
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.driver import Driver
 from tests.core import samples
-from tests.core.state.replication.test_hosts import hosting
 from tests.runtime.signed_bodies import NETWORK, PAULA, WALL_MS, manifest
-from tests.runtime.test_receipts import StandingClock
 from tests.runtime.workbench import JOB, bench, job_of
 from tests.sandbox.guarded import guarded
+from tests.support.core.hosts import hosting
+from tests.support.runtime.power import StandingClock
+from tests.support.waiting import until
 
 FAULTS = {errno.ENOSPC: "full", errno.EDQUOT: "full", errno.EROFS: "read-only", errno.EIO: "failed"}
-
-
-async def until(holds: Callable[[], bool]) -> None:
-    """Look again and again; the test itself has a time limit."""
-    while not holds():  # noqa: ASYNC110 - what happens there tells nobody
-        await trio.sleep(0.02)
 
 
 class BadDisk:

@@ -15,7 +15,8 @@ from p2pfleet.core.model.ids import JobId
 from p2pfleet.runtime import driver
 from tests.runtime.signed_bodies import PAULA, manifest
 from tests.runtime.workbench import JOB, ref_to
-from tests.sandbox.guarded import guarded, until
+from tests.sandbox.guarded import guarded
+from tests.support.waiting import until
 
 HEARD = ef.SaveFrame(JOB, manifest(1))
 

@@ -45,6 +45,7 @@ from tests.runtime.signed_bodies import (
     manifest,
 )
 from tests.sandbox.guarded import guarded
+from tests.support.runtime.power import StandingClock
 
 OWN, FOREIGN = manifest(1), manifest(2, publisher=CAROL)
 OWN_JOB, FOREIGN_JOB = JobId(OWN.hash), JobId(FOREIGN.hash)
@@ -56,14 +57,6 @@ def receipt(
     units = number + 1
     body = Receipt(NETWORK, job, publisher.peer, peer.peer, number, units, units, units, WALL_MS)
     return publisher.seal(body)
-
-
-class StandingClock:
-    def monotonic_ms(self) -> int:
-        return 0
-
-    def wall_ms(self) -> int:
-        return WALL_MS
 
 
 @pytest.fixture

@@ -31,9 +31,9 @@ from tests.core.samples import (
     seal,
     snapshot,
 )
-from tests.core.state.node.test_project import DESCRIBED, meet
 from tests.runtime import signed_bodies
 from tests.sandbox.guarded import guarded
+from tests.support.core.project import DESCRIBED, meet
 
 EMPTY = ms.JobsSummary((), ())
 

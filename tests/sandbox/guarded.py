@@ -32,12 +32,6 @@ def guarded(
     return decorate
 
 
-async def until(condition: Callable[[], object]) -> None:
-    """Wait for what only the process table can tell; the test's timeout bounds it."""
-    while not condition():  # noqa: ASYNC110
-        await trio.sleep(0.005)
-
-
 def children_of(pid: int | None) -> list[psutil.Process]:
     """The processes a fork server has started, oldest first."""
     assert pid is not None

@@ -22,7 +22,7 @@ from p2pfleet.sandbox.inside import model as loading
 from p2pfleet.sandbox.inside.admission import admit
 from p2pfleet.sandbox.inside.model import Model, entries_of, open_session, session_options
 from p2pfleet.tasks.row_keys import RULES, ModelKey
-from tests.convert.test_precision import tied
+from tests.support.models.checkpoints import tied
 
 from . import quantised_models as models
 from .quantised_models import X, forms, integer_forms, unoptimised

@@ -27,13 +27,13 @@ from p2pfleet.sandbox.arena import read_only_model
 from p2pfleet.sandbox.inside.lockdown import LastInLine, Memory
 from p2pfleet.sandbox.weights import SharedWeights
 from p2pfleet.system.descriptors import pid_of, send_signal
+from tests.support.sandbox import LIMITS, ONE, SHOWN, TWO, held, report
+from tests.support.waiting import until
 
 from . import models
 from .escapes import boot
-from .guarded import children_of, ended, guarded, until
+from .guarded import children_of, ended, guarded
 from .reporting import imitate_old_kernel
-from .test_grades import SHOWN, held, report
-from .test_lifetime import LIMITS, ONE, TWO
 from .warm import EAGER
 
 

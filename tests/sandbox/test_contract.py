@@ -39,9 +39,10 @@ from p2pfleet.sandbox.inside.model import session_options
 from p2pfleet.sandbox.pool import LINUX
 from p2pfleet.sandbox.selector import BACKENDS
 from p2pfleet.sandbox.unconfined import UNCONFINED, UnconfinedSandbox
+from tests.support.waiting import until
 
 from . import models
-from .guarded import PATIENCE_S, ended, guarded, until
+from .guarded import PATIENCE_S, ended, guarded
 from .models import NUMPY_TYPES, arrays, bundle
 from .tab_backend import Renderers, TabSandbox, open_tab
 from .toy_backend import TOY

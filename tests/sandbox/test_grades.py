@@ -21,17 +21,13 @@ from p2pfleet.sandbox import grading, open_sandbox
 from p2pfleet.sandbox.grading import Denial, Looked, ProbeReport, Tried
 from p2pfleet.sandbox.inside import boot
 from p2pfleet.sandbox.pool import LINUX
+from tests.support.sandbox import PREVENTED, SHOWN, held, report
 
 from . import models, ordinary_user
 from .guarded import guarded
 from .warm import EAGER
 
 LIMITS = Limits(memory_bytes=256 * 2**20, cpu_ms=10_000, output_bytes=8 * 2**20)
-REPORTING = str(Path(__file__).parent / "reporting.py")
-PREVENTED = (
-    "files", "network", "processes", "descriptors", "memory", "kernel", "privileges",
-)  # fmt: skip
-SHOWN = {*PREVENTED, "second lock"}
 grade = partial(grading.grade, LINUX)
 
 BEST = ProbeReport(
@@ -52,22 +48,6 @@ OPEN_FILES = (Tried("reading a folder", "second lock", False, "it was possible")
 
 def changed(**fields: Any) -> ProbeReport:
     return msgspec.structs.replace(BEST, **fields)
-
-
-def report(
-    *circumstances: str, user: bool = False, config: dict[str, Any] | None = None
-) -> dict[str, Any]:
-    """What ``reporting.py`` says, as this user or as an ordinary one."""
-    arguments = [REPORTING, json.dumps(config or {}), *circumstances]
-    command = ordinary_user.command(*arguments) if user else [sys.executable, *arguments]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=180, check=False)
-    assert done.returncode == 0, done.stderr
-    said: dict[str, Any] = json.loads(done.stdout)
-    return said
-
-
-def held(said: dict[str, Any]) -> set[str]:
-    return {name for name, (is_held, _) in said["properties"].items() if is_held}
 
 
 # ---- judging -------------------------------------------------------------------------------------

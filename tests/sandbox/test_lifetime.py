@@ -10,30 +10,19 @@ import sys
 import time
 from pathlib import Path
 
-import numpy as np
 import psutil
 import pytest
 import trio
 
-from p2pfleet.core.model.job import Limits
 from p2pfleet.ports.sandbox import ExecutionFault, SandboxJob
 from p2pfleet.sandbox import open_sandbox, pool
 from p2pfleet.system.descriptors import pidfd_open
+from tests.support.sandbox import LIMITS, ONE, TWO, wait_until_it_computes
+from tests.support.waiting import until
 
 from . import models
-from .guarded import PATIENCE_S, children_of, ended, guarded, until
-from .models import bundle
+from .guarded import PATIENCE_S, children_of, ended, guarded
 from .warm import EAGER, eager
-
-LIMITS = Limits(memory_bytes=256 * 2**20, cpu_ms=600_000, output_bytes=8 * 2**20)
-ONE = bundle(x=np.ones(1, np.float32))
-TWO = bundle(y=np.full(1, 2, np.float32))
-
-
-async def wait_until_it_computes(process: psutil.Process) -> None:
-    """Until the child has used CPU time, so that the unit is certainly in flight."""
-    before = sum(process.cpu_times()[:2])
-    await until(lambda: sum(process.cpu_times()[:2]) > before + 0.02)
 
 
 async def fault_of(job: SandboxJob, into: list[ExecutionFault]) -> None:
@@ -173,7 +162,8 @@ import trio
 from p2pfleet.sandbox import open_sandbox
 from tests.sandbox import models
 from tests.sandbox.guarded import children_of
-from tests.sandbox.test_lifetime import EAGER, LIMITS, ONE, wait_until_it_computes
+from tests.sandbox.warm import EAGER
+from tests.support.sandbox import LIMITS, ONE, wait_until_it_computes
 
 async def main():
     async with open_sandbox(EAGER) as sandbox, trio.open_nursery() as nursery:

@@ -27,9 +27,10 @@ from p2pfleet.sandbox.inside import landlock
 from p2pfleet.sandbox.inside.terms import EXIT_UNLOCKED
 from p2pfleet.sandbox.job import fault_of_exit
 from p2pfleet.system.descriptors import pidfd_open
+from tests.support.waiting import until
 
 from . import models
-from .guarded import PATIENCE_S, children_of, ended, guarded, until
+from .guarded import PATIENCE_S, children_of, ended, guarded
 from .models import bundle
 from .warm import EAGER, eager
 

@@ -19,10 +19,10 @@ from p2pfleet.sandbox.job import Stopwatch
 from p2pfleet.sandbox.reader import ModelReader
 from p2pfleet.sandbox.unconfined import UnconfinedSandbox
 from tests.runtime.fake_sandbox import REPORT
+from tests.support.unconfined import LIAR, LIMITS, MB
 
 from . import models
 from .guarded import guarded
-from .test_unconfined import LIAR, LIMITS, MB
 from .warm import EAGER
 
 EMPTY = models.bundle()

@@ -23,9 +23,10 @@ from p2pfleet.node.app import RunningNode, open_node
 from p2pfleet.ports.sandbox import SandboxReport
 from p2pfleet.sandbox import selector
 from p2pfleet.sandbox.pool import LINUX
+from tests.support.waiting import until
 
 from . import models
-from .guarded import guarded, until
+from .guarded import guarded
 from .toy_backend import TOY
 
 NETWORK = NetworkFile(NetworkParameters("testnet-toy", testnet=True))

@@ -22,14 +22,14 @@ from p2pfleet.sandbox.inside import boot
 from p2pfleet.sandbox.inside.numeric import numeric_class
 from p2pfleet.sandbox.unconfined import UnconfinedSandbox, open_unconfined
 from tests.runtime.fake_sandbox import REPORT
+from tests.support.unconfined import LIAR, LIMITS
+from tests.support.waiting import until
 
 from . import models
-from .guarded import ended, guarded, until
+from .guarded import ended, guarded
 from .models import bundle
 from .warm import EAGER
 
-MB = 2**20
-LIMITS = Limits(memory_bytes=256 * MB, cpu_ms=10_000, output_bytes=8 * MB)
 ONE = bundle(x=np.ones(1, np.float32))
 # For hours, but within what admission takes for bounded.
 ENDLESS = models.counting_loop(2**37)
@@ -127,21 +127,6 @@ LIARS = {
     "silence": "take(); sys.exit(3)",
     "half an output": "ok(); take(); say(pack(['done', 1, [[70000, 0]]]) + b'x' * 10)",
 }
-LIAR = """
-import os, sys
-sys.path += sys.argv[2:]
-import msgpack
-pack = msgpack.packb
-def read(n):
-    return sys.stdin.buffer.read(n)
-def take():
-    size = msgpack.unpackb(read(int.from_bytes(read(4), "big")))[1]
-    read(size if isinstance(size, int) else 0)
-def say(data, length=None):
-    os.write(1, (len(data) if length is None else length).to_bytes(4, "big") + data)
-def ok():
-    take(); say(pack(["ready", 0, [], []]))
-"""
 
 
 @pytest.mark.parametrize("lie", LIARS)

@@ -12,8 +12,9 @@ from typing import Any
 import msgspec
 
 from p2pfleet.sandbox import SandboxConfig, SandboxPool
+from tests.support.waiting import until
 
-from .guarded import children_of, until
+from .guarded import children_of
 
 EAGER = SandboxConfig(idle=False, nice=0)
 """Normal priority: at the default, children starve beside a busy test worker."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from p2pfleet.core.wire.messages import Draft
-from tests.sim.test_adversaries import entries, moves, ran, settled
 from tests.sim.worlds import world
+from tests.support.sim import entries, moves, ran, settled
 
 UNIT_MS = 3_000
 JOB = {"publisher": "paula-0", "units": 40, "generation": True, "divergent": 1.0}

@@ -21,7 +21,7 @@ from p2pfleet.sim.home import computer, inputs, jobs, transfers
 from p2pfleet.sim.home import run as running
 from p2pfleet.sim.home.run import Home, Result, run
 from p2pfleet.sim.home.setting import WORKLOADS, Setting, Workload
-from tests.sim.test_scale import run as command
+from tests.support.sim import run as command
 
 PICTURES = replace(WORKLOADS["resnet"], rows=600, model_bytes=9_000_000, start_ms=0)
 FOUR = Setting(volunteers=4, own_cores=0, arrive_s=10, stay_s=0, quorum=2)

@@ -7,20 +7,14 @@ from typing import Any
 
 import pytest
 
-from p2pfleet.cli.main import cli
 from p2pfleet.core.state.job import shards
 from p2pfleet.sim import scale as scale_module
 from p2pfleet.sim.network import CONNECTIONS_MAX
 from p2pfleet.sim.scale import HEADINGS, legend, row, scale
+from tests.support.sim import run
 
 FLAT = 1.6
 """The tolerated growth: in a small job, a smaller network has fewer nodes to share the overhead."""
-
-
-def run(*arguments: str) -> int:
-    with pytest.raises(SystemExit) as end:
-        cli.main(list(arguments))
-    return int(end.value.code or 0)
 
 
 def test_a_unit_costs_the_same_in_a_network_four_times_as_large() -> None:

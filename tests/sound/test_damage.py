@@ -15,8 +15,8 @@ from p2pfleet.tasks.sound.findings import Findings
 from p2pfleet.tasks.sound.reader import read_sound
 from p2pfleet.tasks.sound.recordings import Recording, listen_warnings
 from p2pfleet.tasks.sources import BadItem
-from tests.sound.test_reader import needs_ffmpeg
 from tests.sound.tiny import wav
+from tests.support.jobs.sound import needs_ffmpeg
 
 pytestmark = needs_ffmpeg
 RATE, SECONDS = 8_000, 20

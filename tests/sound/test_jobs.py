@@ -23,15 +23,18 @@ from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.transcribe import Transcribe
 from tests.e2e import local
-from tests.e2e.jobs.test_numeric_classes import CHECKOUT, MaskedNode, Network, masked_network
 from tests.e2e.tabs import gateway
-from tests.e2e.tabs.test_browsers import LOOP, items, meanwhile, tabs
-from tests.generation.test_long import older_cpu  # noqa: F401
 from tests.masked_cpus.package import build
-from tests.masked_cpus.test_masked_cpus import here
 from tests.sound import recordings, tiny
-from tests.sound.test_waveforms import NAMES, SIZE, noise, plain
 from tests.sound.tiny import bursts, computed, wav
+from tests.support.browser.visitors import LOOP, items, meanwhile, tabs
+from tests.support.e2e.masked_nodes import CHECKOUT, MaskedNode, Network, masked_network
+from tests.support.models.processors import (
+    here,
+    older_cpu,  # noqa: F401
+)
+from tests.support.models.waveforms import NAMES, SIZE, noise, plain
+from tests.support.waiting import wait_until
 from tests.tasks.tiny import text_model
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore::p2pfleet.JobWarning")]
@@ -222,7 +225,7 @@ def test_two_classes_and_a_tab_complete_a_job_and_a_liar_is_caught(tmp_path, old
         older = MaskedNode(tmp_path / "older", project.network.network_file, older_cpu)
         older.begin(starter)
         stack.callback(older.stop)
-        local.wait_until("it has joined", lambda: len(Network(node, []).classes()) == 2)
+        wait_until("it has joined", lambda: len(Network(node, []).classes()) == 2)
         classes = Network(node, []).classes()
         assert len(set(classes.values())) == 2
         honest, liar = stack.enter_context(tabs(project, [None, lie]))
@@ -236,7 +239,7 @@ def test_two_classes_and_a_tab_complete_a_job_and_a_liar_is_caught(tmp_path, old
                     page.reload()
                     page.get_by_role("button", name="Start").click()
                 # Until then the quorum needs the liar, so it does get work.
-                local.wait_until("a lie", lambda: liar.wait_for_timeout(100) or items(liar), 200)
+                wait_until("a lie", lambda: liar.wait_for_timeout(100) or items(liar), 200)
                 project.network.ask(0, "resume")
                 assert meanwhile(honest, process.wait, 600) == 0
             finally:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import socket
 import subprocess
 import tracemalloc
@@ -17,18 +16,7 @@ from p2pfleet.tasks.sound.findings import Findings
 from p2pfleet.tasks.sound.reader import read_sound
 from p2pfleet.tasks.sources import BadItem
 from tests.sound.tiny import RATE, wav
-
-needs_ffmpeg = pytest.mark.skipif(not shutil.which("ffmpeg"), reason="ffmpeg is not installed")
-SECONDS = 6
-
-
-def chord(rate, seconds=SECONDS):
-    times = np.arange(seconds * rate) / rate
-    return np.sin(2 * np.pi * times * (300 + 20 * times)) / 4 + np.sin(2 * np.pi * 1234 * times) / 8
-
-
-def read(item, *more):
-    return np.concatenate(list(read_sound(item, RATE, *more)))
+from tests.support.jobs.sound import SECONDS, chord, needs_ffmpeg, read
 
 
 def ffmpeg(folder, name, *options):

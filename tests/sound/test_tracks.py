@@ -13,8 +13,8 @@ from p2pfleet.tasks.listing import resolved
 from p2pfleet.tasks.medium import SOUNDS, TEXTS
 from p2pfleet.tasks.sound.findings import Findings, Remark
 from p2pfleet.tasks.sources import BadItem
-from tests.sound.test_reader import chord, needs_ffmpeg, read
 from tests.sound.tiny import RATE, birds, computed, wav
+from tests.support.jobs.sound import chord, needs_ffmpeg, read
 
 
 def noise(*shape):

@@ -6,7 +6,6 @@ import csv
 
 import numpy as np
 import onnx.parser
-import onnxruntime
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
@@ -17,24 +16,8 @@ from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
 from tests.sound.tiny import birds, computed, wav
+from tests.support.models.waveforms import NAMES, RATE, SIZE, noise, plain
 from tests.tasks.tiny import text_model, write
-
-RATE, SIZE = 1_000, 3_000
-NAMES = ["robin", "wren", "=owl", "crow, hooded", "Grünfink"]
-
-
-def noise(count, seed=0):
-    return np.random.default_rng(seed).integers(-3000, 3000, count).astype(np.int16)
-
-
-def plain(model, samples, hop, output="predictions"):
-    """Return onnxruntime's output for each window, the last of which is padded."""
-    session = onnxruntime.InferenceSession(model)
-    starts = range(0, max(1, len(samples) - SIZE + hop), hop)
-    padded = np.pad(samples / np.float32(32768), (0, SIZE))
-    shape = [size if isinstance(size, int) else 1 for size in session.get_inputs()[0].shape]
-    feeds = ({"audio": np.resize(padded[at : at + SIZE], shape)} for at in starts)
-    return np.array([session.run([output], feed)[0][0] for feed in feeds])
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from p2pfleet.core.model.network import NetworkParameters, network_terms
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.runtime.crypto.signing import open_sealed
 from tests.core.samples import BOB, CAPABILITY
-from tests.spec.test_vectors import Case, cases, kind_of, read
+from tests.support.vectors import Case, cases, kind_of, read
 
 
 @pytest.mark.parametrize("case", cases("succession"))

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -14,7 +13,7 @@ import msgspec
 import pytest
 
 from p2pfleet.core.effects import Effect, Report, SaveFrame, SaveRequirement, Send
-from p2pfleet.core.errors import Accept, Ignore, Malformed, Reject, Verdict
+from p2pfleet.core.errors import Accept, Malformed, Reject, Verdict
 from p2pfleet.core.events import (
     FrameReceived,
     HelloReceived,
@@ -44,13 +43,7 @@ from p2pfleet.core.model.ids import (
 from p2pfleet.core.model.job import (
     Confidence,
     FixedQuorum,
-    NeedsTable,
-    OptionsTable,
-    PrivateNeedsTable,
-    PrivateOptionsTable,
-    PrivateTable,
     StopRule,
-    UnitTable,
 )
 from p2pfleet.core.model.network import NetworkParameters, NetworkTerms, network_id, network_terms
 from p2pfleet.core.model.record import Record
@@ -71,30 +64,19 @@ from p2pfleet.core.state.job.frames import FrameLog
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.node import Node
-from p2pfleet.core.wire.blobs import BlobMessage, BulkMessage
-from p2pfleet.core.wire.codec import decode, encode
-from p2pfleet.core.wire.inputs import MAX_INPUTS_MESSAGE_BYTES, InputsMessage
+from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import (
     AuthorPosition,
-    Certificate,
     Claim,
     Closure,
-    Entry,
     Frame,
-    Message,
     Sealed,
-    SignedBody,
     VoteRef,
 )
 from p2pfleet.core.wire.names import (
-    MAX_ANNOUNCEMENT_BYTES,
-    MAX_FRAME_BYTES,
-    MAX_MESSAGE_BYTES,
-    MAX_TABLE_BYTES,
     announcements_topic,
     rendezvous_key,
 )
-from p2pfleet.core.wire.own_machines import MAX_REPORT_BYTES, MachineReport
 from p2pfleet.core.wire.tensors import decode_bundle, digest_of
 from p2pfleet.core.wire.verified import (
     VerifiedClosure,
@@ -109,40 +91,10 @@ from p2pfleet.runtime.crypto.signing import Signer, open_bytes, open_sealed
 from p2pfleet.runtime.executor.executor import checked_table
 from p2pfleet.runtime.inbound import announcement_validator
 from p2pfleet.tables.outputs.unit_file import outputs_path, read_outputs_file, write_outputs
+from tests.support.vectors import Case, cases, kind_of, read
 
-VECTORS = Path(__file__).parents[2] / "protocol" / "vectors"
 NOW = Millis(1000)
 CAPABILITY = Capability("A", b"", "1.32.0")
-KINDS: dict[str, tuple[Any, int]] = {
-    "body": (SignedBody, MAX_FRAME_BYTES),
-    "entry": (Entry, MAX_FRAME_BYTES),
-    "sealed": (Sealed, MAX_MESSAGE_BYTES),
-    "announcement": (Sealed, MAX_ANNOUNCEMENT_BYTES),
-    "message": (Message, MAX_MESSAGE_BYTES),
-    "blob message": (BlobMessage, 257 * 1024),
-    "bulk message": (BulkMessage, 2304),
-    "inputs message": (InputsMessage, MAX_INPUTS_MESSAGE_BYTES),
-    "machine report": (MachineReport, MAX_REPORT_BYTES),
-    "network": (NetworkParameters, 1024),
-    "table": (UnitTable, MAX_TABLE_BYTES),
-    "private table": (PrivateTable, MAX_TABLE_BYTES),
-    "options table": (OptionsTable | PrivateOptionsTable, MAX_TABLE_BYTES),
-    "needs table": (NeedsTable | PrivateNeedsTable, MAX_TABLE_BYTES),
-    "certificate": (Certificate, MAX_FRAME_BYTES),
-}
-
-Case = dict[str, Any]
-
-
-def cases(name: str) -> list[Any]:
-    document = json.loads((VECTORS / f"{name}.json").read_text("utf-8"))
-    return [pytest.param(case, id=case["about"][:60]) for case in document["cases"]]
-
-
-def read(kind: str, data: bytes) -> Any:
-    if kind == "bundle":
-        return decode_bundle(data, 16 * 2**30)
-    return decode(data, *KINDS[kind])
 
 
 def described(value: Any) -> Any:
@@ -162,11 +114,6 @@ def expand(given: str | list[list[Any]]) -> bytes:
     if isinstance(given, str):
         return bytes.fromhex(given)
     return b"".join(bytes.fromhex(part) * times for part, times in given)
-
-
-def kind_of(verdict: Verdict) -> str:
-    kinds = (Accept, Ignore, Reject)
-    return next(kind.__name__.lower() for kind in kinds if isinstance(verdict, kind))
 
 
 @pytest.mark.parametrize("case", cases("identities"))

@@ -7,14 +7,13 @@ import os
 import subprocess
 import sys
 import threading
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 import psutil
 import pytest
 
 from p2pfleet.system import sleep
+from tests.support.waiting import wait_until
 
 unix = pytest.mark.skipif(sys.platform == "win32", reason="Windows starts no program for a hold")
 INHIBIT = """#!/bin/sh
@@ -22,11 +21,6 @@ if [ -e "$0.refuses" ]; then echo "Failed to inhibit: Access denied" >&2; exit 1
 echo $$ "$@" > "$0.new"; mv "$0.new" "$0.held"
 exec cat
 """
-
-
-def until(condition: Callable[[], object]) -> None:
-    while not condition():
-        time.sleep(0.01)
 
 
 def ended(pid: int) -> bool:
@@ -59,11 +53,11 @@ def held(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @unix
 def test_a_hold_blocks_only_sleep_and_ends_with_its_block(held: Path):
     with sleep.staying_awake(pytest.fail):
-        until(held.exists)
+        wait_until("the lock is held", held.exists)
         pid, *arguments = held.read_text().split()
         assert arguments[:2] == ["--what=sleep", "--mode=block"]
         assert not ended(int(pid))
-    until(lambda: ended(int(pid)))
+    wait_until("its holder ends", lambda: ended(int(pid)))
     assert sleep.problems == []
 
 
@@ -75,9 +69,9 @@ def test_a_hold_ends_when_its_process_is_killed(held: Path):
         "with sleep.staying_awake(): input()"
     )
     with subprocess.Popen([sys.executable, "-c", program], stdin=subprocess.PIPE) as process:
-        until(held.exists)
+        wait_until("the lock is held", held.exists)
         process.kill()
-    until(lambda: ended(int(held.read_text().split()[0])))
+    wait_until("its holder ends", lambda: ended(int(held.read_text().split()[0])))
 
 
 @unix

@@ -10,7 +10,7 @@ from tokenizers import ByteLevelBPETokenizer
 
 from p2pfleet import P2pfleetError
 from p2pfleet.tasks.embed import Embed
-from tests.tasks.test_texts import close
+from tests.support.jobs.task_inputs import close
 from tests.tasks.tiny import WORDS, _save, info, node, run, text_model, tokens_of, unit
 
 

@@ -19,7 +19,7 @@ from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.pictures import reader as picture_files
 from p2pfleet.tasks.pictures.reader import load
 from p2pfleet.tasks.sources import BadItem
-from tests.tasks.test_pictures import saved
+from tests.support.jobs.task_inputs import saved
 from tests.tasks.tiny import picture_model, run
 
 OPTIONAL = ("pillow_heif", "rawpy", "imagecodecs", "tifffile")

@@ -18,6 +18,7 @@ from p2pfleet.tables.outputs.result_rows import JobInputs
 from p2pfleet.tasks import task_results
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
+from tests.support.jobs.task_inputs import batch_file
 from tests.tasks.tiny import run, text_model, tokens_of, unit
 
 
@@ -25,15 +26,6 @@ from tests.tasks.tiny import run, text_model, tokens_of, unit
 def model(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     return text_model(tmp_path / "model")
-
-
-def batch_file(*bodies, url="/v1/embeddings"):
-    lines = (
-        {"custom_id": f"red cat {number}", "method": "POST", "url": url, "body": body}
-        for number, body in enumerate(bodies)
-    )
-    Path("batch.jsonl").write_text("".join(f"{json.dumps(line)}\n" for line in lines))
-    return Path("batch.jsonl")
 
 
 def responses(outcome, change=lambda vectors: vectors):

@@ -20,9 +20,10 @@ from p2pfleet.tables.outputs.row_digests import digest_file
 from p2pfleet.tasks.generate import Generate
 from p2pfleet.tasks.openai_batch import write_error_file
 from tests.generation.tiny_model import END, chat, write_model
-from tests.tasks.test_prompts import (  # noqa: F401
+from tests.support.generation.prompts import (  # noqa: F401
     answer,
     batch_file,
+    chosen,
     errors,
     inputs,
     model,
@@ -58,10 +59,6 @@ GOOD = {
     "rating": 4, "share": 0.1, "again": None, "mood": "good", "error": "=1+1",
     "parts": [{"name": "é"}],
 }  # fmt: skip
-
-
-def chosen(text, *shares):
-    return answer(text, END) | {"probabilities": np.float32(shares)}
 
 
 def test_each_field_is_a_typed_column_in_every_format():

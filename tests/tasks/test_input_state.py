@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import hashlib
-import os
 from contextlib import closing
 from pathlib import Path
 
@@ -27,6 +26,7 @@ from p2pfleet.tasks.pictures.reader import load
 from p2pfleet.tasks.sound.reader import read_sound
 from p2pfleet.tasks.sources import BadItem
 from p2pfleet.tasks.task_input import TaskInput
+from tests.support.jobs.task_inputs import aged, items
 from tests.tasks.tiny import text_model
 
 TEXTS = ["a " + hashlib.shake_128(b"%d" % at).hexdigest(1000) for at in range(2000)]
@@ -42,19 +42,10 @@ WRITERS = {
 }
 
 
-def aged(path):
-    os.utime(path, (10**9, 10**9))
-    return path
-
-
 def written(path, text):
     path.parent.mkdir(exist_ok=True)
     path.write_text(text)
     return aged(path)
-
-
-def items(chunks):
-    return [item for chunk in chunks for item in chunk.items]
 
 
 @pytest.mark.parametrize("room", [True, False])

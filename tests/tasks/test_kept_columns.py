@@ -16,7 +16,7 @@ from pandas.testing import assert_frame_equal
 
 from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
 from p2pfleet.tables.inputs import units_from_files
-from p2pfleet.tables.inputs.formats import open_table, write_table_input
+from p2pfleet.tables.inputs.formats import write_table_input
 from p2pfleet.tables.inputs.row_index import RowIndexWriter
 from p2pfleet.tables.outputs.cell_text import plain_text
 from p2pfleet.tables.outputs.joined import write_joined
@@ -27,8 +27,9 @@ from p2pfleet.tasks.embed import Embed
 from p2pfleet.tasks.generate import Generate
 from tests.generation.tiny_model import write_model
 from tests.sound import tiny
+from tests.support.generation.prompts import inputs
+from tests.support.jobs.task_inputs import read
 from tests.tasks.echo import echo, score
-from tests.tasks.test_prompts import inputs
 from tests.tasks.tiny import text_model
 
 OUT = Path("out.parquet")
@@ -52,12 +53,6 @@ def add_evidence(path):
     with zipfile.ZipFile(f"{path}.evidence", "w") as archive:
         signed = {"sha256": "00", "columns": [{"name": "score"}, {"name": "error"}]}
         archive.writestr("report.json", json.dumps({"file": signed}))
-
-
-def read(path, column="text", **how):
-    with open_table(path, names=[column], **how) as table:
-        cells = [one for batch in table.batches() for one in batch.rows[column].to_pylist()]
-        return cells, " ".join(table.warnings)
 
 
 def check_typed(rows):

@@ -9,14 +9,13 @@ import re
 import uuid
 from decimal import Decimal
 from enum import Enum
-from functools import cache
 from typing import Literal
 
 import numpy as np
 import pytest
 from jsonschema import Draft202012Validator, FormatChecker
 from pydantic import BaseModel, Field
-from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers, trainers
+from tokenizers import Tokenizer, decoders, models, normalizers
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.sandbox.inside.generation.masks import read_masks
@@ -24,16 +23,9 @@ from p2pfleet.tasks import masks as masks_module
 from p2pfleet.tasks.generate.formats import AnswerFormat
 from p2pfleet.tasks.masks import ANY_OBJECT, Masks, check_choices, check_schema, table
 from p2pfleet.tasks.masks.numbers import number_regex
+from tests.support.generation.prompts import trained
 
 END = 0
-CORPUS = [
-    json.dumps(
-        {"rating": n, "tags": ["café", "日本語 😀"], "why": f'a "b" {n / 7}\n', "on": None},
-        ensure_ascii=n % 3 == 0,
-        indent=n % 2 * 2 or None,
-    )
-    for n in range(30)
-]
 
 
 class Mood(Enum):
@@ -76,32 +68,6 @@ CASES = [
     ({"anyOf": [{"format": name} for name in ("date-time", "uuid", "email", "time")]},
      ["2000-02-29T23:59:01Z", str(uuid.UUID(int=7)), "a.b@c-d.org", "01:02:03.5+01:00"]),
 ]  # fmt: skip
-
-
-@cache
-def trained(kind):
-    """Return a tokenizer as GPT-2 and Qwen have it, or as Llama 2 and Gemma do."""
-    found, special = Tokenizer(models.BPE(byte_fallback=kind != "bytes")), ["</s>", '"}']
-    if kind == "bytes":
-        found.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
-        found.decoder, alphabet = decoders.ByteLevel(), pre_tokenizers.ByteLevel.alphabet()
-    else:
-        found.normalizer = normalizers.Sequence(
-            [normalizers.Prepend("▁"), normalizers.Replace(" ", "▁")]
-        )
-        steps = decoders.Replace("▁", " "), decoders.ByteFallback(), decoders.Fuse()
-        found.decoder, alphabet = decoders.Sequence([*steps, decoders.Strip(" ", 1, 0)]), []
-        special += [f"<0x{byte:02X}>" for byte in range(256)]
-    trainer = trainers.BpeTrainer(
-        vocab_size=400, special_tokens=special, initial_alphabet=alphabet, show_progress=False
-    )
-    found.train_from_iterator(CORPUS, trainer)
-    spec = json.loads(found.to_str())
-    spec["added_tokens"] = spec["added_tokens"][:2]
-    found = Tokenizer.from_str(json.dumps(spec))
-    found.add_tokens(["</think>"])
-    found.encode_special_tokens = True
-    return found
 
 
 def compiled(tokenizer, schema, think_end=()):

@@ -7,9 +7,7 @@ import pytest
 from p2pfleet import P2pfleetError
 from p2pfleet.tasks.embed import Embed
 from p2pfleet.tasks.rerank import Rerank
-from tests.tasks.test_embedding_batch import batch_file
-from tests.tasks.test_settings import MEAN, MODEL, POOLING
-from tests.tasks.test_texts import close
+from tests.support.jobs.task_inputs import MEAN, MODEL, POOLING, batch_file, close
 from tests.tasks.tiny import (
     pair_logits,
     pair_model,

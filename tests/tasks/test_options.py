@@ -14,7 +14,7 @@ from p2pfleet.cli.main import cli
 from p2pfleet.core.errors import for_caller
 from p2pfleet.tasks import task_class
 from p2pfleet.tasks.medium import PICTURES, SOUNDS, TEXTS
-from tests.tasks.test_seam import tasks_of_the_package
+from tests.support.jobs.task_inputs import tasks_of_the_package
 
 KINDS = sorted(tasks_of_the_package())
 OF_EVERY_METHOD = {"sheet", "header", "limit", "install_converter", "progress", "on_bound"}

@@ -13,7 +13,7 @@ from p2pfleet import P2pfleetError
 from p2pfleet.tasks import Task
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.rerank import Rerank
-from tests.tasks.test_texts import close, modules
+from tests.support.jobs.task_inputs import close, modules
 from tests.tasks.tiny import (
     WORDS,
     pair_logits,

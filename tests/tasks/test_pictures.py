@@ -25,6 +25,7 @@ from p2pfleet.tasks.pictures.config import PictureConfig, read_picture_config
 from p2pfleet.tasks.pictures.encoder import fit, flattened
 from p2pfleet.tasks.pictures.reader import MAX_FILE_BYTES, load
 from p2pfleet.tasks.sources import BadItem
+from tests.support.jobs.task_inputs import saved
 from tests.tasks.tiny import STEPS, picture_model, run, softmax, write
 
 ORANGE = (200, 100, 50)
@@ -32,12 +33,6 @@ ORANGE = (200, 100, 50)
 
 def decode(item: object, least_side: int | None = None) -> Image.Image:
     return flattened(load(item, least_side))
-
-
-def saved(image: Image.Image, form: str, **options: Any) -> bytes:
-    file = io.BytesIO()
-    image.save(file, form, **options)
-    return file.getvalue()
 
 
 @pytest.mark.parametrize(("batch", "opset"), [("batch", 17), (1, 20), (4, 11), (4, 8)])

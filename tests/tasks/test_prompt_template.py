@@ -11,8 +11,8 @@ import pytest
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.tasks.generate import Generate
 from tests.generation.tiny_model import END, START, tokenizer
-from tests.tables.formats.test_excel import book, saved
-from tests.tasks.test_prompts import batch_file, errors, model, prepare, units  # noqa: F401
+from tests.support.generation.prompts import batch_file, errors, model, prepare, units  # noqa: F401
+from tests.support.jobs.tables import book, saved
 
 
 def texts(source, prompt=None, **options):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import tempfile
 from pathlib import Path
 
 import numpy as np
@@ -15,66 +14,24 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.decoding import Decoding
-from p2pfleet.tables.inputs import arrays_from_bundle
-from p2pfleet.tables.inputs.bundle_file import read_bundles
-from p2pfleet.tables.inputs.row_index import read_row_index
 from p2pfleet.tables.outputs.joined import joined_table, write_joined
-from p2pfleet.tables.outputs.result_rows import JobInputs
-from p2pfleet.tasks import prepare_task, task_results
 from p2pfleet.tasks.generate import Generate
 from p2pfleet.tasks.text import chat_template
 from tests.generation.tiny_model import END, START, TEMPLATE, chat, tokenizer, write_model
+from tests.support.generation.prompts import (
+    HELLO,
+    answer,
+    batch_file,
+    errors,
+    inputs,
+    model,
+    prepare,
+    responses,
+    results,
+    units,
+)
 
-HELLO = [{"role": "user", "content": "Hello"}]
-
-
-@pytest.fixture(autouse=True)
-def model(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    return write_model(tmp_path / "tiny")
-
-
-def prepare(source, **options):
-    return prepare_task(Generate(**options), "tiny", source, Path(tempfile.mkdtemp(dir=".")))
-
-
-def units(prepared, name="prompt"):
-    bundles = dict(read_bundles(prepared.inputs)).values()
-    found = (arrays_from_bundle(one, len(one)).get(name) for one in bundles)
-    return [None if one is None else one.tolist() for one in found]
-
-
-def errors(prepared):
-    return [error for rows in read_row_index(prepared.rows) for error in rows.errors.to_pylist()]
-
-
-def batch_file(*bodies, **fields):
-    lines = (
-        {"custom_id": f"request-{number}", "method": "POST", "url": "/v1/chat/completions",
-         "body": {"model": "gpt-4o-mini", "messages": HELLO, **body}, **fields}
-        for number, body in enumerate(bodies, 1)
-    )  # fmt: skip
-    Path("batch.jsonl").write_text("".join(f"{json.dumps(line)}\n" for line in lines))
-    return Path("batch.jsonl")
-
-
-def answer(text, *end):
-    return {"tokens": np.array([*tokenizer().encode(text).ids, *end], np.int32)}
-
-
-def inputs(count, index):
-    return JobInputs(count, row_index=index, task=task_results(next(read_row_index(index)).task))
-
-
-def results(prepared, *answers):
-    job = inputs(prepared.units, prepared.rows)
-    return joined_table(Path(), list(enumerate(answers)), job).to_pylist()
-
-
-def responses(prepared, *answers):
-    job = inputs(prepared.units, prepared.rows)
-    write_joined(Path("out.jsonl"), "jsonl", list(enumerate(answers)), False, job)
-    return [json.loads(line) for line in Path("out.jsonl").read_text().splitlines()]
+__all__ = ["model"]
 
 
 def text_requests(*bodies):

@@ -16,16 +16,15 @@ import numpy as np
 import pytest
 from onnx import TensorProto
 
-import p2pfleet
 from p2pfleet import P2pfleetError
 from p2pfleet.publisher.submit.fingerprint import Fingerprint
 from p2pfleet.tables.inputs.bundle_file import read_bundles
 from p2pfleet.tasks import Task, prepare_task, task_results
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
+from tests.support.jobs.task_inputs import PACKAGE, tasks_of_the_package
 from tests.tasks.tiny import TABLE, _save, info, node, picture_model, text_model, tokens_of
 
-PACKAGE = Path(p2pfleet.__file__).parent
 TOY = Path(__file__).with_name("toy_task.py")
 PAGE = Path(__file__).parents[2] / "docs" / "adding-a-task.md"
 # A task has a command, and a method in each client, whose return value api/tasks.py builds.
@@ -83,15 +82,6 @@ def test_the_page_shows_the_toy_task_as_it_is() -> None:
     blocks = re.findall(r"(?s)```python\n(.*?)```", PAGE.read_text("utf-8"))
     assert blocks
     assert [block for block in blocks if block not in TOY.read_text("utf-8")] == []
-
-
-def tasks_of_the_package() -> dict[str, str]:
-    """Return each task's kind and class name, from its source."""
-    return {
-        path.relative_to(PACKAGE / "tasks").parts[0].removesuffix(".py"): name
-        for path in (PACKAGE / "tasks").rglob("*.py")
-        for name in re.findall(r"(?m)^class (\w+)\(\w+, Task\):", path.read_text("utf-8"))
-    }
 
 
 def mentions(tree: ast.AST, kind: str, name: str) -> Iterator[ast.expr | ast.stmt]:

@@ -15,7 +15,16 @@ from safetensors.numpy import save_file
 from p2pfleet import P2pfleetError
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
-from tests.tasks.test_texts import TEXTS, close, modules
+from tests.support.jobs.task_inputs import (
+    DENSE,
+    MEAN,
+    MODEL,
+    POOLING,
+    SENTENCE,
+    TEXTS,
+    close,
+    modules,
+)
 from tests.tasks.tiny import (
     STEPS,
     WORDS,
@@ -30,9 +39,6 @@ from tests.tasks.tiny import (
     write,
 )
 
-MODEL, SENTENCE = "config_sentence_transformers.json", "sentence_bert_config.json"
-POOLING, DENSE = "1_Pooling/config.json", "2_Dense/config.json"
-MEAN = {**modules("Pooling"), POOLING: {"embedding_dimension": 4, "pooling_mode": "mean"}}
 WEIGHT, RESIDUAL = np.random.default_rng(2).normal(size=(2, 3, 4)).astype(np.float16)
 BIAS = np.array([0.5, -1, 0], np.float32)
 PROMPT = {MODEL: {"prompts": {"query": "dog cat "}, "default_prompt_name": "query"}}

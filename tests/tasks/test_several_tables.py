@@ -18,8 +18,8 @@ from p2pfleet.tasks.generate.prompt_template import PromptTemplate
 from p2pfleet.tasks.medium import PICTURES
 from p2pfleet.tasks.sources import read_source
 from p2pfleet.tasks.task_input import TaskInput
+from tests.support.jobs.task_inputs import aged, items
 from tests.tasks.echo import echo, score
-from tests.tasks.test_input_state import aged, items
 
 OUT = Path("out.parquet")
 TEXTS = [f"text number {at}" for at in range(40)]

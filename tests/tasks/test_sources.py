@@ -17,7 +17,7 @@ from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
 from p2pfleet.tasks.sources import BadItem, read_source
-from tests.tables.formats.test_excel import book
+from tests.support.jobs.tables import book
 from tests.tasks.tiny import picture_model, run, text_model, tokens_of, unit
 
 

@@ -14,6 +14,7 @@ from p2pfleet.tables.inputs import Array
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
 from p2pfleet.tasks.text.encoder import MAX_CHARACTERS, TextEncoder
+from tests.support.jobs.task_inputs import TEXTS, close, modules
 from tests.tasks.tiny import (
     TABLE,
     WORDS,
@@ -26,21 +27,7 @@ from tests.tasks.tiny import (
     write,
 )
 
-TEXTS = [" ".join(WORDS[5 + (n + k) % 5] for k in range(1 + n * 3 % 7)) for n in range(27)]
 MEANS = [unit(tokens_of(text).mean(0)) for text in TEXTS]
-
-
-def modules(*names: str) -> dict[str, Any]:
-    return {
-        "modules.json": [
-            {"type": f"sentence_transformers.models.{name}", "path": f"{number}_{name}"}
-            for number, name in enumerate(("Transformer", *names))
-        ]
-    }
-
-
-def close(found: Any, expected: Any) -> None:
-    np.testing.assert_allclose(np.stack(found), np.stack(expected), atol=1e-5)
 
 
 @pytest.fixture

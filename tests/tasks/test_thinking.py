@@ -15,7 +15,15 @@ from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.generate import Generate
 from p2pfleet.tasks.text import chat_template
 from tests.generation.tiny_model import END, TEMPLATE, tokenizer, write_model
-from tests.tasks.test_prompts import answer, batch_file, model, prepare, responses, results, units  # noqa: F401
+from tests.support.generation.prompts import (  # noqa: F401
+    answer,
+    batch_file,
+    model,
+    prepare,
+    responses,
+    results,
+    units,
+)
 
 HEAD = "{{ messages[0].content }}|"
 CLOSES = HEAD + "{% if enable_thinking is false %}<think></think>{% endif %}"

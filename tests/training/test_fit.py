@@ -15,6 +15,7 @@ from p2pfleet import SGD, Adam, Fitted, P2pfleetError, Round, fit_here
 from p2pfleet.export import TrainStep
 from p2pfleet.training import Step
 from tests.sandbox import models
+from tests.support.jobs.training import PLAN, learn
 from tests.training.steps import (
     CONSTANTS,
     F32,
@@ -26,15 +27,6 @@ from tests.training.steps import (
     line,
     zeros,
 )
-
-PLAN: dict[str, Any] = {"optimizer": Adam(0.1), "units": 5, "units_a_round": 2}
-
-
-def learn(rounds: int, checkpoint: Path | None = None, **plan: Any) -> Fitted:
-    """Least squares on a line."""
-    return fit_here(
-        LEAST_SQUARES, zeros(), line(), rounds=rounds, checkpoint=checkpoint, **{**PLAN, **plan}
-    )
 
 
 def sentence(call: Any, *args: Any, **words: Any) -> str:

@@ -33,6 +33,7 @@ from p2pfleet.testnet.project import make_project
 from tests.e2e import local
 from tests.e2e.small_network import cpu_s
 from tests.ports import free_port
+from tests.support.waiting import wait_until
 
 TARGET = 0.10
 ADDRESSES = 5000
@@ -188,7 +189,7 @@ def main() -> int:
                     "submit", model=str(local.affine_model(folder / "model.onnx", 2000, 256)),
                     name="calls", inputs=[str(folder / "x.npy")], split="0:128", batch=1,
                 )  # fmt: skip
-                local.wait_until("the page", lambda: "project page" in node.log())
+                wait_until("the page", lambda: "project page" in node.log())
                 children = psutil.Process(node.process.pid).children()
                 (page,) = (one for one in children if "--beside-node" in one.cmdline())
                 found = measure(network, page, port, options)

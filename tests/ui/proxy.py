@@ -14,8 +14,8 @@ import pytest
 from p2pfleet.ui.fleet import Fleet
 from p2pfleet.ui.server import serving
 from tests import debian
-from tests.e2e.local import wait_until
 from tests.ports import free_port
+from tests.support.waiting import wait_until
 
 MANUAL = Path(__file__).parents[2] / "docs" / "reference" / "dashboard.md"
 HOST = "home.test"  # the tests' browser resolves it to 127.0.0.1

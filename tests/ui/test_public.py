@@ -7,62 +7,29 @@ import re
 import socket
 import ssl
 import stat
-from contextlib import ExitStack, contextmanager, suppress
-from html.parser import HTMLParser
+from contextlib import ExitStack, suppress
 
-import httpx
 import pytest
 
-from p2pfleet.config.page import PageConfig
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.core.model.network import NetworkParameters
-from p2pfleet.node.project.description import sign_project
 from p2pfleet.ports.replies.public import Leader, Progress, Work
-from p2pfleet.runtime.crypto.signing import Signer
 from p2pfleet.ui.public import app, limits, server
 from p2pfleet.ui.public.content import Figures
 from p2pfleet.ui.public.export import export_page
 from p2pfleet.ui.public.limits import Clients, Rate, RateLimit
 from p2pfleet.ui.public.render import POLICY, render, to_html
-from tests.adapters.telemetry import certificates
 from tests.cli import fake_node
-from tests.e2e.local import wait_until
+from tests.support.browser.public_page import (
+    NEVER,
+    connect,
+    describe,
+    elements,
+    self_signed,
+    served,
+)
+from tests.support.waiting import wait_until
 
-OWNER = Signer(bytes(range(32)))
 MARKUP = '"><img src=x onerror=alert(1)>'
-NEVER = 0.0001  # tokens a second
-
-
-def describe(folder, closed=False, **fields):
-    parameters = NetworkParameters("birds", True, OWNER.peer, closed=closed)
-    fields = {"name": "Bird calls", "page": "https://example.org/birds", **fields}
-    return sign_project(folder, parameters, OWNER, 1_700_000_000_000, **fields)
-
-
-def elements(html: str) -> list[tuple[str, dict]]:
-    found, parser = [], HTMLParser()
-    parser.handle_starttag = lambda tag, attributes: found.append((tag, dict(attributes)))
-    parser.feed(html)
-    return found
-
-
-def self_signed(folder):
-    certificates.make(folder, "page")
-    return folder / "page.pem", folder / "page.key"
-
-
-@contextmanager
-def served(folder, **settings):
-    describe(folder)
-    page = PageConfig(listen="127.0.0.1", **settings)
-    with server.listener_for(page) as listener, server.serving(folder, listener, page):
-        url = server.address_of(listener, page)
-        with httpx.Client(base_url=url, trust_env=False, timeout=60, verify=False) as client:
-            yield client
-
-
-def connect(client, source="127.0.0.1") -> socket.socket:
-    return socket.create_connection(("127.0.0.1", client.base_url.port), 10, (source, 0))
 
 
 def answer(connection: socket.socket, request: bytes = b"GET / HTTP/1.0\r\n\r\n") -> bytes:

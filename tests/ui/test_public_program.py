@@ -2,20 +2,13 @@
 
 from __future__ import annotations
 
-import functools
 import hashlib
-import html
-import io
 import json
 import os
 import re
 import shutil
 import subprocess
 import sys
-import threading
-import zipfile
-from contextlib import contextmanager
-from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
@@ -33,43 +26,24 @@ from p2pfleet.ui.public.content import Figures
 from p2pfleet.ui.public.export import export_page
 from p2pfleet.ui.public.limits import Rate
 from p2pfleet.ui.public.render import render
-from tests.e2e.local import wait_until
+from tests.support.browser.public_page import (
+    NEVER,
+    commands,
+    connect,
+    describe,
+    elements,
+    git,
+    hosted,
+    names,
+    served,
+)
+from tests.support.waiting import wait_until
 from tests.ui.browser import MISSING, chromium, find_chromium
-from tests.ui.test_public import NEVER, connect, describe, elements, served
 
 CHECKOUT = Path(__file__).parents[2]
 HASH = "ab" * 32
 LINK = f"http://[::1]:8742/a%20b#{HASH[:32]}"
 INSTALLER = "import json, sys; print(json.dumps([__name__, __file__, input(), *sys.argv[1:]]))"
-
-
-def commands(page: str) -> dict[str, str]:
-    """Return the page's command for each system."""
-    found = re.findall(r'(?s)data-system="(\w+)".*?<pre[^>]*>(.*?)</pre>', page)
-    return {system: html.unescape(command) for system, command in found}
-
-
-def git(folder: Path, *arguments: str) -> str:
-    command = ["git", "-c", "user.name=a", "-c", "user.email=a@b.test", *arguments]
-    return subprocess.check_output(command, cwd=folder, text=True)
-
-
-def names(content: bytes) -> set[str]:
-    return {
-        one.removeprefix("p2pfleet/") for one in zipfile.ZipFile(io.BytesIO(content)).namelist()
-    }
-
-
-@contextmanager
-def hosted(folder: Path, host: str = "127.0.0.1"):
-    """Serve a folder's files, and yield its address."""
-    handler = functools.partial(SimpleHTTPRequestHandler, directory=folder)
-    with ThreadingHTTPServer((host, 0), handler) as web:
-        threading.Thread(target=web.serve_forever, args=(0.01,), daemon=True).start()
-        try:
-            yield f"http://{host}:{web.server_port}"
-        finally:
-            web.shutdown()
 
 
 # ---- the source ----

@@ -13,7 +13,7 @@ import pytest
 from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.ui import server
 from p2pfleet.ui.fleet import Fleet
-from tests.e2e.local import wait_until
+from tests.support.waiting import wait_until
 from tests.ui.stand_in_program import OFFER, REQUESTS, calls, dashboard
 
 ROUTE = "/api/actions/upkeep"

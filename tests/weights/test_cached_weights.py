@@ -17,7 +17,8 @@ from p2pfleet.ports.bulk import BlobNotFound
 from p2pfleet.runtime.executor.cached_weights import WEIGHTS_AT_ONCE, fetch_model, fetch_weights
 from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.embed import Embed
-from tests.tasks.tiny import text_model, tokens_of, unit
+from tests.support.models.weights import large_text_model
+from tests.tasks.tiny import tokens_of, unit
 
 MIB = 2**20
 WEIGHTS = np.random.default_rng(0).bytes(5 * MIB)
@@ -110,18 +111,6 @@ def test_a_false_trailer_copies_no_stored_blob(volunteer):
     model = model_with(b"mean", WEIGHTS[::-1], digest=sha256(WEIGHTS))
     assert volunteer.open(model) > len(WEIGHTS)
     assert volunteer.packs.used_bytes == len(WEIGHTS) + len(model)
-
-
-def large_text_model(folder):
-    """The tiny model with 6 MB of unused rows in its table, which do not compress."""
-    (path,) = text_model(folder).rglob("*.onnx")
-    model = onnx.load(path)
-    (tensor,) = (one for one in model.graph.initializer if len(one.dims) == 2)
-    unused = np.random.default_rng(0).random((375_000, 4), np.float32)
-    table = np.concatenate([onnx.numpy_helper.to_array(tensor), unused])
-    tensor.CopyFrom(onnx.numpy_helper.from_array(table, tensor.name))
-    onnx.save(model, path)
-    return folder
 
 
 def test_the_trailer_is_onnx_metadata(tmp_path):

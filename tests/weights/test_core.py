@@ -17,7 +17,9 @@ from p2pfleet.core.wire.messages import Drop, Keep
 from p2pfleet.core.wire.tables import with_options
 from p2pfleet.publisher.submit.retry import Retried, Source, StoredUnits
 from p2pfleet.runtime.executor.inputs import packs_known
-from tests.core.state.node.test_cheap_keys import MALLORY, PAULA, deliver, disk, joined, offer, only
+from tests.core.bench import only
+from tests.core.samples import MALLORY, PAULA
+from tests.support.core.crowd import deliver, disk, joined, offer
 
 WEIGHTS = bytes(900)
 BLOB = WeightBlob(cid_sha256(cid_of(WEIGHTS)), len(WEIGHTS))

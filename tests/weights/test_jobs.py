@@ -15,10 +15,11 @@ import pytest
 from p2pfleet import Client
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.core.model.decoding import Decoding
-from tests.e2e.local import document, finished, wait_until
+from tests.e2e.local import document, finished
 from tests.e2e.small_network import small_network
 from tests.generation.networks import answers, publish, volunteer
 from tests.generation.tiny import Plain, decoder
+from tests.support.waiting import wait_until
 from tests.tasks.tiny import text_model, tokens_of, unit
 from tests.weights.models import (
     WIDTH,

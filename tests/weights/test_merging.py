@@ -23,8 +23,8 @@ from p2pfleet.system.descriptors import pid_of
 from tests.sandbox.conftest import nothing_left_behind, warm_pool  # noqa: F401
 from tests.sandbox.guarded import guarded
 from tests.sandbox.warm import warm_sandbox
+from tests.support.models.weights import LIMITS, MIB, run
 from tests.weights.models import model_of
-from tests.weights.test_sandbox import LIMITS, MIB, run
 
 pytestmark = pytest.mark.usefixtures("warm_pool")
 

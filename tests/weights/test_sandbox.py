@@ -16,20 +16,12 @@ from p2pfleet.core.model.job import Limits, WeightBlob
 from p2pfleet.core.model.needs import WEIGHTS
 from p2pfleet.models import weights
 from p2pfleet.ports.sandbox import ExecutionFault
-from p2pfleet.sandbox import SandboxConfig, open_sandbox
+from p2pfleet.sandbox import open_sandbox
 from p2pfleet.sandbox import weights as shared
 from p2pfleet.sandbox.selector import BACKENDS
-from p2pfleet.tables.inputs import arrays_from_bundle, bundle_from_arrays
+from tests.support.models.weights import CONFIG, LIMITS, MIB, run
+from tests.support.waiting import until
 from tests.weights.models import chain, chained, model_of, with_side_file
-
-MIB = 2**20
-CONFIG = SandboxConfig(nice=0, idle=False)
-LIMITS = Limits(256 * MIB, 30_000, MIB)
-
-
-async def run(child, **arrays):
-    done = await child.execute(bundle_from_arrays(arrays, child.signature))
-    return next(iter(arrays_from_bundle(done.outputs, MIB).values()))
 
 
 def memfds():
@@ -63,8 +55,7 @@ def test_children_share_one_sealed_copy_that_counts_in_their_limit(store, tmp_pa
                 child.kill()
                 await trio.sleep(0.01)
             with trio.fail_after(60):
-                while memfds():  # noqa: ASYNC110
-                    await trio.sleep(0.01)
+                await until(lambda: not memfds())
 
     trio.run(main)
 

@@ -20,8 +20,8 @@ from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.embed import Embed
 from p2pfleet.tasks.row_keys import ModelKey, Reuse
 from tests.compat.released import command
+from tests.support.models.weights import large_text_model
 from tests.tasks.tiny import TABLE, tokens_of, unit
-from tests.weights.test_cached_weights import large_text_model
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfleet.adapters.control.client import ControlClient
-from tests.e2e.local import wait_until
+from tests.support.waiting import wait_until
 from tests.windows import wine
 
 PATIENCE_S = 300.0

@@ -19,14 +19,13 @@ from p2pfleet import __version__
 from p2pfleet.testnet.netns import Internet
 from tests.e2e.dashboard.conftest import press
 from tests.e2e.hosts import wants_hosts
-from tests.e2e.local import wait_until
 from tests.e2e.machine import Machine
 from tests.packaging.stranger import Project, terminal
-from tests.packaging.test_upkeep import FIXED, wait_for
+from tests.support.browser.public_page import hosted
+from tests.support.installation import FIXED, wait_for, windows_wheels
+from tests.support.waiting import wait_until
 from tests.ui.browser import chromium
-from tests.ui.test_public_program import hosted
 from tests.windows import wine
-from tests.windows.test_from_a_link import windows_wheels
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.usefixtures("windows"), wants_hosts]
 

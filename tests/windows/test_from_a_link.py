@@ -2,47 +2,22 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
-import re
 import subprocess
-import sys
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from packaging.requirements import Requirement
 
 from p2pfleet.testnet.netns import Internet
 from tests.adapters.browser.real_tab import ENGINE, start_tab, tab_browser
 from tests.e2e.hosts import wants_hosts
 from tests.e2e.machine import Machine
-from tests.packaging import wheels
 from tests.packaging.stranger import Project, terminal
+from tests.support.installation import windows_wheels
 from tests.windows import wine
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.usefixtures("windows"), wants_hosts]
-
-
-def windows_wheels() -> Path:
-    """Download the pinned packages for Windows, unless they are there."""
-    pins = wheels.RELEASE.read_text() + wheels.BUILD.read_text()
-    folder = wine.CACHE / f"wheels-{hashlib.sha256((pins + wine.PYTHON).encode()).hexdigest()[:12]}"
-    version = wine.PYTHON.rpartition(".")[0]
-    system = {
-        "sys_platform": "win32", "os_name": "nt", "platform_system": "Windows",
-        "platform_machine": "AMD64", "python_version": version, "python_full_version": wine.PYTHON,
-    }  # fmt: skip
-    if not folder.is_dir():
-        pinned = map(Requirement, re.findall(r"(?m)^\w[^\\\n]*", pins))
-        wanted = {
-            f"{p.name}{p.specifier}" for p in pinned if not p.marker or p.marker.evaluate(system)
-        }
-        download = "pip download -q --no-deps --no-build-isolation --platform win_amd64"
-        target = ("--python-version", version, "--dest", f"{folder}.partial")
-        subprocess.run([sys.executable, "-m", *download.split(), *target, *wanted], check=True)
-        Path(f"{folder}.partial").rename(folder)
-    return folder
 
 
 def test_from_a_link_to_computing(tmp_path: Path) -> None:

@@ -15,11 +15,10 @@ from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node.data_dir import set_up
 from p2pfleet.testnet.netns import Internet
 from tests.e2e.hosts import wants_hosts
-from tests.e2e.local import wait_until
 from tests.packaging.releases import release
-from tests.packaging.test_upgrade import DESTROYS
+from tests.support.installation import DESTROYS, windows_wheels
+from tests.support.waiting import wait_until
 from tests.windows import wine
-from tests.windows.test_from_a_link import windows_wheels
 
 pytestmark = [pytest.mark.packaging, pytest.mark.usefixtures("windows")]
 

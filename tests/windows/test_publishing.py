@@ -21,10 +21,11 @@ import pytest
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.adapters.control.socket_path import SOCKET_NAME
 from tests.compat.conftest import old  # noqa: F401
-from tests.compat.test_old_nodes import run as run_release
 from tests.e2e import local as linux
-from tests.e2e.jobs.test_crashes import ledger
-from tests.e2e.local import Testnet, affine_model, finished, inputs, wait_until
+from tests.e2e.local import Testnet, affine_model, finished, inputs
+from tests.support.e2e.jobs import ledger
+from tests.support.e2e.releases import run as run_release
+from tests.support.waiting import wait_until
 from tests.tasks.tiny import text_model, tokens_of, unit
 from tests.windows import commands as windows
 from tests.windows import wine

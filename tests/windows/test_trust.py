@@ -14,6 +14,7 @@ from p2pfleet.node.project.description import put_project
 from tests.e2e import local
 from tests.generation.tiny_model import expected, tokenizer, write_model
 from tests.node.trusting import Owner, key_in
+from tests.support.waiting import wait_until
 from tests.windows import commands
 from tests.windows.commands import PATIENCE_S
 
@@ -55,7 +56,7 @@ def test_only_a_trusted_key_generates(tmp_path: Path, home: Path, name: str) -> 
                 own = {job["id"] for job in publisher.client.call("jobs") if job["own"]}
                 return [job for job in ask("work")["skipped"] if job["id"] in own]
 
-            (job,) = local.wait_until("the job is skipped", skipped, PATIENCE_S)
+            (job,) = wait_until("the job is skipped", skipped, PATIENCE_S)
             assert "only on a GPU" in job["reason"]
             return job["id"]
 
@@ -76,7 +77,7 @@ def test_only_a_trusted_key_generates(tmp_path: Path, home: Path, name: str) -> 
 
         commands.document("work", "trust", "--yes", "--data-dir", home)
         assert local.finished(first.client, job, PATIENCE_S)["state"] == "completed"
-        local.wait_until("the answer is saved", (tmp_path / "owner.jsonl").exists)
+        wait_until("the answer is saved", (tmp_path / "owner.jsonl").exists)
         answer = json.loads((tmp_path / "owner.jsonl").read_text())["answer"]
         print("answer:", answer)
         wanted = tokenizer().decode(expected(tiny, PROMPT, 12)) if name == "tiny" else "Paris"

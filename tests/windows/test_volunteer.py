@@ -17,7 +17,8 @@ from p2pfleet.adapters.browser import engine
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from tests.adapters.browser.real_tab import ENGINE, open_tab, start_tab, tab_browser
-from tests.e2e.local import NodeProcess, document, finished, publisher, runs, wait_until
+from tests.e2e.local import NodeProcess, document, finished, publisher, runs
+from tests.support.waiting import wait_until
 from tests.windows import wine
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, pytest.mark.usefixtures("windows")]

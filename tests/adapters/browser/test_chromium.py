@@ -17,32 +17,17 @@ from p2pfleet.tables.inputs.bundle_file import read_bundles
 from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.embed import Embed
 from tests.sandbox import models
-from tests.sandbox.guarded import guarded, until
-from tests.sandbox.models import NUMPY_TYPES, arrays, bundle
-from tests.tasks.test_token_codes import TEXTS, echo_model
+from tests.sandbox.guarded import guarded
+from tests.sandbox.models import NUMPY_TYPES, bundle
+from tests.support.browser.pages import BATTERY, MATMUL, ROWS, computes_correctly
+from tests.support.models.echo import TEXTS, echo_model
+from tests.support.waiting import until
 
 from . import scripted_tab
 from .gateway import MIB, StoredBytes, fault_of, gateway, loaded, until_ready, work_of
 from .real_tab import ENGINE, open_tab, threaded_browser
 
-MATMUL = models.matmul(16)
-ROWS = [bundle(x=np.random.default_rng(n).random((3, 16), np.float32)) for n in range(12)]
 ONE = bundle(x=np.ones(1, np.float32))
-BATTERY = """
-window.battery = Object.assign(new EventTarget(), { charging: true });
-navigator.getBattery = async () => battery;
-window.plug = (on) => (battery.charging = on, battery.dispatchEvent(new Event("chargingchange")));
-window.locks = 0;
-navigator.wakeLock.request = async () => (locks++, { release: () => locks-- });
-"""
-
-
-async def computes_correctly(child, rows=ROWS[:2]) -> None:
-    for row in rows:
-        found = arrays((await child.execute(row)).outputs)["y"]
-        np.testing.assert_allclose(
-            found, arrays(scripted_tab.onnx_compute()(MATMUL, row))["y"], atol=1e-5
-        )
 
 
 @guarded(300)

@@ -10,7 +10,7 @@ import socket
 import tarfile
 import threading
 from functools import partial
-from http.server import HTTPServer, SimpleHTTPRequestHandler
+from http.server import HTTPServer
 from pathlib import Path
 
 import httpx
@@ -21,19 +21,12 @@ from p2pfleet.adapters.browser.site import ENGINE_PATH
 from p2pfleet.config.node_file import DATA_DIR_VARIABLE
 from p2pfleet.core.errors import P2pfleetError
 from tests.sandbox.guarded import guarded
+from tests.support.browser.pages import OnlyOurAgent
 
 from .gateway import gateway
 from .real_tab import ENGINE
 
 BINARY = b"\0asm" * 100
-
-
-class OnlyOurAgent(SimpleHTTPRequestHandler):
-    """Refuses a library's default User-Agent, as a CDN may."""
-
-    def send_head(self):
-        ours = self.headers["User-Agent"].startswith("p2pfleet/")
-        return super().send_head() if ours else self.send_error(403)
 
 
 @pytest.fixture

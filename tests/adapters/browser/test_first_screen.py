@@ -16,12 +16,11 @@ from p2pfleet.ui.public.render import render
 from tests.cli import fake_node
 from tests.sandbox import models
 from tests.sandbox.guarded import guarded
-from tests.ui.test_public import describe
+from tests.support.browser.pages import BATTERY, MATMUL, computes_correctly, page_of
+from tests.support.browser.public_page import describe
 
 from .gateway import gateway, loaded, until_ready, work_of
 from .real_tab import ENGINE, PHONE, on_first_screen, open_tab, press, tab_browser, threaded_browser
-from .test_chromium import BATTERY, MATMUL, computes_correctly
-from .test_project_page import page_of
 
 MODEL_BYTES = 10**7
 SCREENS = [(360, 740), (360, 620), (740, 360), (773, 601), (1180, 600), (1920, 1080)]

@@ -16,8 +16,9 @@ from p2pfleet.adapters.browser import TabsConfig
 from p2pfleet.adapters.browser.limits import BURST_S, Limits
 from p2pfleet.core.model.job import Limits as JobLimits
 from tests.sandbox import models
-from tests.sandbox.guarded import guarded, until
+from tests.sandbox.guarded import guarded
 from tests.sandbox.models import bundle
+from tests.support.waiting import until
 
 from .gateway import MIB, Gateway, fault_of, gateway, loaded, work_of
 from .scripted_tab import Socket

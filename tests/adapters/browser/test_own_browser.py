@@ -18,7 +18,8 @@ from p2pfleet.adapters.browser import chromium, find_chromium, run_chromium
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.system import browsers
 from tests.sandbox import models
-from tests.sandbox.guarded import ended, guarded, until
+from tests.sandbox.guarded import ended, guarded
+from tests.support.waiting import until
 
 from .gateway import fault_of, gateway, loaded, work_of
 from .real_tab import ENGINE

@@ -10,8 +10,9 @@ import trio
 
 from p2pfleet.adapters.browser import places
 from tests.sandbox import models
-from tests.sandbox.guarded import guarded, until
+from tests.sandbox.guarded import guarded
 from tests.sandbox.models import bundle
+from tests.support.waiting import until
 
 from .gateway import Gateway, fault_of, gateway, loaded, until_ready, work_of
 from .scripted_tab import ScriptedTab, onnx_compute

@@ -17,9 +17,9 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.node.tabs import gpu_probe, own_pages
 from p2pfleet.ports.tabs import GpuAdapter
 from p2pfleet.system import browsers, snaps
-from tests.node.tabs.test_devices import loaded
-from tests.node.tabs.test_gpu_probe import NativeTab
 from tests.sandbox.guarded import guarded
+from tests.support.node.devices import loaded
+from tests.support.node.own_browser import NativeTab
 
 TELLS_PROFILE = 'for one; do case $one in --user-data-dir=*) echo "$one" >&2;; esac; done'
 

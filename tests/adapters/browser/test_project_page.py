@@ -5,8 +5,7 @@ from __future__ import annotations
 import re
 import socket
 import ssl
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
 from pathlib import Path
 
 import httpx
@@ -14,7 +13,6 @@ import numpy as np
 import pytest
 
 from p2pfleet.adapters.browser import VISITORS_SOCKET
-from p2pfleet.config.page import PageConfig
 from p2pfleet.system import channel
 from p2pfleet.ui.public import server
 from p2pfleet.ui.public import tabs as forwarding
@@ -23,24 +21,18 @@ from p2pfleet.ui.public.render import render
 from tests.cli import fake_node
 from tests.ports import free_port
 from tests.sandbox import models
-from tests.sandbox.guarded import guarded, until
+from tests.sandbox.guarded import guarded
+from tests.support.browser.pages import MANUAL, page_of
+from tests.support.browser.public_page import describe, self_signed
+from tests.support.waiting import until
 from tests.ui.proxy import nginx_from
-from tests.ui.test_public import describe, self_signed
 
 from .gateway import gateway, loaded, work_of
 from .real_tab import ENGINE, threaded_browser
 from .scripted_tab import ScriptedTab, Socket, onnx_compute
 
-MANUAL = Path(__file__).parents[3] / "docs" / "reference" / "hosts.md"
 WIDE = models.matmul(1024)
 ROWS = models.bundle(x=np.ones((300, 1024), np.float32))
-
-
-@contextmanager
-def page_of(folder: Path, **settings) -> Iterator[tuple[str, int]]:
-    page = PageConfig(listen="127.0.0.1", **settings)
-    with server.listener_for(page) as listener, server.serving(folder, listener, page):
-        yield listener.getsockname()
 
 
 def test_start_is_offered_only_where_it_works(tmp_path: Path) -> None:

@@ -15,8 +15,9 @@ from p2pfleet.adapters.browser import tab as tab_module
 from p2pfleet.core.model.job import Limits
 from p2pfleet.ports.tabs import TabRefused
 from tests.sandbox import models
-from tests.sandbox.guarded import guarded, until
+from tests.sandbox.guarded import guarded
 from tests.sandbox.models import bundle
+from tests.support.waiting import until
 
 from . import scripted_tab
 from .gateway import MIB, StoredBytes, fault_of, gateway, loaded, until_ready, work_of

@@ -243,11 +243,5 @@ async def part(network: Any, peer: PeerId) -> None:
         pass
 
 
-async def until(condition: Callable[[], bool], pause: float = 0.02) -> None:
-    """Wait for something that sends no event."""
-    while not condition():  # noqa: ASYNC110
-        await trio.sleep(pause)
-
-
 def noise(size: int, seed: int) -> bytes:
     return random.Random(seed).randbytes(size)

@@ -13,17 +13,9 @@ from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.nat.circuit import finish
 from p2pfleet.adapters.network.streams import open_stream, read_exactly
 from p2pfleet.core.wire.names import COPIES_PROTOCOL
-from tests.adapters.network.guard.test_closed import KEY, Gate
-from tests.adapters.network.harness import (
-    NETWORK,
-    identity,
-    meet,
-    node,
-    part,
-    parts,
-    trio_test,
-    until,
-)
+from tests.adapters.network.harness import NETWORK, identity, meet, node, part, parts, trio_test
+from tests.support.network.fakes import KEY, Gate
+from tests.support.waiting import until
 
 
 def way(host: Any) -> str:

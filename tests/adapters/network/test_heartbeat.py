@@ -11,8 +11,9 @@ import trio
 
 from p2pfleet.adapters.network import NetworkConfig
 from p2pfleet.ports.network import Disconnected, Received
-from tests.adapters.network.discovery.test_discovery import child
-from tests.adapters.network.harness import QUICK, meet, next_of, node, part, parts, trio_test, until
+from tests.adapters.network.harness import QUICK, meet, next_of, node, part, parts, trio_test
+from tests.support.network.peers import child
+from tests.support.waiting import until
 
 
 def links(network: Any) -> list[Any]:

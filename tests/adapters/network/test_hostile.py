@@ -32,11 +32,11 @@ from tests.adapters.network.harness import (
     noise,
     parts,
     ref_of,
-    seed_of,
     topic_of,
     trio_test,
-    until,
 )
+from tests.support.network.peers import attacker
+from tests.support.waiting import until
 
 IDENTIFY, PUSH, PING = "/ipfs/id/1.0.0", "/ipfs/id/push/1.0.0", "/ipfs/ping/1.0.0"
 KAD, MESHSUB = "/ipfs/kad/1.0.0", "/meshsub/1.1.0"
@@ -69,73 +69,6 @@ BODIES = [
     noise(70_000, 4),
 ]
 PROTOCOLS = [IDENTIFY, PUSH, PING, KAD, MESHSUB, FRAME_PROTOCOL, BLOB_PROTOCOL, ""]
-
-
-class Attacker:
-    """A libp2p host that completes the handshake and then sends arbitrary data."""
-
-    def __init__(self, host: Any, victim: Any) -> None:
-        self.host = host
-        self.victim = victim.peer
-        self.identity = parts(victim).libp2p.get_id()
-
-    @property
-    def connection(self) -> Any:
-        return self.host.get_network().get_connections(self.identity)[0]
-
-    @property
-    def connected(self) -> bool:
-        connections = self.host.get_network().get_connections(self.identity)
-        return any(not one.is_closed for one in connections)
-
-    async def stream(self, protocol: str) -> Any:
-        if not protocol:
-            return await self.connection.new_stream()
-        return await self.host.new_stream(self.identity, [protocol])
-
-    async def drain(self, stream: Any) -> None:
-        """Read until the victim ends the stream."""
-        with contextlib.suppress(Exception):
-            while await stream.read(4096):
-                pass
-
-    async def say(self, protocol: str, body: bytes, close: bool) -> None:
-        """Send ``body`` on a new stream; then end it, or leave it open."""
-        with trio.move_on_after(2):
-            try:
-                stream = await self.stream(protocol)
-                await stream.write(body)
-                if close:
-                    await stream.close()
-            except Exception as error:
-                logging.getLogger(__name__).debug("attack: %r", error)
-
-
-@asynccontextmanager
-async def attacker(victim: Any, number: int) -> AsyncIterator[Attacker]:
-    from libp2p import new_host
-    from libp2p.crypto.ed25519 import create_new_key_pair
-    from libp2p.crypto.x25519 import create_new_key_pair as exchange_pair
-    from libp2p.peer.peerinfo import info_from_p2p_addr
-    from libp2p.security.noise.transport import PROTOCOL_ID, Transport
-    from multiaddr import Multiaddr
-
-    pair = create_new_key_pair(seed_of(number))
-    noise_only = {PROTOCOL_ID: Transport(pair, noise_privkey=exchange_pair().private_key)}
-    host = new_host(key_pair=pair, sec_opt=noise_only)
-
-    async def swallow(stream: Any) -> None:
-        while await stream.read(65536):
-            pass
-
-    host.set_stream_handler(FRAME_PROTOCOL, swallow)
-    async with host.run(listen_addrs=[]):
-        await host.connect(info_from_p2p_addr(Multiaddr(victim.addresses[0])))
-        try:
-            yield Attacker(host, victim)
-        finally:
-            with trio.move_on_after(2, shield=True):
-                await host.close()
 
 
 async def check_lives(victim: Any, honest: Any) -> None:

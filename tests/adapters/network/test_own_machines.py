@@ -10,7 +10,8 @@ import trio
 
 from p2pfleet.core.wire.own_machines import MAX_REPORT_BYTES
 from p2pfleet.ports.network import PeerGone
-from tests.adapters.network.harness import QUICK, meet, node, trio_test, until
+from tests.adapters.network.harness import QUICK, meet, node, trio_test
+from tests.support.waiting import until
 
 FAST = msgspec.structs.replace(
     QUICK, attend_first_s=0.1, attend_every_s=0.1, attend_again_s=0.5, mdns=False

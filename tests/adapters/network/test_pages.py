@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import os
 import re
 import socket
-from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
-from dataclasses import dataclass, field
-from pathlib import Path
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, contextmanager, suppress
 from typing import Any
 
 import httpx
@@ -30,10 +27,7 @@ from p2pfleet.ports.network import PAGE_CHANNEL, PageRoute, Received
 from p2pfleet.ports.traffic import UNLIMITED
 from p2pfleet.system.tls import client_context
 from tests.adapters.browser.scripted_tab import Socket
-from tests.adapters.browser.test_project_page import MANUAL, page_of
-from tests.adapters.network.bulk.test_compression import Counted
 from tests.adapters.network.harness import (
-    QUICK,
     Book,
     MemoryPartial,
     Shelf,
@@ -46,34 +40,32 @@ from tests.adapters.network.harness import (
     parts,
     ref_of,
     trio_test,
-    until,
 )
 from tests.ports import free_port
+from tests.support.browser.pages import MANUAL, page_of
+from tests.support.browser.public_page import describe, self_signed
+from tests.support.network.fakes import Counted
+from tests.support.network.pages import (
+    CLIENT,
+    CONFIG,
+    HOST,
+    Proxy,
+    host_in,
+    member,
+    no_proxy,
+    place,
+    url_of,
+)
+from tests.support.waiting import until
 from tests.ui.proxy import nginx_from
-from tests.ui.test_public import describe, self_signed
 
-HOST = identity(0)[0]
-CLIENT = "11.1.2.3"
-CONFIG = replace(QUICK, mdns=False, connect_before_page_s=0.2, connect_s=600.0, dial_s=600.0)
-"""A test that waits for the ordinary TCP timeout fails."""
+__all__ = ["no_proxy", "place"]
+
 UPGRADE = (
     b"GET /p2p HTTP/1.1\r\nHost: a\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
     b"Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n"
     b"X-Forwarded-For: 11.1.2.3\r\n\r\n"
 )
-
-
-@pytest.fixture(autouse=True)
-def no_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in [one for one in os.environ if one.lower().endswith("_proxy")]:
-        monkeypatch.delenv(name)
-
-
-@pytest.fixture
-def place(tmp_path: Path) -> Iterator[tuple[str, int]]:
-    describe(tmp_path)
-    with page_of(tmp_path) as found:
-        yield found
 
 
 @contextmanager
@@ -82,63 +74,6 @@ def dropping() -> Iterator[str]:
     server = socket.create_server(("127.0.0.1", 0), backlog=0)
     with server, socket.create_connection(server.getsockname()):
         yield f"/ip4/127.0.0.1/tcp/{server.getsockname()[1]}"
-
-
-@asynccontextmanager
-async def host_in(folder: Path, config: Any = CONFIG, **more: Any) -> AsyncIterator[Any]:
-    own = PageRoute(HOST, "https://example.org/birds")
-    config = replace(config, pages=(own,), page_channel=str(folder / PAGE_CHANNEL))
-    async with node(0, config=config, **more) as host:
-        await until((folder / PAGE_CHANNEL).exists)
-        yield host
-
-
-def member(number: int, url: str, *tcp: str, config: Any = CONFIG, **more: Any) -> Any:
-    route = PageRoute(HOST, url, True, *tcp[:1])
-    bootstrap = tuple(f"{one}/p2p/{peer_text(HOST)}" for one in tcp)
-    return node(number, bootstrap, config=replace(config, pages=(route,)), **more)
-
-
-def url_of(place: tuple[str, int], path: str = "") -> str:
-    return f"http://127.0.0.1:{place[1]}{path}"
-
-
-@dataclass
-class Proxy:
-    """A reverse proxy that states ``client``, or with ``forward`` one that takes CONNECT."""
-
-    target: tuple[str, int]
-    client: str = CLIENT
-    forward: bool = False
-    url: str = ""
-    heads: list[bytes] = field(default_factory=list)
-    carried: list[bytes] = field(default_factory=list)
-
-    @asynccontextmanager
-    async def running(self) -> AsyncIterator[Proxy]:
-        (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
-        self.url = url_of(listener.socket.getsockname())
-        async with trio.open_nursery() as nursery:
-            await nursery.start(trio.serve_listeners, self._serve, [listener])
-            yield self
-            nursery.cancel_scope.cancel()
-
-    async def _serve(self, near: trio.SocketStream) -> None:
-        async def copy(source: trio.SocketStream, sink: trio.SocketStream) -> None:
-            with suppress(trio.BrokenResourceError):
-                async for data in source:
-                    self.carried.append(data)
-                    await sink.send_all(data)
-            nursery.cancel_scope.cancel()
-
-        self.heads.append(head := await near.receive_some())
-        async with await trio.open_tcp_stream(*self.target) as far, trio.open_nursery() as nursery:
-            if self.forward:
-                await near.send_all(b"HTTP/1.1 200 OK\r\n\r\n")
-            else:
-                await far.send_all(head[:-2] + f"X-Forwarded-For: {self.client}\r\n\r\n".encode())
-            nursery.start_soon(copy, near, far)
-            nursery.start_soon(copy, far, near)
 
 
 async def exchange(one: Any, other: Any) -> None:

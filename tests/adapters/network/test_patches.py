@@ -27,17 +27,9 @@ from p2pfleet.adapters.network import patches
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
-from tests.adapters.network.harness import (
-    QUICK,
-    gossipsub,
-    kademlia,
-    meet,
-    node,
-    parts,
-    trio_test,
-    until,
-)
+from tests.adapters.network.harness import QUICK, gossipsub, kademlia, meet, node, parts, trio_test
 from tests.e2e.local import COMMAND
+from tests.support.waiting import until
 
 PACKAGE = Path(patches.__file__).parent
 SOURCES = {path: ast.parse(path.read_text("utf-8")) for path in sorted(PACKAGE.rglob("*.py"))}

@@ -27,9 +27,9 @@ from tests.adapters.network.harness import (
     parts,
     seed_of,
     trio_test,
-    until,
 )
 from tests.ports import free_port
+from tests.support.waiting import until
 
 
 def test_importing_the_package_does_not_import_libp2p() -> None:

@@ -12,7 +12,7 @@ from p2pfleet.core.effects import CloseJob, DeleteJob, SaveUnits, UnitRow
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.model.metering import Amount, Entry
 from tests.adapters.store.stored_values import save_job
-from tests.adapters.store.test_store_credit import receipt
+from tests.support.node.store import receipt
 
 
 @pytest.fixture

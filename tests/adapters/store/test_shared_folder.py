@@ -9,41 +9,19 @@ import subprocess
 import sys
 from contextlib import closing
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from p2pfleet.adapters.control.client import ControlClient
-from p2pfleet.adapters.store import data_folder, database, lease, lock_data_dir
+from p2pfleet.adapters.store import lease, lock_data_dir
 from p2pfleet.adapters.store.database import Database, DatabaseKind, read_only, statements
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.system.shared_folders import is_shared
+from tests.support.node.store import crash, mount
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="its shares enforce locks")
 
 KIND = DatabaseKind("the notes", 7, (statements("CREATE TABLE notes (text)"),), "")
-
-
-def mount(monkeypatch: pytest.MonkeyPatch, folder: Path, refusal: int = 0) -> None:
-    """Make ``folder`` look like NFS, and each holder like another machine."""
-
-    def try_lock(descriptor: int) -> None:
-        if refusal:
-            raise OSError(refusal, "no locks")
-
-    kinds = {"/": "ext4", str(folder.resolve()): "nfs4"}
-    mounts = [SimpleNamespace(mountpoint=at, fstype=kind) for at, kind in kinds.items()]
-    monkeypatch.setattr("psutil.disk_partitions", lambda **_: mounts)
-    monkeypatch.setattr(data_folder, "lock_scope", lambda _: os.urandom(4).hex())
-    monkeypatch.setattr(lease, "RENEW_S", 0.03)
-    for module in (data_folder, database):
-        monkeypatch.setattr(module, "try_lock", try_lock)
-
-
-def crash(monkeypatch: pytest.MonkeyPatch, folder: Path) -> None:
-    """Leave the lease of a machine that lost power."""
-    (folder / "lease/free").rename(folder / "lease/held_elsewhere_1")
-    monkeypatch.setattr(lease, "EXPIRY_S", 0.15)
 
 
 @pytest.fixture(params=[0, errno.ENOLCK, errno.ENOSYS, 524])

@@ -18,18 +18,16 @@ from p2pfleet.core.effects import (
     SaveSpent,
 )
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.core.model.ids import JobId, PeerId
-from p2pfleet.core.wire.messages import WORK_MAX, Receipt
+from p2pfleet.core.wire.messages import WORK_MAX
 from tests.adapters.store.stored_values import (
     ALICE,
     BOB,
     CAROL,
     JOB,
-    NETWORK,
     closure,
     save_job,
-    sealed,
 )
+from tests.support.node.store import receipt
 
 OTHER, THIRD = save_job(1).job, save_job(2).job
 
@@ -52,11 +50,6 @@ def again(store: SqliteStore, path: Path) -> SqliteStore:
     store.close()
     store._database = SqliteStore.open(path)._database
     return store
-
-
-def receipt(number: int, peer: PeerId = BOB, job: JobId = JOB, units: int = 1) -> SaveReceipt:
-    body = Receipt(NETWORK, job, ALICE, peer, number, units, units * 10, units * 15, 3)
-    return SaveReceipt(job, sealed(body, ALICE))
 
 
 def test_earnings_come_back_by_unit_and_peer(store: SqliteStore, path: Path) -> None:

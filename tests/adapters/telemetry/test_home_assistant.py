@@ -24,7 +24,8 @@ from p2pfleet.adapters.telemetry.home_assistant_discovery import (
     NodeFigures,
     random_device_id,
 )
-from tests.sandbox.guarded import guarded, until
+from tests.sandbox.guarded import guarded
+from tests.support.waiting import until
 
 from .heard import Heard, Publisher
 from .local_service import serving

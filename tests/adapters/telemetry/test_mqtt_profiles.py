@@ -11,10 +11,11 @@ import msgspec
 import pytest
 import trio
 
-from p2pfleet.adapters.telemetry.mqtt import Mapped, MqttSource, MqttTelemetry, profile_of
+from p2pfleet.adapters.telemetry.mqtt import Mapped, MqttTelemetry, profile_of
 from p2pfleet.adapters.telemetry.topics import place_in
 from p2pfleet.core.model.energy import KINDS
 from tests.sandbox.guarded import guarded
+from tests.support.node.telemetry import connected, source
 
 from .heard import Heard, Publisher
 from .mosquitto import Mosquitto
@@ -24,11 +25,6 @@ RECORDED = sorted((Path(__file__).parent / "payloads").glob("*.json"))
 
 def recording(path: Path) -> dict[str, Any]:
     return dict(json.loads(path.read_text()))
-
-
-def source(config: dict[str, Any], port: int = 1883) -> MqttSource:
-    whole = {"kind": "mqtt", "port": port, "retry_min_s": 0.05, **config}
-    return msgspec.convert(whole, MqttSource)
 
 
 @pytest.mark.parametrize("path", RECORDED, ids=lambda path: str(path.stem))
@@ -63,12 +59,6 @@ def test_recorded_messages_become_sensors_within_two_seconds(
         n for one in recorded["messages"] for n, value in one["says"].items() if value is not None
     }
     assert set(telemetry.state.sensors) == told
-
-
-async def connected(telemetry: MqttTelemetry, within_s: float = 15) -> None:
-    with trio.fail_after(within_s):
-        while not telemetry.state.connected:  # noqa: ASYNC110 (its state has no event)
-            await trio.sleep(0.005)
 
 
 @pytest.mark.parametrize("path", RECORDED, ids=lambda path: str(path.stem))

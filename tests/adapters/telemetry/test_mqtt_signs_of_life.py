@@ -19,11 +19,12 @@ import trio
 from p2pfleet.adapters.telemetry import mqtt
 from p2pfleet.adapters.telemetry.mqtt import MqttTelemetry
 from tests.sandbox.guarded import guarded
+from tests.support.node.telemetry import connected, source
+from tests.support.waiting import until
 
 from . import certificates
 from .heard import Heard, Publisher
 from .mosquitto import Mosquitto
-from .test_mqtt_profiles import connected, source
 
 TESLAMATE = "teslamate/cars/1/"
 OVMS = "ovms/joe/EV1/metric/"
@@ -50,8 +51,7 @@ async def send(device: Publisher, topic: str, payload: str, *, retain: bool = Fa
 
 async def trouble(telemetry: MqttTelemetry, words: str) -> None:
     with trio.fail_after(10):
-        while words not in telemetry.state.trouble:  # noqa: ASYNC110 (its state has no event)
-            await trio.sleep(0.005)
+        await until(lambda: words in telemetry.state.trouble, 0.005)
 
 
 def test_what_the_broker_kept_is_not_fresh_and_no_sign_of_life(
@@ -183,8 +183,7 @@ def test_a_broker_that_is_killed_and_comes_back_is_heard_again_within_two_second
             first.close()
             await trio.to_thread.run_sync(broker.stop)
             began = trio.current_time()
-            while telemetry.state.connected:  # noqa: ASYNC110
-                await trio.sleep(0.005)
+            await until(lambda: not telemetry.state.connected, 0.005)
             latency(trio.current_time() - began, 2)
             assert "127.0.0.1" in telemetry.state.trouble
             assert telemetry.state.advice

@@ -23,6 +23,7 @@ from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.telemetry import Listener
 from tests.jumping_clock import run_jumping
 from tests.sandbox.guarded import guarded
+from tests.support.waiting import until
 
 from .heard import Heard
 
@@ -303,8 +304,7 @@ def test_a_kill_and_a_clock_that_was_set_back_leave_a_file_that_can_be_read(tmp_
         recorded = Recording(tmp_path, wall)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(recorded.run)
-            while b"17672" in day.read_bytes()[-8:]:  # noqa: ASYNC110
-                await trio.sleep(0.01)
+            await until(lambda: b"17672" not in day.read_bytes()[-8:])
             await trio.testing.wait_all_tasks_blocked(0.05)
             recorded.say("range_km", 7)
             nursery.cancel_scope.cancel()

@@ -19,12 +19,13 @@ from p2pfleet.adapters.telemetry.broker import BrokerLink
 from p2pfleet.core.model.energy import VEHICLE, Preferences
 from p2pfleet.core.rules.energy.missing_sensors import lacking
 from p2pfleet.runtime.power.controller import PowerController
-from tests.runtime.power.test_controller import MONDAY_MS, Node
+from tests.support.node.telemetry import connected, source
+from tests.support.runtime.power import MONDAY_MS, Node
+from tests.support.waiting import until
 
 from .devices import DEVICES, STEP_S, Device, Evcc, FleetTelemetry, OpenEvse, Ovms, TeslaMate
 from .heard import Publisher
 from .mosquitto import Mosquitto
-from .test_mqtt_profiles import connected, source
 
 MARK = "test/mark"
 RESUME_S = 120
@@ -217,8 +218,7 @@ async def restart_broker(garage: Garage, meanwhile: Callable[[], None] = lambda:
     garage.broker.stop()
     meanwhile()
     garage.broker.start()
-    while garage.telemetry._hearing is hearing:  # noqa: ASYNC110 (it has no event)
-        await trio.sleep(0.01)
+    await until(lambda: garage.telemetry._hearing is not hearing)
     await connected(garage.telemetry, within_s=60)
     garage.dial()
 

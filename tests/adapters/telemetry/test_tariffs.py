@@ -22,6 +22,7 @@ from p2pfleet.adapters.telemetry.tariff_week import WeekHours, week_tariff, zone
 from p2pfleet.adapters.telemetry.tariffs import TariffSource, TariffTelemetry
 from p2pfleet.core.model.energy import Stretch, Tariff
 from tests.sandbox.guarded import guarded
+from tests.support.waiting import until
 
 from .heard import Heard
 from .local_service import Answerer, Service, serving
@@ -193,8 +194,7 @@ def test_what_a_service_should_not_say_is_told_in_words_and_tells_no_tariff(
             telemetry = TariffTelemetry(source(kind="uk-carbon-intensity", url=service.url))
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(telemetry.run, heard)
-                while words not in telemetry.state.trouble:  # noqa: ASYNC110
-                    await trio.sleep(0.01)
+                await until(lambda: words in telemetry.state.trouble)
                 assert telemetry.state.advice
                 nursery.cancel_scope.cancel()
 
@@ -209,8 +209,7 @@ def test_a_service_that_is_not_there_is_told_in_words() -> None:
         telemetry = TariffTelemetry(source(kind="uk-carbon-intensity", url="http://127.0.0.1:9"))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(telemetry.run, Heard())
-            while "cannot be reached" not in telemetry.state.trouble:  # noqa: ASYNC110
-                await trio.sleep(0.01)
+            await until(lambda: "cannot be reached" in telemetry.state.trouble)
             nursery.cancel_scope.cancel()
 
     main()
@@ -237,8 +236,7 @@ def test_nobody_is_asked_while_nobody_wants_to_know(monkeypatch: pytest.MonkeyPa
             telemetry = TariffTelemetry(source(kind="evcc", url=service.url), asks)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(telemetry.run, heard)
-                while rounds < 10:  # noqa: ASYNC110
-                    await trio.sleep(0.01)
+                await until(lambda: rounds >= 10)
                 assert service.asked == []
                 assert "no preference needs it" in telemetry.state.trouble
                 wanted = True

@@ -10,8 +10,7 @@ from p2pfleet.cli.main import cli
 from p2pfleet.cli.node import login_service, service
 from p2pfleet.core.rules.required import Required
 from tests.cli.conftest import document
-from tests.cli.node.test_service import TOOL
-from tests.cli.project.test_consent import project, sandbox
+from tests.support.cli.machine import TOOL, project, sandbox
 
 UNIT, AUTOSTART, LAUNCHER = "p2pfleet.service", "p2pfleet-node.desktop", "p2pfleet.desktop"
 

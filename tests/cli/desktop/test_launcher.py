@@ -17,7 +17,7 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.system.desktop import launcher as desktop
 from p2pfleet.system.desktop.entry import entry_program
 from p2pfleet.ui.app import STATIC
-from tests.e2e.local import wait_until
+from tests.support.waiting import wait_until
 
 ODD = """Zoë's "100%f" $HOME `id` \\n & co"""
 wants_gio = pytest.mark.skipif(not shutil.which("gio"), reason="wants Debian's libglib2.0-bin")

@@ -22,6 +22,7 @@ from p2pfleet.local import cluster
 from p2pfleet.system import sessions as processes
 from p2pfleet.system.sessions import ProcessName, is_alive, name_process, stop_processes
 from tests.cli.conftest import Invoke, document
+from tests.support.waiting import wait_until
 
 ROOT = Path(p2pfleet.__file__).parents[1]
 FAKE_PROGRAM = (sys.executable, "-c", "from tests.cli.fake_node import main; main()")
@@ -173,10 +174,7 @@ def test_a_pid_that_was_given_to_another_process_is_never_signalled(
 
 def test_a_process_that_ended_but_was_not_reaped_is_not_alive() -> None:
     process = subprocess.Popen(["true"])
-    deadline = time.monotonic() + 10
-    while name_process(process.pid) is not None and time.monotonic() < deadline:
-        time.sleep(0.01)
-    assert name_process(process.pid) is None
+    wait_until("it has ended", lambda: name_process(process.pid) is None)
     process.wait()
 
 
@@ -185,16 +183,11 @@ def test_what_a_node_leaves_in_its_session_goes_with_it(tmp_path: Path) -> None:
     leader = subprocess.Popen(
         ["sh", "-c", f"trap '' HUP; sleep 60 & echo $! > {child}; wait"], start_new_session=True
     )
-    deadline = time.monotonic() + 10
-    while not (child.exists() and child.read_text().strip()) and time.monotonic() < deadline:
-        time.sleep(0.01)
+    wait_until("the child runs", lambda: child.exists() and child.read_text().strip())
     left = named(int(child.read_text()))
     assert stop_processes([named(leader.pid)], 5.0) == 0
     leader.wait()
-    deadline = time.monotonic() + 10
-    while is_alive(left) and time.monotonic() < deadline:
-        time.sleep(0.01)
-    assert not is_alive(left)
+    wait_until("the child has ended", lambda: not is_alive(left))
 
 
 def test_without_pidfds_the_start_time_still_protects(

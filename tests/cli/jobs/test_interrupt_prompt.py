@@ -29,7 +29,7 @@ EMBEDDED = """
 import sys
 from p2pfleet.cli.main import main
 from tests.cli.fake_node import KEPT, job
-from tests.cli.jobs.test_submit import FakeApp
+from tests.support.cli.embedded_node import FakeApp
 app = sys.modules["p2pfleet.node.app"] = FakeApp()
 app.states = [job(custody=KEPT)]
 main()

@@ -17,7 +17,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.node.data_dir import join_network
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import DONE, ESTIMATE, JOB, NETWORK, FakeNode, job
-from tests.cli.jobs.test_submit import EmbeddedNode, FakeApp
+from tests.support.cli.embedded_node import EmbeddedNode, FakeApp
 
 
 @pytest.fixture

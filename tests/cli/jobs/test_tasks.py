@@ -25,8 +25,8 @@ from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
 from p2pfleet.tasks.generate import DEFAULT_ANSWER_TOKENS
 from tests.cli.conftest import Invoke, document
-from tests.cli.fake_node import ESTIMATE, JOB, KEPT, NETWORK, PEER, SUBMITTED, FakeNode, job
-from tests.cli.jobs.test_submit import DONE, FakeApp, signal_once
+from tests.cli.fake_node import DONE, ESTIMATE, JOB, KEPT, NETWORK, PEER, SUBMITTED, FakeNode, job
+from tests.support.cli.embedded_node import FakeApp, signal_once
 
 UNREADABLE = "1 of 3 rows cannot be read."
 

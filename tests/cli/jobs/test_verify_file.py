@@ -33,9 +33,9 @@ from p2pfleet.tasks.generate import Generate
 from p2pfleet.tasks.rerank import Rerank
 from tests.cli.conftest import document
 from tests.evidence.stored_job import bundle, resuming, store_job
-from tests.evidence.test_malformed_items import doubler
 from tests.generation.tiny_model import tokenizer, write_model
 from tests.spec.folders import PUBLISHER
+from tests.support.jobs.results import doubler
 from tests.tasks.tiny import pair_model, picture_model, text_model
 
 TEXTS = ["red", "red", "", "red", "red", "red", "red"]

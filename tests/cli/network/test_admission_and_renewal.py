@@ -32,8 +32,8 @@ from p2pfleet.runtime.crypto.membership import read_admission
 from p2pfleet.system.clocks import utc_text
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import serving
-from tests.cli.network.test_first_network import Run, done, searches  # noqa: F401
 from tests.ports import free_port
+from tests.support.cli.first_network import Run, done, searches  # noqa: F401
 
 # ruff: noqa: F811
 

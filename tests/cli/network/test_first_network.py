@@ -2,18 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import socket
-from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
-import psutil
 import pytest
 
-from p2pfleet.adapters.network.nat import upnp
 from p2pfleet.adapters.store import SqliteStore
 from p2pfleet.cli.node.agreement import may_start
 from p2pfleet.config.node_file import load_config
@@ -23,41 +17,10 @@ from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.runtime.crypto.membership import read_admission, read_invitation
 from tests.cli.conftest import Invoke
 from tests.cli.fake_node import serving
-from tests.cli.node.test_machine_share import machine
+from tests.support.cli.first_network import Run, done, searches
+from tests.support.cli.machine import machine
 
-Run = Callable[..., Any]
-DEVICES = {
-    "lo": [SimpleNamespace(family=socket.AF_INET, address="127.0.0.1")],
-    "eth0": [
-        SimpleNamespace(family=socket.AF_INET, address="192.168.1.7"),
-        SimpleNamespace(family=socket.AF_INET6, address="2001:db8::7"),
-        SimpleNamespace(family=socket.AF_INET6, address="fe80::7%eth0"),
-    ],
-}
-
-
-@pytest.fixture(autouse=True)
-def searches(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """A machine on a LAN without UPnP; lists its searches for a router, and sends none."""
-    found: list[str] = []
-
-    def search(owner: str) -> None:
-        found.append(owner)
-        raise upnp.NoMapping("no router offers UPnP")
-
-    monkeypatch.setattr(upnp, "Router", search)
-    monkeypatch.setattr(psutil, "net_if_addrs", lambda: DEVICES)
-    return found
-
-
-@pytest.fixture
-def done(invoke: Invoke) -> Run:
-    def call(*arguments: Any) -> Any:
-        result = invoke("network", *arguments, "--json")
-        assert result.exit_code == 0, result.output
-        return json.loads(result.stdout)
-
-    return call
+__all__ = ["done", "searches"]
 
 
 def admit(owner: Path, folder: Path) -> None:

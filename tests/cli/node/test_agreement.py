@@ -14,34 +14,14 @@ from p2pfleet.adapters.store import JsonFile
 from p2pfleet.cli.node import agreement as module
 from p2pfleet.cli.node.agreement import AGREEMENT_FILE, IP_NOTE, VERSION, Agreement
 from p2pfleet.config.network_file import save_network
-from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import serving
 from tests.e2e.local import COMMAND
+from tests.support.cli.machine import NO_LIMITS, Started, earnest, started
 
-Started = list[NodeConfig]
-
-NO_LIMITS = '[energy]\nbased_on = "none"\n'
-
-
-@pytest.fixture
-def earnest(home: Path) -> Path:
-    """A data folder on a network that is no testnet."""
-    home.mkdir()
-    save_network(home / "network.toml", NetworkFile(NetworkParameters("orchard")))
-    return home
-
-
-@pytest.fixture
-def started(monkeypatch: pytest.MonkeyPatch) -> Started:
-    """The nodes that ``run`` would have run."""
-    found: Started = []
-    monkeypatch.setattr(
-        "p2pfleet.cli.node.run.run_node", lambda _, config, **__: found.append(config)
-    )
-    return found
+__all__ = ["earnest", "started"]
 
 
 def answer(folder: Path) -> Agreement:

@@ -9,30 +9,19 @@ import pytest
 
 from p2pfleet.cli.node.systemd_unit import unit_text
 from p2pfleet.config.machine_share import MachineShare, share_of
-from p2pfleet.config.node_file import NodeConfig, load_config
+from p2pfleet.config.node_file import load_config
 from p2pfleet.node.settings import Settings
-from p2pfleet.system import Memory
 from tests.cli.conftest import Invoke, document
-from tests.cli.node.test_agreement import NO_LIMITS, Started, earnest, started
+from tests.support.cli.machine import NO_LIMITS, Started, earnest, machine, started, used
 
 __all__ = ["earnest", "started"]
 
 RELEASED_AGREEMENT = '{"version": 1, "agreed": true, "by": "terminal", "at_ms": 1, "told": true}'
 
 
-def machine(monkeypatch: pytest.MonkeyPatch, cores: int, gib: int) -> None:
-    for module in ("config.machine_share", "cli.node.agreement", "cli.doctor.machine"):
-        monkeypatch.setattr(f"p2pfleet.{module}.usable_cores", lambda pid=0: cores)
-        monkeypatch.setattr(f"p2pfleet.{module}.usable_memory", lambda pid=0: Memory(gib << 30, 0))
-
-
 @pytest.fixture(autouse=True)
 def workstation(monkeypatch: pytest.MonkeyPatch) -> None:
     machine(monkeypatch, 16, 16)
-
-
-def used(config: NodeConfig) -> tuple[int, int]:
-    return config.slots, config.units_memory_mb
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,9 @@ from p2pfleet.core.errors import ExitCode
 from tests.cli.conftest import Invoke
 from tests.cli.fake_node import JOB, OTHER
 from tests.compat.conftest import RELEASES, old  # noqa: F401
-from tests.compat.test_old_nodes import run
-from tests.e2e.local import affine_model, inputs, wait_until
+from tests.e2e.local import affine_model, inputs
+from tests.support.e2e.releases import run
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 

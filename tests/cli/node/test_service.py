@@ -17,13 +17,9 @@ from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import P2pfleetError
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import serving
+from tests.support.cli.machine import TOOL
 
 ANALYZE = shutil.which("systemd-analyze")
-TOOL = """#!/bin/sh
-shift
-echo "${0##*/} $*" >> "$CALLS"
-case "$*" in *$FAILS*) echo "Access denied" >&2; exit 1;; esac
-"""
 
 
 @pytest.fixture(autouse=True)

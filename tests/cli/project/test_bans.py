@@ -9,8 +9,8 @@ import pytest
 
 from p2pfleet.core.model.ids import peer_text
 from tests.cli.conftest import Invoke, document
-from tests.cli.project.test_describe import NEW, quick  # noqa: F401
 from tests.core.samples import peer
+from tests.support.cli.projects import NEW, quick  # noqa: F401
 
 ANN, BO, OTHER_BO, TRICK = (peer_text(peer(name)) for name in "abcd")
 

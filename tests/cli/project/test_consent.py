@@ -2,23 +2,18 @@
 
 import unicodedata
 from pathlib import Path
-from typing import Any
 
 import pytest
-from click.testing import CliRunner
 
-from p2pfleet.cli.main import cli
-from p2pfleet.cli.node import agreement, sandbox_check
+from p2pfleet.cli.node import agreement
 from p2pfleet.config.network_file import save_network
 from p2pfleet.config.node_file import load_config
-from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node.data_dir import PROFILES
-from p2pfleet.node.project.description.files import sign_project
-from p2pfleet.node.tabs.backend import BROWSER
-from p2pfleet.ports.sandbox import SandboxReport
-from p2pfleet.runtime.crypto.signing import Signer
 from tests.cli.conftest import Invoke, document
+from tests.support.cli.machine import project, sandbox, terminal
+
+__all__ = ["terminal"]
 
 LONG = {
     "name": "鳥" * 40, "purpose": "Which birds sing here?\n" * 15 + "w" * 400 + " The end.",
@@ -32,25 +27,6 @@ browser = true
 trusted_publishers = ["12D3KooWDpJ7As7BWAwRMfu1VU2WCqNjvq387JEYKDBj4kx6nXTN"]
 energy = {based_on = "home", daily_mb = 123456789.5, max_cpu_celsius = 85}
 """
-
-
-def project(folder: Path, **fields: Any) -> str:
-    owner, fields = Signer(bytes(32)), {"name": "Birds", "page": "https://birds.invalid"} | fields
-    sign_project(folder, NetworkParameters("birds", owner=owner.peer), owner, 1, **fields)
-    return str(folder / "project.json")
-
-
-@pytest.fixture
-def terminal(home: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
-    for module in ("project.join", "node.agreement"):
-        monkeypatch.setattr(f"p2pfleet.cli.{module}.can_ask", lambda _: True)
-    return lambda answers, *args: CliRunner().invoke(cli, list(map(str, args)), input=answers)
-
-
-def sandbox(monkeypatch: pytest.MonkeyPatch, grade: Any, browser_problem: str = "") -> None:
-    report = SandboxReport(Capability(grade, b"", "1.0"), (), "no Landlock.", "", BROWSER)
-    monkeypatch.setattr(sandbox_check, "_native_report", lambda: report)
-    monkeypatch.setattr(sandbox_check, "_browser_problem", lambda _: browser_problem)
 
 
 @pytest.mark.parametrize("profile", [*PROFILES, "everything"])

@@ -14,16 +14,9 @@ from p2pfleet.core.model.puzzle import fits
 from p2pfleet.node.project.description import read_project, source
 from p2pfleet.runtime.crypto.signing import Signer
 from tests.cli.conftest import Invoke, document
+from tests.support.cli.projects import ABOUT, NEW, TEXTS, quick
 
-ABOUT = "# Vögel\n\nWhich “birds” sing?"
-TEXTS = ("--about", "about.md", "--contact", "b@example.org")
-NEW = ("project", "new", "Bird calls", *TEXTS, "--no-upnp", "--json")
-
-
-@pytest.fixture(autouse=True)
-def quick(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("p2pfleet.node.project.owner.description.DEFAULT_BITS", 8)
-    Path("about.md").write_text(ABOUT, encoding="utf-8")
+__all__ = ["quick"]
 
 
 def test_new_sets_up_an_owner_that_can_run_in_its_own_network(invoke: Invoke, home: Path) -> None:

@@ -32,7 +32,7 @@ from p2pfleet.runtime.crypto.membership import listed
 from p2pfleet.runtime.crypto.signing import Signer
 from p2pfleet.ui.public.archive import MARK, Archive
 from tests.cli.conftest import document
-from tests.cli.project.test_describe import NEW, quick  # noqa: F401
+from tests.support.cli.projects import NEW, quick  # noqa: F401
 
 NAME, OTHER = "voices.example.org", "b.example.org"
 PAGE = f"https://{NAME}"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -14,39 +13,13 @@ from p2pfleet.config.network_file import load_network
 from p2pfleet.core.model.ids import parse_peer, peer_text
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.core.wire.messages import REPLACEMENTS_MAX, SEQUENCE_MAX
-from p2pfleet.node.project.description import parse_project, read_project, sign_project
+from p2pfleet.node.project.description import parse_project, read_project
 from p2pfleet.node.project.owner.records import folder_key
-from p2pfleet.runtime.crypto.signing import Signer
-from p2pfleet.ui.public.content import read_published
 from tests.cli.conftest import Invoke, document
-from tests.cli.project.test_join import Site, reply, serving
+from tests.support.cli.project_keys import STRANGER, Run, new, run, show, site, steal
+from tests.support.cli.projects import Site
 
-Run = Callable[..., Any]
-STRANGER = peer_text(Signer(bytes(32)).peer)
-
-
-@pytest.fixture
-def site(tmp_path: Path) -> Iterator[Site]:
-    with serving(tmp_path / "site") as found:
-        yield found
-
-
-@pytest.fixture
-def run(invoke: Invoke, monkeypatch: pytest.MonkeyPatch) -> Run:
-    monkeypatch.setattr("p2pfleet.node.project.owner.description.DEFAULT_BITS", 0)
-    Path("about.md").write_text("Which birds sing?")
-
-    def call(*words: object) -> Any:
-        result = invoke(*words, "--json")
-        assert result.exit_code == 0, result.output
-        return document(result)
-
-    return call
-
-
-def new(run: Run, site: Site, *more: object) -> Any:
-    texts = ("--about", "about.md", "--contact", "b@example.org", "--page", site.url)
-    return run("project", "new", "Birds", *texts, "--no-upnp", "--host", "127.0.0.1", *more)
+__all__ = ["run", "site"]
 
 
 @pytest.fixture
@@ -56,21 +29,6 @@ def released(run: Run, site: Site, monkeypatch: pytest.MonkeyPatch) -> Any:
     made = new(run, site)
     Path(made["recovery_file"]).unlink()
     return made
-
-
-def show(site: Site, folder: Path) -> None:
-    """Serve the documents of the page of ``folder``."""
-    files = {f"/{name}": data for name, data in read_published(folder).files.items()}
-    site.answer = lambda one: reply(
-        one, files.get(one.path, b""), 200 if one.path in files else 404
-    )
-
-
-def steal(home: Path, **fields: Any) -> Path:
-    thief = Path(shutil.copytree(home, home.with_name("thief")))
-    parameters = load_network(thief / "network.toml").parameters
-    sign_project(thief, parameters, folder_key(thief), SEQUENCE_MAX, **fields)
-    return thief
 
 
 def test_new_writes_the_recovery_key_outside_the_data_folder_and_warns_until_it_is_moved(

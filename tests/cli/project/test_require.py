@@ -6,10 +6,9 @@ from pathlib import Path
 from p2pfleet.config.network_file import load_network
 from p2pfleet.core.rules.required import Required
 from p2pfleet.node.project.description import read_project
-from tests.cli.project import test_keys
-from tests.cli.project.test_keys import STRANGER, new, show, steal
+from tests.support.cli.project_keys import STRANGER, new, run, show, site, steal
 
-run, site = test_keys.run, test_keys.site
+__all__ = ["run", "site"]
 
 REQUIRE = ("project", "require", "--release", "v99.1", "--onnxruntime", "1.32", "--reason")
 REQUIRED = {"release": "99.1.0", "onnxruntime": "1.32", "reason": "\u9f8d" * 120}

@@ -13,8 +13,8 @@ from p2pfleet.node.project.description import sign_project
 from p2pfleet.node.project.description.trust_file import read_trust
 from p2pfleet.runtime.crypto.signing import Signer
 from tests.cli.conftest import document
-from tests.cli.project.test_consent import project, sandbox, terminal  # noqa: F401
 from tests.core.samples import BOB
+from tests.support.cli.machine import project, sandbox, terminal  # noqa: F401
 
 SIGNER = Signer(bytes(32))
 KEY = SIGNER.peer

@@ -9,7 +9,7 @@ import pytest
 from p2pfleet.config.editing import set_keys
 from p2pfleet.config.node_file import load_config
 from tests.cli.conftest import Invoke, document
-from tests.cli.project.test_describe import NEW, quick  # noqa: F401
+from tests.support.cli.projects import NEW, quick  # noqa: F401
 
 UPDATE = ("project", "update", "--json")
 COSTS = ("35 MB", "4 MB", "500 tabs", "32 MiB/s", "--no-visitors")

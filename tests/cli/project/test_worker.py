@@ -13,8 +13,7 @@ from p2pfleet.core.model.energy import Order
 from p2pfleet.node.notices import join_remedy
 from p2pfleet.node.workers.pool import Report, order_file, report_file
 from tests.cli.conftest import document
-from tests.cli.node.test_agreement import started
-from tests.cli.node.test_machine_share import machine, used
+from tests.support.cli.machine import machine, started, used
 
 __all__ = ["started"]
 

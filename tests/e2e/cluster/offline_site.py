@@ -10,7 +10,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.e2e.local import wait_until
+from tests.support.waiting import wait_until
 
 ROOT = "/run/site"
 NOBODY = 65534

@@ -23,8 +23,8 @@ from tokenizers import Tokenizer
 
 from p2pfleet.system.processes import is_root
 from tests.e2e.cluster.offline_site import NOBODY, ROOT, Site, open_site
-from tests.e2e.local import wait_until
 from tests.masked_cpus import minilm
+from tests.support.waiting import wait_until
 
 pytestmark = [
     pytest.mark.e2e,

@@ -4,7 +4,7 @@ import httpx
 import pytest
 from playwright.sync_api import expect
 
-from tests.e2e.local import PATIENCE_S
+from tests.support.waiting import PATIENCE_S
 from tests.ui.browser import chromium
 
 MARKUP = "<img src=x onerror=alert(1)>"

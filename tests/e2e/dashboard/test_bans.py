@@ -19,10 +19,11 @@ from tests.adapters.browser.real_tab import CACHE, ENGINE, start_tab
 from tests.adapters.browser.scripted_tab import onnx_compute
 from tests.e2e import local
 from tests.e2e.dashboard.conftest import MARKUP, press
-from tests.e2e.dashboard.test_desktop import check_layout, visit
-from tests.e2e.local import document, wait_until
+from tests.e2e.local import document
 from tests.e2e.tabs.gateway import GATEWAY, scripted_tabs, submit_digits, wrong_digits
 from tests.ports import free_port
+from tests.support.browser.dashboard import check_layout, visit
+from tests.support.waiting import wait_until
 from tests.ui.browser import MISSING, find_chromium
 
 pytestmark = [

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import secrets
-from pathlib import Path
 from types import SimpleNamespace
 
 import httpx
@@ -26,7 +24,8 @@ from p2pfleet.ui.fleet import Fleet
 from p2pfleet.ui.server import serving
 from tests.e2e import local
 from tests.e2e.dashboard.conftest import MARKUP, headline, press
-from tests.e2e.local import wait_until
+from tests.support.browser.dashboard import check_layout, visit
+from tests.support.waiting import wait_until
 from tests.ui.browser import MISSING, find_chromium
 
 pytestmark = [pytest.mark.e2e, pytest.mark.skipif(find_chromium() is None, reason=MISSING)]
@@ -67,19 +66,6 @@ SENSORS = {
     "utc_ms": 1773100800000, "cpu_celsius": 72, "idle_s": 1, "is_on_battery": False,
     "others_cpu_pct": 80,
 }  # fmt: skip
-BROKEN_WORDS = r"""() => {
-    const texts = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT), broken = [];
-    for (let text; (text = texts.nextNode()); ) {
-        for (const { 0: word, index } of text.data.matchAll(/\S{21,}|\w+/g)) {
-            const range = new Range();
-            range.setStart(text, index);
-            range.setEnd(text, index + word.length);
-            const lines = new Set([...range.getClientRects()].map(({ top }) => Math.round(top)));
-            if (lines.size > 1 && word.length <= 20) broken.push(word);
-        }
-    }
-    return broken;
-}"""
 WIDTHS = pytest.mark.parametrize("width", [1152, 360])
 
 
@@ -96,24 +82,6 @@ def desk(tmp_path_factory):
     (home / "sensors.jsonl").write_text(json.dumps(SENSORS) + "\n")
     with local.node(home, "run", "--data-dir", home) as node, serving(Fleet(home)) as served:
         yield SimpleNamespace(home=home, call=node.client.call, url=served.url)
-
-
-def visit(page, url, width):
-    page.set_viewport_size({"width": width, "height": 800})
-    page.goto(url)
-
-
-def check_layout(page, name):
-    """Nothing is wider than the window, no short word is broken, and no text became markup.
-
-    PICTURES names a folder.
-    """
-    width = page.viewport_size["width"]
-    assert page.evaluate("document.documentElement.scrollWidth") == width
-    assert page.evaluate(BROKEN_WORDS) == []
-    assert page.locator("main img, main b").count() == 0
-    if folder := os.environ.get("PICTURES"):
-        page.screenshot(path=Path(folder) / f"{name}-{width}.png", full_page=True)
 
 
 @WIDTHS

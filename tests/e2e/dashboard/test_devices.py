@@ -19,12 +19,13 @@ from p2pfleet.ui.fleet import Fleet
 from p2pfleet.ui.server import serving
 from tests.adapters.browser.real_tab import CACHE, ENGINE, shows, start_tab
 from tests.e2e.dashboard.conftest import press
-from tests.e2e.dashboard.test_desktop import check_layout, visit
-from tests.e2e.local import document, finished, wait_until
-from tests.e2e.node.test_drive_off import CAR, broker, tesla  # noqa: F401
+from tests.e2e.local import document, finished
 from tests.e2e.small_network import small_network
-from tests.node.tabs.test_devices import completes, submit, two_nodes
-from tests.sandbox.guarded import ended, guarded, until
+from tests.sandbox.guarded import ended, guarded
+from tests.support.browser.dashboard import check_layout, visit
+from tests.support.e2e.cars import CAR, broker, tesla  # noqa: F401
+from tests.support.node.devices import completes, submit, two_nodes
+from tests.support.waiting import until, wait_until
 from tests.ui.browser import MISSING, find_chromium
 
 pytestmark = [

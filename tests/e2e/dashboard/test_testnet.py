@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import csv
 import json
-import signal
-import subprocess
 import tomllib
 import zipfile
 from contextlib import contextmanager
@@ -20,7 +18,8 @@ from p2pfleet.ui.fleet import Fleet
 from p2pfleet.ui.server import serving
 from tests.e2e import local
 from tests.e2e.dashboard.conftest import MARKUP, downloaded, headline, press
-from tests.e2e.local import COMMAND, PATIENCE_S, wait_until
+from tests.support.browser.dashboard import started
+from tests.support.waiting import PATIENCE_S, wait_until
 from tests.ui.browser import MISSING, find_chromium
 from tests.ui.proxy import https_proxy
 
@@ -42,19 +41,6 @@ upnp = false
 energy = { based_on = "none", only_plugged = true, dwell_s = 0 }
 """
 LIAR, UNITS = 2, 12
-
-
-@contextmanager
-def started(*arguments):
-    """A command that serves until Ctrl-C, and then ends with exit code 0."""
-    command = [*COMMAND, *map(str, arguments)]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
-        try:
-            yield process
-            process.send_signal(signal.SIGINT)
-            assert process.wait(PATIENCE_S) == 0
-        finally:
-            process.kill()
 
 
 @pytest.fixture(scope="module")

@@ -18,12 +18,12 @@ from p2pfleet.ui.fleet import Fleet
 from p2pfleet.ui.server import serving
 from tests.core.samples import BOB
 from tests.e2e.dashboard.conftest import MARKUP, press
-from tests.e2e.dashboard.test_desktop import check_layout, visit
 from tests.e2e.local import p2pfleet
-from tests.node.tabs.test_devices import config
-from tests.node.test_in_browser import leave_linux  # noqa: F401
 from tests.node.trusting import Owner
 from tests.sandbox.guarded import guarded
+from tests.support.browser.dashboard import check_layout, visit
+from tests.support.node.devices import config
+from tests.support.node.own_browser import leave_linux  # noqa: F401
 from tests.ui.browser import MISSING, chromium, find_chromium
 
 pytestmark = [pytest.mark.e2e, pytest.mark.skipif(find_chromium() is None, reason=MISSING)]

@@ -4,10 +4,10 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.e2e.dashboard.conftest import headline, press
-from tests.e2e.local import wait_until
+from tests.support.browser.public_page import hosted
+from tests.support.waiting import wait_until
 from tests.ui.browser import MISSING, find_chromium
 from tests.ui.stand_in_program import NETWORK, OFFER, REQUESTS, calls, dashboard
-from tests.ui.test_public_program import hosted
 
 pytestmark = [
     pytest.mark.e2e,

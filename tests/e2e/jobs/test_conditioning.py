@@ -32,6 +32,7 @@ from tests.e2e.local import document, p2pfleet, publisher
 from tests.sandbox import models
 from tests.sandbox.guarded import guarded
 from tests.sandbox.models import arrays, bundle
+from tests.support.waiting import until
 
 # At normal priority: a busy machine must not make it slow.
 CONFIG = SandboxConfig(idle=False, nice=0)
@@ -301,8 +302,7 @@ async def prepared(folder: Path, model: bytes, given: dict[str, Any], **terms: A
             pin=lambda _: None,
         )
         with trio.fail_after(10):
-            while sandbox.children:  # noqa: ASYNC110
-                await trio.sleep(0.01)
+            await until(lambda: not sandbox.children)
     return draft
 
 

@@ -12,11 +12,6 @@ from typing import Any
 import psutil
 import pytest
 
-from p2pfleet.adapters.store import SqliteStore
-from p2pfleet.core.model.ids import parse_job
-from p2pfleet.core.wire.codec import decode
-from p2pfleet.core.wire.messages import Certificate
-from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from tests.e2e.local import (
     NodeProcess,
     Testnet,
@@ -27,8 +22,9 @@ from tests.e2e.local import (
     publisher,
     running_testnet,
     runs,
-    wait_until,
 )
+from tests.support.e2e.jobs import ledger
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 
@@ -111,20 +107,6 @@ def check_all_settled_once(owner: NodeProcess, job: str, folder: Path) -> None:
     verified = p2pfleet("verify", folder, "--data-dir", owner.data_dir)
     assert verified.returncode == 0, verified.stdout
     assert all(row["contradicted"] == 0 for row in owner.client.call("reputation"))
-
-
-def ledger(data_dir: Path, job: str) -> dict[int, tuple[str, bytes]]:
-    """Digest by unit of what is certified or settled, straight from the store."""
-    store = SqliteStore.open(data_dir / "node.sqlite")
-    try:
-        found = {}
-        for unit, state, detail in store.units(parse_job(job)):
-            if state in ("certified", "settled"):
-                certificate: Certificate = decode(detail, Certificate, MAX_FRAME_BYTES)
-                found[unit] = (state, bytes(certificate.digest))
-        return found
-    finally:
-        store.close()
 
 
 @killed_at(settled=12)

@@ -12,8 +12,9 @@ import numpy as np
 import pytest
 
 from p2pfleet.core.errors import ExitCode
-from tests.e2e.local import affine_model, document, p2pfleet, wait_until
+from tests.e2e.local import affine_model, document, p2pfleet
 from tests.e2e.small_network import SmallNetwork, small_network
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -12,8 +12,8 @@ from p2pfleet.client.host_room import check_further_part, check_results_fit
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.tasks.text.encoder import TextEncoder
 from tests.e2e.hosted_locally import LocalProject
-from tests.e2e.local import wait_until
 from tests.reuse.commands import TEXTS, assert_right, command, vectors
+from tests.support.waiting import wait_until
 from tests.tasks import tiny
 
 pytestmark = pytest.mark.e2e

@@ -15,8 +15,9 @@ from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Claim, Commit, Failure, Release, Sealed
 from p2pfleet.core.wire.verified import VerifiedFrame
 from p2pfleet.runtime.crypto.signing import open_sealed
-from tests.e2e.local import affine_model, finished, inputs, sandboxes_stopped, wait_until
+from tests.e2e.local import affine_model, finished, inputs, sandboxes_stopped
 from tests.e2e.small_network import small_network
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -17,15 +17,14 @@ import numpy as np
 import psutil
 import pytest
 
-from p2pfleet.core.wire.tensors import Tensor, encode_bundle
-from tests.e2e.local import NodeProcess, affine_model, own_jobs, p2pfleet, publisher, wait_until
+from tests.e2e.local import NodeProcess, affine_model, own_jobs, p2pfleet, publisher
 from tests.e2e.small_network import SmallNetwork, Volunteer, small_network
 from tests.hostile import FAMILIES, HARMLESS_SAMPLES, HOSTILE, LIMITS, RUNS, Hostile, from_folder
+from tests.support.e2e.jobs import FOLDER, TERMS, bundle_of
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 
-FOLDER = "P2PFLEET_HOSTILE_MODELS"
-TERMS: dict[str, Any] = {"cpu_s": 0.5, "memory_mb": 256, "output_mb": 16, "lease_s": 20}
 AT_ONCE = 24
 PATIENCE_S = 300
 ACCOUNTS = ("turns.json", "traffic.json", "figures.sqlite")
@@ -150,15 +149,6 @@ class Ground:
         status = self.volunteer.status()
         assert self._open_files() <= self.open_files + 4
         assert status["limits"]["disk_used_mb"] <= 256
-
-
-def bundle_of(feeds: dict[str, Any]) -> bytes:
-    return encode_bundle(
-        tuple(
-            Tensor(name, value.dtype.name, value.shape, value.tobytes())
-            for name, value in ((name, np.asarray(value)) for name, value in feeds.items())
-        )
-    )
 
 
 def end_of(view: dict[str, Any]) -> End:

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 
 from p2pfleet.evidence.verify import verify_results
-from tests.e2e.jobs.test_numeric_classes import masked_network, packages
 from tests.masked_cpus import minilm
+from tests.support.e2e.masked_nodes import masked_network, packages
 
 __all__ = ["packages"]
 

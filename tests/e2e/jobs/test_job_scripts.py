@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
 import psutil
 import pytest
@@ -16,27 +15,11 @@ import pytest
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.resources import resource_path
 from tests.e2e.local import p2pfleet
+from tests.support.e2e.jobs import script
 
 sys.path.append(str(Path(__file__).parents[3] / "testnet" / "jobs" / "seti"))
 
 from observation import Tone, synthesise, write_filterbank
-
-CACHE = Path(__file__).parents[3] / ".cache"
-TIMEOUT_S = 240
-
-
-def script(job: str, name: str, *arguments: str | Path) -> tuple[int, Any, str]:
-    """Exit code, JSON document and what was said besides."""
-    done = subprocess.run(
-        [sys.executable, resource_path("testnet", "jobs", job, name), *arguments, "--json"],
-        env=os.environ | {"XDG_CACHE_HOME": str(CACHE)},
-        capture_output=True,
-        text=True,
-        timeout=TIMEOUT_S,
-        check=False,
-    )
-    assert done.stdout, done.stderr
-    return done.returncode, json.loads(done.stdout), done.stderr
 
 
 @pytest.mark.long

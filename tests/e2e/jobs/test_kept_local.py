@@ -24,8 +24,9 @@ from p2pfleet.cli.output import Output
 from p2pfleet.core.state.node.handlers import units
 from p2pfleet.local import cache
 from tests.compat.released import command
-from tests.e2e.local import PATIENCE_S, affine_model, document, wait_until
+from tests.e2e.local import affine_model, document
 from tests.generation.tiny_model import write_model
+from tests.support.waiting import PATIENCE_S, wait_until
 from tests.tasks.tiny import WORDS, text_model
 
 pytestmark = pytest.mark.e2e

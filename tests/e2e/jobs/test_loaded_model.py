@@ -16,10 +16,10 @@ from p2pfleet.local.nodes import set_up_alone
 from p2pfleet.models import reading
 from p2pfleet.runtime.executor import executor
 from p2pfleet.sandbox.pool import SandboxPool
-from tests.e2e.local import wait_until
 from tests.generation import tiny_model
+from tests.support.models.weights import large_text_model
+from tests.support.waiting import wait_until
 from tests.tasks.tiny import TABLE, pair_model, text_model, tokens_of, unit
-from tests.weights.test_cached_weights import large_text_model
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore:.*has no modules.json")]
 

@@ -11,9 +11,10 @@ from onnx import TensorProto, helper, numpy_helper
 
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
-from tests.e2e.local import affine_model, document, finished, inputs, p2pfleet, wait_until
+from tests.e2e.local import affine_model, document, finished, inputs, p2pfleet
 from tests.e2e.small_network import small_network
 from tests.generation.tiny_model import write_model
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

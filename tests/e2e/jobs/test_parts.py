@@ -22,16 +22,15 @@ from p2pfleet.core.wire.tables import decode_table
 from p2pfleet.evidence.reader import read_manifest
 from p2pfleet.publisher.parts import publisher
 from p2pfleet.tasks.pictures import encoder as pictures
-from tests.e2e.local import Testnet, node, own_jobs, p2pfleet, running_testnet, wait_until
-from tests.tasks.tiny import STEPS, picture_model, softmax
+from tests.e2e.local import Testnet, node, own_jobs, p2pfleet, running_testnet
+from tests.support.e2e.jobs import SCORES, paused, picture, small_parts
+from tests.support.waiting import wait_until
+from tests.tasks.tiny import picture_model
+
+__all__ = ["small_parts"]
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore:the image processor")]
 
-COLOURS = np.random.default_rng(0).integers(0, 256, (260, 3), np.uint8)
-SCORES = [
-    softmax(row).max()
-    for row in (COLOURS / 255 - np.array(STEPS["image_mean"])) / np.array(STEPS["image_std"])
-]
 HERE = ("--data-dir", "data")
 
 
@@ -39,16 +38,6 @@ HERE = ("--data-dir", "data")
 def net(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Testnet]:
     with running_testnet(tmp_path_factory.mktemp("parts") / "net", 2) as network:
         yield network
-
-
-@pytest.fixture(autouse=True)
-def small_parts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """In this process, parts have 16, 32 and 64 pictures, in units of two."""
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("P2PFLEET_DATA_DIR", str(tmp_path / "home"))
-    monkeypatch.setattr(pictures, "FIRST_PART_PICTURES", 16)
-    monkeypatch.setattr(pictures, "LARGE_UNIT_PIXELS", 2 * 8**2)
-    picture_model(tmp_path / "model")
 
 
 @pytest.fixture
@@ -59,10 +48,6 @@ def running(net: Testnet, tmp_path: Path) -> Iterator[ControlClient]:
         data, "run", "--profile", "publisher", "--network", net.network, "--data-dir", data
     ) as one:
         yield one.client
-
-
-def picture(row: int) -> Any:
-    return np.tile(COLOURS[row], (8, 8, 1))
 
 
 def command(*arguments: str | Path, code: int = 0) -> Any:
@@ -78,17 +63,6 @@ def scores(file: str) -> list[float]:
 
 def parts_of(job: Any) -> list[str]:
     return [part["job"] for part in job["parts"]]
-
-
-@contextmanager
-def paused(net: Testnet) -> Iterator[None]:
-    for number in range(2):
-        net.client(number).call("pause")
-    try:
-        yield
-    finally:
-        for number in range(2):
-            net.client(number).call("resume")
 
 
 def test_the_first_result_does_not_wait_for_the_last_row(

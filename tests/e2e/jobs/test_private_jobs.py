@@ -20,17 +20,10 @@ from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.evidence.reader import read_manifest
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.crypto.signing import Signer
-from tests.e2e.local import (
-    NodeProcess,
-    affine_model,
-    document,
-    finished,
-    node,
-    p2pfleet,
-    wait_until,
-)
+from tests.e2e.local import NodeProcess, affine_model, document, finished, node, p2pfleet
 from tests.e2e.small_network import LOOPBACK, SmallNetwork, small_network
 from tests.sandbox.models import model
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

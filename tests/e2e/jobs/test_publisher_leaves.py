@@ -21,9 +21,9 @@ from tests.e2e.local import (
     p2pfleet,
     running_testnet,
     sandboxes_stopped,
-    wait_until,
 )
 from tests.sandbox.models import doubling
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -59,6 +59,7 @@ from p2pfleet.sandbox import SandboxConfig, open_sandbox
 from tests.sandbox import models
 from tests.sandbox.guarded import guarded
 from tests.sandbox.models import bundle
+from tests.support.waiting import until
 
 CONFIG = SandboxConfig(idle=False, nice=0)
 F32 = np.float32
@@ -389,8 +390,7 @@ async def prepared(
             unfinished=dict(unfinished),
         )
         with trio.fail_after(10):
-            while sandbox.children:  # noqa: ASYNC110
-                await trio.sleep(0.01)
+            await until(lambda: not sandbox.children)
     return draft
 
 

@@ -27,8 +27,9 @@ from p2pfleet.node import app
 from p2pfleet.node.disk_use import open_packs
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.executor.output_writer import OutputWriter
-from tests.e2e.jobs.test_parts import SCORES, picture, small_parts  # noqa: F401
-from tests.e2e.local import affine_model, p2pfleet, wait_until
+from tests.e2e.local import affine_model, p2pfleet
+from tests.support.e2e.jobs import SCORES, picture, small_parts  # noqa: F401
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore:the image processor")]
 

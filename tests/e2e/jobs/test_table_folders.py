@@ -10,10 +10,10 @@ import pytest
 from onnx import helper
 
 from p2pfleet.tables.outputs.output_guard import claimed
-from tests.e2e.jobs.test_tasks import succeed
 from tests.e2e.local import p2pfleet
 from tests.sound.tiny import info, save_graph
-from tests.tasks.test_kept_columns import read
+from tests.support.e2e.jobs import succeed
+from tests.support.jobs.task_inputs import read
 from tests.tasks.tiny import text_model
 
 pytestmark = pytest.mark.e2e

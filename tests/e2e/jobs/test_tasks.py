@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import subprocess
 import sys
 import zipfile
@@ -19,8 +18,9 @@ import pytest
 from onnx import TensorProto, helper, numpy_helper
 from tokenizers import Tokenizer, models, pre_tokenizers
 
-from tests.cli.test_hints import printed
 from tests.e2e.local import Testnet, p2pfleet, running_testnet
+from tests.support.cli.machine import printed
+from tests.support.e2e.jobs import JARGON, succeed
 
 pytestmark = pytest.mark.e2e
 
@@ -28,7 +28,6 @@ WORDS = ("[PAD]", "[UNK]", "red", "green", "blue")
 VECTORS = np.arange(len(WORDS) * 4, dtype=np.float32).reshape(-1, 4) ** 2
 TABLE = "id,text\n007,red green\n008,\n009,blue blue red\n"
 EMBED = ("embed", "tiny model", "my texts.csv", "--column", "text", "--pooling", "mean")
-JARGON = re.compile(r"\b(?:units?|basis|logits|[0-9a-f]{64})\b")
 CTRL_C_WHILE_SAVING = """
 import os, signal, time
 from p2pfleet.tables.outputs import joined
@@ -71,12 +70,6 @@ def files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     )
     model = helper.make_model(graph, opset_imports=[helper.make_opsetid("", 17)], ir_version=8)
     onnx.save(model, "tiny model/model.onnx")
-
-
-def succeed(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    done = p2pfleet(*arguments)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done
 
 
 def check_table(file: str) -> None:

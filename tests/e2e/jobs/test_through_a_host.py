@@ -11,34 +11,12 @@ import pytest
 
 from p2pfleet.node.job_service import NOT_HOSTED
 from tests.e2e.hosted_locally import LocalProject, assert_right, blobs_of, configure, executed
-from tests.e2e.local import COMMAND, affine_model, document, finished, inputs, p2pfleet, wait_until
-from tests.e2e.node.test_wrong_clock import LIBRARY
+from tests.e2e.local import COMMAND, affine_model, document, finished, inputs, p2pfleet
+from tests.support.e2e.hosted_jobs import UNITS, assert_only_audited, custody, detach, job_files
+from tests.support.e2e.nodes import LIBRARY
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
-
-UNITS = 32
-
-
-def job_files(folder, rows=64, width=256, units=UNITS):
-    """A model, and over 1 MiB of inputs, which volunteers do not copy by themselves."""
-    model = affine_model(folder / "m.onnx", width=width)
-    return model, inputs(folder / "in", units, rows, width)
-
-
-def detach(project, model, files, *options):
-    made = project.owner("submit", model, *files, "--batch", "1", "--detach", *options)
-    return made["job"]["id"]
-
-
-def custody(host, job):
-    return host.client.call("job", job=job)["custody"]
-
-
-def assert_only_audited(project, job):
-    """The laptop executed a sample, and took all other results from volunteers."""
-    basis = project.owner("job", "show", job)["basis"]
-    assert (basis["settled"], basis["own"], basis["wrong"]) == (UNITS, 0, 0)
-    assert basis["executed"] <= UNITS // 4
 
 
 def work_and_leave(project, name, job, votes):

@@ -12,10 +12,11 @@ import numpy as np
 import onnxruntime
 import pytest
 
-from tests.e2e.jobs.test_hostile_models import bundle_of
-from tests.e2e.local import affine_model, p2pfleet, publisher, wait_until
+from tests.e2e.local import affine_model, p2pfleet, publisher
 from tests.e2e.small_network import SmallNetwork, small_network
 from tests.hostile import HOSTILE
+from tests.support.e2e.jobs import bundle_of
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -23,7 +23,6 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 from click.testing import CliRunner
-from onnx import numpy_helper
 
 from p2pfleet import Client, JobWarning
 from p2pfleet.api import task_rows
@@ -36,6 +35,7 @@ from p2pfleet.ui.downloads import Downloads
 from tests.e2e.local import publisher, running_testnet
 from tests.generation import tiny_model as decoder
 from tests.sound import tiny as sound
+from tests.support.e2e.jobs import poison
 from tests.tasks import tiny
 
 pytestmark = pytest.mark.e2e
@@ -61,16 +61,6 @@ class Case(NamedTuple):
 
 def spoiled(items, unreadable="", nan="dog"):
     return [{UNREADABLE: unreadable, NAN: nan}.get(row, one) for row, one in enumerate(items)]
-
-
-def poison(folder, token):
-    """Make the embedding of one token NaN."""
-    model = onnx.load(folder / "model.onnx")
-    table = model.graph.initializer[0]
-    values = numpy_helper.to_array(table).copy()
-    values[token] = np.nan
-    table.CopyFrom(numpy_helper.from_array(values, table.name))
-    onnx.save(model, folder / "model.onnx")
 
 
 def of_array(value):

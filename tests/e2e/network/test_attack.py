@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.bench.attack import MOST_MB, Honest, Hostiles, banned_everywhere, measure, peer_ids, say
-from tests.e2e.local import affine_model, inputs, publisher, running_testnet, wait_until
+from tests.e2e.local import affine_model, inputs, publisher, running_testnet
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

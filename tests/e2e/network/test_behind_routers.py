@@ -17,8 +17,9 @@ from p2pfleet.resources import resource_path
 from p2pfleet.testnet.netns import Internet
 from p2pfleet.testnet.netns.link_conditions import CLEAR, LinkConditions
 from tests.e2e.hosts import Tag, wants_hosts
-from tests.e2e.local import NodeProcess, finished, wait_until
-from tests.e2e.network.test_no_bootstrap import Place, own_id, peers
+from tests.e2e.local import NodeProcess, finished
+from tests.support.e2e.nodes import Place, own_id, peers
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, wants_hosts]
 

@@ -14,7 +14,8 @@ from p2pfleet.adapters.store import load_or_create_identity, peer_of
 from p2pfleet.config.network_file import load_network, save_network
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.data_dir import set_up
-from tests.e2e.local import NodeProcess, document, node, wait_until
+from tests.e2e.local import NodeProcess, document, node
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -15,9 +15,10 @@ import pytest
 
 from p2pfleet.testnet.netns import Internet
 from tests.e2e.hosts import Tag, wants_hosts
-from tests.e2e.local import COMMAND, NodeProcess, wait_until
+from tests.e2e.local import COMMAND, NodeProcess
 from tests.e2e.machine import Machine
 from tests.e2e.upnp_router import PUBLIC
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, wants_hosts]
 

@@ -17,9 +17,10 @@ from p2pfleet.node.project.owner.entry_points import published_endpoints
 from p2pfleet.resources import resource_path
 from p2pfleet.testnet.netns import Internet
 from tests.e2e.hosts import Tag, wants_hosts
-from tests.e2e.local import NodeProcess, wait_until
+from tests.e2e.local import NodeProcess
 from tests.e2e.machine import Machine
 from tests.e2e.upnp_router import PUBLIC, Daemon, upnp_daemon
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, wants_hosts]
 

@@ -20,7 +20,7 @@ import pytest
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.testnet.netns import CLEAR, Host, Internet, LinkConditions, Router, sweep
 from tests.e2e.hosts import Tag, devices, in_namespaces, mounted_namespaces, udp, wants_hosts
-from tests.e2e.local import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, wants_hosts]
 

@@ -29,7 +29,8 @@ from p2pfleet.runtime.crypto.signing import Signer
 from p2pfleet.system.signals import KILL
 from p2pfleet.testnet.project import make_project, start_owner
 from tests.e2e.hostile_peer import Hostile, framed
-from tests.e2e.local import affine_model, document, inputs, wait_until
+from tests.e2e.local import affine_model, document, inputs
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 

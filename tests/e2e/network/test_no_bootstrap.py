@@ -10,41 +10,17 @@ from pathlib import Path
 
 import pytest
 
-from p2pfleet.config.network_file import save_network
-from p2pfleet.core.model.network import NetworkFile, NetworkParameters
-from p2pfleet.testnet.netns import Host, Internet
-from tests.e2e.hosts import PORT, Tag, node_in, wants_hosts
-from tests.e2e.local import NodeProcess, wait_until
+from p2pfleet.testnet.netns import Internet
+from tests.e2e.hosts import Tag, wants_hosts
+from tests.e2e.local import NodeProcess
+from tests.support.e2e.nodes import Place, own_id, peers
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, wants_hosts]
 
-PARAMETERS = NetworkParameters("testnet-lost", testnet=True)
 BACK_WITHIN_S = 30.0
 
 Start = Callable[..., NodeProcess]
-
-
-class Place:
-    """An internet, a network file, and nodes that end with the test."""
-
-    def __init__(self, folder: Path, internet: Internet, stack: contextlib.ExitStack) -> None:
-        self.internet = internet
-        self.network = folder / "network.toml"
-        self._folder = folder
-        self._stack = stack
-        self.write()
-
-    def write(self, *bootstrap: str) -> None:
-        """The network file, with these addresses to start from."""
-        save_network(self.network, NetworkFile(PARAMETERS, bootstrap))
-
-    def node(self, host: Host, profile: str = "volunteer") -> NodeProcess:
-        """A node that listens wherever its host is; not started yet."""
-        process = node_in(
-            host, self._folder / host.name, profile, self.network, f"/ip4/0.0.0.0/tcp/{PORT}"
-        )
-        self._stack.callback(process.stop)
-        return process
 
 
 @pytest.fixture
@@ -53,15 +29,6 @@ def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Place]:
     with Internet(seed=6) as internet, contextlib.ExitStack() as stack:
         yield Place(tmp_path, internet, stack)
     assert not tag.in_hosts()
-
-
-def peers(node: NodeProcess) -> dict[str, str]:
-    """The peers that have said who they are, and where they are connected."""
-    return {one["peer"]: one["address"] for one in node.client.call("peers") if one["software"]}
-
-
-def own_id(node: NodeProcess) -> str:
-    return str(node.client.call("status")["peer"])
 
 
 def seconds_until(what: str, holds: Callable[[], object], since: float) -> float:

@@ -14,7 +14,8 @@ from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.resources import resource_path
 from p2pfleet.testnet.netns import Host, Internet, LinkConditions
 from tests.e2e.hosts import Tag, node_in, wants_hosts
-from tests.e2e.local import NodeProcess, finished, wait_until
+from tests.e2e.local import NodeProcess, finished
+from tests.support.waiting import wait_until
 
 # A scenario of test_testnet_hosts.py is the quick one.
 pytestmark = [pytest.mark.e2e, pytest.mark.long, wants_hosts]

@@ -17,8 +17,9 @@ from p2pfleet.node.project.folders import project_folders
 from p2pfleet.testnet.netns import Host, Internet
 from tests.compat.released import command, text_of
 from tests.e2e.hosts import wants_hosts
-from tests.e2e.local import COMMAND, NodeProcess, wait_until
-from tests.node.project.test_project_keeper import signed
+from tests.e2e.local import COMMAND, NodeProcess
+from tests.support.node.project import signed
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, wants_hosts]
 

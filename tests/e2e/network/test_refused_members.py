@@ -8,9 +8,10 @@ from p2pfleet.cli.doctor.finding import CheckContext
 from p2pfleet.config.editing import set_keys
 from p2pfleet.config.node_file import load_config
 from tests.compat.released import command
-from tests.e2e.local import inputs, wait_until
-from tests.e2e.test_key_changes import follow, open_lab, status
+from tests.e2e.local import inputs
 from tests.ports import free_port
+from tests.support.e2e.key_changes import follow, open_lab, status
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 lab = pytest.fixture(open_lab, name="lab")

@@ -10,8 +10,8 @@ import pytest
 
 from p2pfleet.config.editing import set_keys
 from tests.e2e.hosted import Machine, hosted_internet, stop, wants_pebble
-from tests.e2e.local import wait_until
 from tests.reuse.commands import assert_right, vectors
+from tests.support.waiting import wait_until
 from tests.tasks import tiny
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, wants_pebble, pytest.mark.timeout(1800)]

@@ -13,7 +13,8 @@ from p2pfleet.adapters.network.bulk.compression import wire_bytes
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.resources import resource_path
 from tests.e2e.hosts import Tag, devices, mounted_namespaces, wants_hosts
-from tests.e2e.local import COMMAND, p2pfleet, wait_until
+from tests.e2e.local import COMMAND, p2pfleet
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, wants_hosts]
 

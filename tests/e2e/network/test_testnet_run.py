@@ -16,7 +16,8 @@ import pytest
 
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.resources import resource_path
-from tests.e2e.local import COMMAND, p2pfleet, wait_until
+from tests.e2e.local import COMMAND, p2pfleet
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

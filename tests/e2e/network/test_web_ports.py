@@ -11,7 +11,7 @@ import pytest
 from onnx import TensorProto, helper, numpy_helper, save
 
 from tests.e2e.hosted import NAME, Machine, hosted_internet, stop, wants_pebble
-from tests.e2e.local import wait_until
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, wants_pebble]
 

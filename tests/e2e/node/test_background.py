@@ -11,8 +11,9 @@ import pytest
 
 from p2pfleet.testnet.netns import Internet
 from tests.e2e.hosts import wants_hosts
-from tests.e2e.local import COMMAND, wait_until
+from tests.e2e.local import COMMAND
 from tests.packaging.stranger import Project, terminal
+from tests.support.waiting import wait_until
 
 pytestmark = [
     pytest.mark.e2e, pytest.mark.long, wants_hosts,

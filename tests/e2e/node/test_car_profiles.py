@@ -15,9 +15,10 @@ import pytest
 from tests.adapters.telemetry.devices import DEVICES, Device, Ovms
 from tests.adapters.telemetry.heard import Publisher
 from tests.adapters.telemetry.mosquitto import Mosquitto
-from tests.e2e.local import COMMAND, affine_model, document, finished, inputs, p2pfleet, wait_until
-from tests.e2e.node.test_drive_off import broker  # noqa: F401 (a fixture)
+from tests.e2e.local import COMMAND, affine_model, document, finished, inputs, p2pfleet
 from tests.e2e.small_network import small_network
+from tests.support.e2e.cars import broker  # noqa: F401 (a fixture)
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -12,15 +12,9 @@ from pathlib import Path
 import pytest
 
 from p2pfleet.adapters.control.client import ControlClient
-from tests.e2e.local import (
-    NodeProcess,
-    affine_model,
-    finished,
-    inputs,
-    sandboxes_stopped,
-    wait_until,
-)
+from tests.e2e.local import NodeProcess, affine_model, finished, inputs, sandboxes_stopped
 from tests.e2e.small_network import LOOPBACK, small_network
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -3,70 +3,22 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.adapters.telemetry.heard import Publisher
-from tests.adapters.telemetry.mosquitto import Mosquitto, find
-from tests.debian import NoProgram
-from tests.e2e.local import PATIENCE_S, affine_model, inputs, wait_until
+from tests.adapters.telemetry.mosquitto import Mosquitto
+from tests.e2e.local import affine_model, inputs
 from tests.e2e.small_network import SmallNetwork, Volunteer, small_network
+from tests.support.e2e.cars import CAR, Tesla, broker, tesla
+from tests.support.waiting import PATIENCE_S, wait_until
+
+__all__ = ["broker", "tesla"]
 
 pytestmark = pytest.mark.e2e
 
 LIMIT_S = 1.0
 LEASE_S = 600
-CAR = """
-[energy]
-only_parked = true
-pause_on_drive = true
-pause_on_user_present = true
-dwell_s = 0
-
-[[telemetry]]
-kind = "mqtt"
-profile = "teslamate"
-car = "1"
-port = %d
-"""
-
-
-@pytest.fixture
-def broker(tmp_path: Path) -> Iterator[Mosquitto]:
-    try:
-        find()
-    except NoProgram as error:
-        pytest.skip(str(error))
-    broker = Mosquitto(tmp_path)
-    broker.start()
-    yield broker
-    broker.stop()
-
-
-class Tesla:
-    """What TeslaMate publishes of a car."""
-
-    def __init__(self, port: int) -> None:
-        self._publisher = Publisher(port)
-
-    def say(self, **fields: str) -> None:
-        for field, value in fields.items():
-            self._publisher.publish(f"teslamate/cars/1/{field}", value, retain=field != "healthy")
-
-    def parks(self) -> None:
-        self.say(state="online", shift_state="P", is_user_present="false", healthy="true")
-
-    def close(self) -> None:
-        self._publisher.close()
-
-
-@pytest.fixture
-def tesla(broker: Mosquitto) -> Iterator[Tesla]:
-    tesla = Tesla(broker.port)
-    yield tesla
-    tesla.close()
 
 
 def many_units(net: SmallNetwork, folder: Path) -> str:

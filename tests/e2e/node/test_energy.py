@@ -9,8 +9,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from tests.e2e.local import affine_model, document, p2pfleet, wait_until
+from tests.e2e.local import affine_model, document, p2pfleet
 from tests.e2e.small_network import small_network
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -10,7 +10,8 @@ import pytest
 
 from p2pfleet.config.network_file import load_network, save_network
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
-from tests.e2e.local import NodeProcess, document, p2pfleet, wait_until
+from tests.e2e.local import NodeProcess, document, p2pfleet
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

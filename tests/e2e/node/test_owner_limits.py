@@ -14,17 +14,11 @@ import numpy as np
 import psutil
 import pytest
 
-from tests.e2e.jobs.test_hostile_models import bundle_of
-from tests.e2e.local import (
-    affine_model,
-    document,
-    finished,
-    p2pfleet,
-    real_priority,
-    wait_until,
-)
+from tests.e2e.local import affine_model, document, finished, p2pfleet, real_priority
 from tests.e2e.small_network import SmallNetwork, Volunteer, cpu_s, small_network
 from tests.sandbox.guarded import ended
+from tests.support.e2e.jobs import bundle_of
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

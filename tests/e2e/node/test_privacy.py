@@ -35,7 +35,8 @@ from tests.adapters.telemetry.heard import Publisher
 from tests.adapters.telemetry.mosquitto import find
 from tests.debian import NoProgram
 from tests.e2e.hosts import PORT, Tag, wants_hosts
-from tests.e2e.local import NodeProcess, affine_model, finished, inputs, wait_until
+from tests.e2e.local import NodeProcess, affine_model, finished, inputs
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, wants_hosts]
 

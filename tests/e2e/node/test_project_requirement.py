@@ -7,8 +7,9 @@ import trio
 
 from tests.adapters.browser.scripted_tab import onnx_compute
 from tests.e2e.hosted_locally import LocalProject, assert_right, executed
-from tests.e2e.local import affine_model, document, finished, inputs, p2pfleet, wait_until
+from tests.e2e.local import affine_model, document, finished, inputs, p2pfleet
 from tests.e2e.tabs import gateway
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 

@@ -15,23 +15,11 @@ from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node.app import RunningNode, SubmitRequest, open_node
 from p2pfleet.resources import resource_path
 from p2pfleet.runtime.recording import differences, replay, segments
+from tests.support.e2e.nodes import config
 
 pytestmark = pytest.mark.e2e
 
-NETWORK = NetworkFile(NetworkParameters("testnet-recording", testnet=True))
 DIGITS = resource_path("testnet", "jobs", "digits")
-
-
-def config(folder: Path, *, bootstrap: tuple[str, ...] = (), slots: int = 1) -> NodeConfig:
-    return NodeConfig(
-        data_dir=folder,
-        network=NETWORK,
-        listen=("/ip4/127.0.0.1/tcp/0",),
-        bootstrap=bootstrap,
-        roles=("volunteer",) if slots else ("publisher",),
-        slots=slots,
-        recording=True,
-    )
 
 
 @contextlib.asynccontextmanager

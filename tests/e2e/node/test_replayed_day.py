@@ -8,25 +8,24 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import psutil
 import pytest
 
-from p2pfleet.adapters.telemetry.recorded_lines import Moment, encoded, moments
+from p2pfleet.adapters.telemetry.recorded_lines import moments
 from p2pfleet.adapters.telemetry.recording import recorded_days
 from p2pfleet.resources import resource_path
-from tests.e2e.local import finished, wait_until
+from tests.e2e.local import finished
 from tests.e2e.small_network import SmallNetwork, Volunteer, cpu_s, small_network
+from tests.support.e2e.cars import DAY, MINUTE, T0, Turn, part, turns
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 
-DAY = resource_path("testnet", "days", "commuter.jsonl")
 STEADY = resource_path("testnet", "jobs", "steady")
 RESULTS = Path(__file__).parents[2] / "bench" / "results"
-T0 = 1_773_100_800_000
-MINUTE = 60_000
 RATE = 600
 UNITS = 40
 LATE_S = 1.5
@@ -72,40 +71,6 @@ WHOLE = f"""
 23:01 throttle battery_warm
 23:14 run free
 """
-
-
-class Turn(NamedTuple):
-    """What has to be decided, and when: minutes since midnight."""
-
-    minute: float
-    action: str
-    code: str
-
-
-def turns(text: str) -> list[Turn]:
-    rows = [line.split() for line in text.splitlines() if line]
-    return [Turn(int(at[:2]) * 60 + int(at[3:]), action, code) for at, action, code in rows]
-
-
-def part(path: Path, begin: str, end: str) -> Path:
-    """The recorded day from ``begin`` to ``end``, with what was known before in its first line."""
-    first_ms, last_ms = (T0 + round(turns(f"{at} - -")[0].minute) * MINUTE for at in (begin, end))
-    kept: dict[str, Any] = {}
-    first: Moment | None = None
-    with path.open("wb") as file:
-        for moment in moments([DAY]):
-            if moment.utc_ms <= first_ms:
-                kept |= moment.said
-                first = first or moment
-            elif moment.utc_ms <= last_ms:
-                if first is not None:
-                    begins = Moment(
-                        utc_ms=first_ms, said=kept, alive=moment.alive, tariff=first.tariff
-                    )
-                    file.write(encoded(begins))
-                    first = None
-                file.write(encoded(moment))
-    return path
 
 
 # ---- what the node decides -----------------------------------------------------------------------

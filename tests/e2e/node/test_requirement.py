@@ -19,8 +19,8 @@ from tests.e2e.local import (
     node,
     p2pfleet,
     publisher,
-    wait_until,
 )
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

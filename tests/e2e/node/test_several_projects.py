@@ -14,8 +14,9 @@ from onnx import helper, numpy_helper
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node.project.folders import apply_projects, make_place
-from tests.e2e.local import affine_model, document, finished, inputs, node, p2pfleet, wait_until
+from tests.e2e.local import affine_model, document, finished, inputs, node, p2pfleet
 from tests.e2e.small_network import LOOPBACK, Volunteer, cpu_s, small_network
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.local import affine_model, document, finished, inputs, wait_until
+from tests.e2e.local import affine_model, document, finished, inputs
 from tests.e2e.small_network import small_network
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 

@@ -6,14 +6,14 @@ import contextlib
 import os
 import subprocess
 import time
-from pathlib import Path
 
 import pytest
 
 from p2pfleet.adapters.control.client import ControlClient
-from tests.e2e.local import COMMAND, affine_model, document, finished, inputs, p2pfleet, wait_until
+from tests.e2e.local import COMMAND, affine_model, document, finished, inputs, p2pfleet
+from tests.support.e2e.nodes import LIBRARY
+from tests.support.waiting import wait_until
 
-LIBRARY = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
 pytestmark = [
     pytest.mark.e2e,
     pytest.mark.long,

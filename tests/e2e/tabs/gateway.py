@@ -21,6 +21,7 @@ from tests.adapters.browser.real_tab import CACHE
 from tests.adapters.browser.scripted_tab import ScriptedTab
 from tests.e2e import local
 from tests.ports import free_port
+from tests.support.waiting import wait_until
 
 DIGITS = Path(__file__).parents[3] / "testnet" / "jobs" / "digits"
 GATEWAY = """\
@@ -54,8 +55,8 @@ def project(folder: Path, volunteers: int = 1):
                 local.node(owner, "run", "--data-dir", owner, "--network", file)
             )
         colleague = stack.enter_context(local.publisher(homes[0], file))
-        local.wait_until("the page", lambda: "project page: listening" in gateway.log())
-        local.wait_until("all meet", lambda: colleague.client.call("status")["peers"] > volunteers)
+        wait_until("the page", lambda: "project page: listening" in gateway.log())
+        wait_until("all meet", lambda: colleague.client.call("status")["peers"] > volunteers)
         yield SimpleNamespace(
             folder=folder, network=network, gateway=gateway, colleague=colleague, url=url
         )
@@ -82,16 +83,16 @@ def scripted_tabs(project, computes, addresses=None):
             await trio.to_thread.run_sync(stop.wait)
             nursery.cancel_scope.cancel()
 
-    local.wait_until("the gateway", place.exists)
+    wait_until("the gateway", place.exists)
     thread = threading.Thread(target=trio.run, args=(run,))
     thread.start()
     try:
-        local.wait_until("the tabs", lambda: online(project) >= sum(not t.refused for t in tabs))
+        wait_until("the tabs", lambda: online(project) >= sum(not t.refused for t in tabs))
         yield tabs
     finally:
         stop.set()
         thread.join()
-        local.wait_until("they have gone", lambda: not online(project))
+        wait_until("they have gone", lambda: not online(project))
 
 
 def submit_digits(node, images: int = 50, **options) -> str:

@@ -7,7 +7,6 @@ import re
 import shutil
 import socket
 import subprocess
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import numpy as np
@@ -20,18 +19,18 @@ from tokenizers import Tokenizer
 from tests.adapters.browser.real_tab import CACHE, start_tab, tab_browser
 from tests.bench.resnet import fetch_from_hub
 from tests.e2e import local
-from tests.e2e.dashboard.test_testnet import started
-from tests.e2e.local import wait_until
 from tests.e2e.small_network import cpu_s
 from tests.e2e.tabs import gateway
 from tests.e2e.tabs.gateway import online, submit_digits, wrong_digits
+from tests.support.browser.dashboard import started
+from tests.support.browser.visitors import LOOP, items, meanwhile, tabs
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 long = pytest.mark.long
 
 MINILM = "Xenova/all-MiniLM-L6-v2"
 SENTENCE = "the quick brown fox jumps over a lazy dog near every old river bank"
-LOOP = "for (const { name, dtype, shape, data } of tensors) {"
 LIE = {"bundle.js": (LOOP, f"{LOOP} data[0] ^= 1;")}
 
 
@@ -39,18 +38,6 @@ LIE = {"bundle.js": (LOOP, f"{LOOP} data[0] ^= 1;")}
 def project(tmp_path_factory):
     with gateway.project(tmp_path_factory.mktemp("browsers")) as found:
         yield found
-
-
-@contextmanager
-def tabs(project, scripts, path="", webgpu=False):
-    """One started tab for each change to the script."""
-    with tab_browser(webgpu) as browser:
-        pages = [start_tab(browser, project.url + path, changes) for changes in scripts]
-        wait_until(
-            "the tabs", lambda: pages[0].wait_for_timeout(100) or online(project) == len(pages)
-        )
-        yield pages
-    wait_until("they have gone", lambda: not online(project))
 
 
 @contextmanager
@@ -62,19 +49,6 @@ def volunteer(project, works):
     finally:
         project.network.ask(0, "pause")
     assert (project.network.ask(0, "status")["executed"] > before) == works
-
-
-def meanwhile(page, work, *arguments):
-    """Call ``work`` while Playwright goes on serving the changed scripts."""
-    with ThreadPoolExecutor(1) as thread:
-        result = thread.submit(work, *arguments)
-        while not result.done():
-            page.wait_for_timeout(200)
-        return result.result()
-
-
-def items(page) -> int:
-    return int(page.text_content("#items").replace(",", ""))
 
 
 def embed(project, folder, count, *options) -> float:

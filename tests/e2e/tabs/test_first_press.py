@@ -14,10 +14,11 @@ from playwright.sync_api import sync_playwright
 from p2pfleet.testnet.netns import Internet
 from tests.adapters.browser.real_tab import CACHE, PATIENCE_MS, PHONE, needs_tabs, press, shows
 from tests.e2e.hosts import wants_hosts
-from tests.e2e.local import affine_model, inputs, wait_until
+from tests.e2e.local import affine_model, inputs
 from tests.e2e.machine import Machine
 from tests.e2e.tabs.gateway import submit_digits, wrong_digits
-from tests.e2e.tabs.test_browsers import items
+from tests.support.browser.visitors import items
+from tests.support.waiting import wait_until
 from tests.ui.browser import find_chromium
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, wants_hosts]

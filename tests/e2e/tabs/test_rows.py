@@ -15,7 +15,7 @@ from p2pfleet.core.wire.tensors import decode_bundle, encode_bundle
 from tests.adapters.browser.scripted_tab import onnx_compute
 from tests.e2e import local
 from tests.e2e.tabs.gateway import project, scripted_tabs
-from tests.publisher.submit.test_row_layout import DOUBLE
+from tests.support.jobs.publisher import DOUBLE
 from tests.tasks.tiny import text_model, tokens_of, unit, write
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore::p2pfleet.JobWarning")]

@@ -4,33 +4,19 @@ from __future__ import annotations
 
 import time
 
-import numpy as np
 import psutil
 import pytest
 import trio
 
-from p2pfleet.core.wire.tensors import decode_bundle, encode_bundle
-from tests.adapters.browser.scripted_tab import ScriptedTab, onnx_compute
+from tests.adapters.browser.scripted_tab import ScriptedTab
 from tests.e2e import local
-from tests.e2e.local import wait_until
 from tests.e2e.small_network import cpu_s
 from tests.e2e.tabs import gateway
 from tests.e2e.tabs.gateway import scripted_tabs, submit_digits, wrong_digits
-from tests.sandbox.guarded import until
+from tests.support.browser.visitors import HONEST, altered
+from tests.support.waiting import until, wait_until
 
 pytestmark = pytest.mark.e2e
-HONEST = onnx_compute()
-
-
-def altered(change):
-    """A tab that applies ``change`` to the array of each output."""
-
-    def compute(model, inputs):
-        (tensor,) = decode_bundle(HONEST(model, inputs), 2**30)
-        data = change(np.frombuffer(tensor.data, tensor.dtype)).astype(tensor.dtype).tobytes()
-        return encode_bundle((tensor.__replace__(data=data),))
-
-    return compute
 
 
 @pytest.fixture(scope="module")

@@ -6,9 +6,10 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.e2e.jobs.test_data_goes import INPUT, OUTPUT, UNITS, count, found, job_files
-from tests.e2e.local import NodeProcess, document, p2pfleet, wait_until
-from tests.e2e.workers.test_ending import Lab
+from tests.e2e.local import NodeProcess, document, p2pfleet
+from tests.support.e2e.marked_data import INPUT, OUTPUT, UNITS, count, found, job_files
+from tests.support.e2e.workers import Lab
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 

@@ -6,64 +6,22 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
 
-import msgspec
 import pytest
 from click.testing import CliRunner
 
 from p2pfleet.adapters.store.folder_reader import FolderReader
 from p2pfleet.cli.main import cli
-from p2pfleet.config.network_file import load_network, save_network
 from p2pfleet.core.model.ids import cid_from_sha256
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Certificate
-from p2pfleet.node.workers.pool import pool_for, report_of, take_folder
+from p2pfleet.node.workers.pool import report_of, take_folder
 from p2pfleet.system.shared_folders import machine_name
-from tests.e2e.local import (
-    NodeProcess,
-    affine_model,
-    document,
-    finished,
-    inputs,
-    p2pfleet,
-    publisher,
-    wait_until,
-)
+from tests.e2e.local import document, finished, p2pfleet
+from tests.support.e2e.workers import Lab
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
-
-
-class Lab:
-    """An owner's node, and an invitation for one worker."""
-
-    def __init__(self, folder: Path, stack: ExitStack) -> None:
-        self.folder, self._stack, file = folder, stack, folder / "network.toml"
-        self.as_owner, self.at_home = (("--data-dir", folder / one) for one in ("owner", "home"))
-        document(
-            "network", "create", file, "--name", "lab", "--testnet", "--closed", *self.as_owner
-        )
-        self.owner = stack.enter_context(publisher(folder / "owner", file))
-        address = self.owner.client.call("status")["addresses"][0]
-        self.owner._arguments[-1] = address.partition("/p2p/")[0]  # the same port after a restart
-        save_network(file, msgspec.structs.replace(load_network(file), bootstrap=(address,)))
-        document("network", "invite", file, "--output", folder / "invitation", *self.as_owner)
-        self.pool = pool_for(folder / "home", load_network(file))
-        self.pool.mkdir(parents=True)
-        self.line = ("join", folder / "invitation", "--agree", "--profile", "worker", *self.at_home)
-
-    def worker(self, *options: str) -> NodeProcess:
-        found = NodeProcess(self.pool / "1", *self.line, "--start", *options)
-        self._stack.callback(found.stop)
-        found.start()
-        wait_until("it has a peer", lambda: found.client.call("status")["peers"])
-        return found
-
-    def submit(self, units: int, **terms: Any) -> str:
-        model = affine_model(self.folder / "m.onnx", layers=1600, width=256)
-        files = inputs(self.folder / "inputs", units, rows=32, width=256)
-        request = {"model": str(model), "inputs": list(map(str, files)), "own_cores": 0}
-        return self.owner.client.call("submit", name="job", **request, **terms)["job"]
 
 
 @pytest.fixture

@@ -26,7 +26,8 @@ from p2pfleet.node.data_dir import profile_file
 from p2pfleet.node.workers.pool import Report, pool_for, report_of
 from p2pfleet.testnet.netns import Host, Internet
 from tests.e2e.hosts import wants_hosts
-from tests.e2e.local import COMMAND, affine_model, wait_until
+from tests.e2e.local import COMMAND, affine_model
+from tests.support.waiting import wait_until
 
 pytestmark = [
     pytest.mark.e2e,

@@ -18,7 +18,7 @@ from p2pfleet.config.page import PageConfig
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.node.project.web import certificate
 from p2pfleet.node.project.web.certificate import Renewal
-from tests.cli.project.test_join import reply, site
+from tests.support.cli.projects import reply, site
 
 __all__ = ["site"]
 DAY, START = 86_400, 1_800_000_000

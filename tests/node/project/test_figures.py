@@ -18,7 +18,6 @@ from p2pfleet.core.model.rows import RowLayout, StoredLayout
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import encode
-from p2pfleet.core.wire.verified import VerifiedStatement
 from p2pfleet.jobs.job_note import JobNote
 from p2pfleet.jobs.task_record import Part, Record
 from p2pfleet.node.project.figures.counting import TaskCounter
@@ -46,27 +45,9 @@ from tests.core.samples import (
     received,
     seal,
 )
+from tests.support.node.project import figures_of, statement, store
 
-
-def figures_of(task=1, kind="texts", parts=()):
-    return ms.TaskFigures(
-        bytes([task]) * 32, "a", "", task, 9, "completed", kind, 300, "exact", 300, parts
-    )
-
-
-def statement(sequence, task=1, settled=300, publisher=PAULA, kind="texts", network=NETWORK):
-    shares = tuple(ms.PeerShare(peer, settled, ms.WORK_MAX) for peer in sorted((ALICE, BOB)))
-    body = ms.WorkStatement(
-        network, publisher, sequence, figures_of(task, kind), settled, 2, shares
-    )
-    return VerifiedStatement(seal(body), body)
-
-
-@pytest.fixture
-def store(tmp_path):
-    found = stored.FigureStore(tmp_path)
-    yield found
-    found.close()
+__all__ = ["store"]
 
 
 def test_a_repeated_or_older_statement_never_counts_twice(store, tmp_path):

@@ -27,12 +27,12 @@ from p2pfleet.node.project.web import health, host_probe, host_watch
 from p2pfleet.node.project.web.host_probe import Probe
 from p2pfleet.ports.network import PageRoute
 from p2pfleet.ui.public import app
-from tests.adapters.browser.test_project_page import describe, page_of
-from tests.cli.project.test_join import reply, site
 from tests.core.samples import ALICE, OWNER, PAULA, record, seal, unseal
-from tests.core.state.replication.test_hosts import HOST, member
-from tests.core.state.replication.test_parts_ahead import greet, states
-from tests.node.project.test_project_keeper import SIGNER, signed
+from tests.support.browser.pages import page_of
+from tests.support.browser.public_page import describe
+from tests.support.cli.projects import reply, site
+from tests.support.core.hosts import HOST, greet, member, states
+from tests.support.node.project import SIGNER, signed
 
 __all__ = ["site"]
 WELL = HostHealth("ok", 10**10, 5, 2**41, "")

@@ -19,9 +19,9 @@ from p2pfleet.node.project.owner import kept
 from p2pfleet.node.project.owner.kept import KeptRecords, adopted_file
 from tests.adapters.network.harness import trio_test
 from tests.core.samples import ALICE, BOB, CAROL, NETWORK, OWNER, PAULA, seal, unseal
-from tests.core.state.replication.test_hosts import HOST, ban_list
-from tests.node.project.test_figures import statement, store
-from tests.node.test_bans import Member
+from tests.support.core.hosts import HOST, ban_list
+from tests.support.node.project import Member, statement, store
+from tests.support.waiting import until
 
 __all__ = ["store"]
 DAY = 86_400_000
@@ -101,8 +101,7 @@ async def test_a_restarted_host_applies_the_kept_list_and_not_the_thiefs_last(tm
     await host.bans.load()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(host.bans.run)
-        while HOST not in host.node.host_blocks:  # noqa: ASYNC110
-            await trio.sleep(0.01)
+        await until(lambda: HOST in host.node.host_blocks)
         nursery.cancel_scope.cancel()
     assert host.node.kept_bans.bans.volunteers == host.node.bans.volunteers == (BOB,)
 

@@ -16,9 +16,9 @@ from p2pfleet.node.project.description import PROJECT_FILE, pins
 from p2pfleet.node.project.description.page_routes import page_routes, stored_page_routes
 from p2pfleet.node.project.web.places import with_places
 from p2pfleet.ports.network import PageRoute
-from tests.adapters.browser.test_project_page import page_of
 from tests.adapters.network.harness import identity
-from tests.ui.test_public import OWNER, describe
+from tests.support.browser.pages import page_of
+from tests.support.browser.public_page import OWNER, describe
 
 HOST, ME = identity(0)[0], identity(1)[0]
 PAGE, OTHER = "https://example.org/birds", "http://192.168.1.5:8742"

@@ -28,9 +28,9 @@ from p2pfleet.node.project.owner.key_changes import replaced
 from p2pfleet.node.project.web import page_watch
 from p2pfleet.node.project.web.page_watch import PageWatch
 from p2pfleet.runtime.crypto.signing import Signer
-from tests.cli.project.test_join import Site, reply, serving, site
 from tests.core.samples import ALICE, BOB
-from tests.node.project.test_project_keeper import LAN, MOVED, PARAMETERS, SIGNER, keeper_of, signed
+from tests.support.cli.projects import Site, reply, serving, site
+from tests.support.node.project import LAN, MOVED, PARAMETERS, SIGNER, keeper_of, signed
 
 __all__ = ["site"]
 MEMBER, OTHER = Signer(b"m" * 32), Signer(b"o" * 32)

@@ -15,12 +15,10 @@ from p2pfleet import __version__
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import PeerId, peer_text
-from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.core.rules.required import is_newer
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.wire.messages import Offer
 from p2pfleet.node.project.description import (
-    Project,
     files,
     keep_project,
     read_project,
@@ -28,42 +26,20 @@ from p2pfleet.node.project.description import (
 )
 from p2pfleet.node.project.description.release import release_in
 from p2pfleet.node.project.owner import names
-from p2pfleet.node.project.web.project_keeper import LOST_S, ProjectKeeper, moved
+from p2pfleet.node.project.web.project_keeper import LOST_S, moved
 from p2pfleet.publisher.project_terms import check_listed, project_warnings
-from p2pfleet.runtime.crypto.signing import Signer
 from tests.core.bench import Bench
 from tests.core.samples import ALICE, BOB, CAPABILITY, OWNER, PAULA, description, manifest
-
-SIGNER = Signer(bytes(32))
-PARAMETERS = NetworkParameters("birds", owner=SIGNER.peer)
-LAN, MOVED, PUBLIC, LOCAL = (
-    f"/ip4/{host}/tcp/4741/p2p/{peer_text(SIGNER.peer)}"
-    for host in ("192.168.1.5", "192.168.1.9", "11.0.0.1", "127.0.0.1")
+from tests.support.node.project import (
+    LAN,
+    LOCAL,
+    MOVED,
+    PARAMETERS,
+    PUBLIC,
+    SIGNER,
+    keeper_of,
+    signed,
 )
-
-
-def signed(folder: Path, *addresses: str, page: str = "http://192.168.1.5:8742") -> Project:
-    return sign_project(folder, PARAMETERS, SIGNER, 1, name="a", page=page, addresses=addresses)
-
-
-def keeper_of(folder: Path, me: Signer, *addresses: str) -> tuple[ProjectKeeper, Any]:
-    """Return a keeper and its driver. The node's peers are the list ``driver.node.peers``."""
-    consent, peers = Consent(CAPABILITY, owner=SIGNER.peer), list[PeerId]()
-
-    async def carry_out(event: ev.DescriptionReceived) -> None:
-        consent.describe(event.description, NetworkFile(PARAMETERS).id)
-
-    node = SimpleNamespace(
-        me=me.peer, consent=consent, peers=peers, outside="", clock_fault=False,
-        membership=SimpleNamespace(here=peers.__contains__, present=peers.copy),
-    )  # fmt: skip
-    driver = SimpleNamespace(node=node, carry_out=carry_out)
-    parts: Any = (
-        SimpleNamespace(data_dir=folder, network=NetworkFile(PARAMETERS)), driver,
-        SimpleNamespace(addresses=addresses, told=addresses, enter_at=list, use_pages=list),
-        None, me, SimpleNamespace(wall_ms=lambda: 2),
-    )  # fmt: skip
-    return ProjectKeeper(*parts), driver
 
 
 def test_the_description_follows_the_owners_addresses(tmp_path: Path) -> None:

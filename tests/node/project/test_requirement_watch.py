@@ -14,7 +14,7 @@ from p2pfleet.node.workers.lifetime import _failure
 from p2pfleet.system.desktop.notifications import commands
 from tests.core.bench import Bench
 from tests.core.samples import CAPABILITY, unseal
-from tests.core.state.node.test_required import NEWER, requiring
+from tests.support.core.project import NEWER, requiring
 
 
 def node_under(required):

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -14,68 +12,21 @@ import trio
 
 from p2pfleet.adapters.browser import find_chromium, headless_shell
 from p2pfleet.config.devices import DevicesConfig
-from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.energy import Preferences
 from p2pfleet.node.tabs import own_browser
 from p2pfleet.runtime.views import idle_reason
-from p2pfleet.system.nurseries import background
 from tests.adapters.browser.real_tab import CACHE, ENGINE
-from tests.adapters.browser.scripted_tab import ScriptedTab, onnx_compute
-from tests.adapters.browser.test_headless_shell import NEW, OLD, Google, google  # noqa: F401
-from tests.sandbox.guarded import ended, guarded, until
+from tests.sandbox.guarded import ended, guarded
+from tests.support.browser.download_server import NEW, OLD, Google, google  # noqa: F401
+from tests.support.node.devices import completes, submit, two_nodes
+from tests.support.node.own_browser import _short_waits, browser
+from tests.support.waiting import until
 
-from .test_devices import completes, place_of, submit, two_nodes
+__all__ = ["_short_waits", "browser"]
 
 pytestmark = pytest.mark.e2e
 IN_BROWSER = {"devices": DevicesConfig(browser=True), "energy": Preferences(dwell_s=0)}
 CHROMIUM = find_chromium()
-
-
-class FakeBrowser:
-    """Its start and its calls wait for the test."""
-
-    def __init__(self, program: Path) -> None:
-        self.program, self.starts, self.calls, self.running = program, 0, 0, False
-        self.may_start = self.may_answer = True
-        self.fails = False
-        self._compute = onnx_compute()
-
-    async def compute(self, model: bytes, inputs: bytes) -> Any:
-        self.calls += 1
-        await until(lambda: self.may_answer)
-        return self._compute(model, inputs)
-
-    @asynccontextmanager
-    async def run(self, urls: list[str], *_: Any) -> AsyncIterator[None]:
-        self.starts += 1
-        await until(lambda: self.may_start)
-        if self.fails:
-            raise P2pfleetError("The browser did not start.")
-        self.running = True
-        try:
-            async with background() as nursery:
-                for url in urls:
-                    secret = url.rpartition("code=")[2]
-                    nursery.start_soon(ScriptedTab(place_of(url), self.compute, secret=secret).run)
-                yield
-        finally:
-            self.running = False
-
-
-@pytest.fixture(autouse=True)
-def _short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, value in {"LOOK_S": 0.02, "UPDATE_S": 0.02, "IDLE_S": 600, "STANDBY_S": 600}.items():
-        monkeypatch.setattr(own_browser, name, value)
-
-
-@pytest.fixture
-def browser(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeBrowser:
-    fake = FakeBrowser(tmp_path / ("chrome.exe" if sys.platform == "win32" else "chromium"))
-    fake.program.touch(0o755)
-    monkeypatch.setenv("CHROMIUM", str(fake.program))
-    monkeypatch.setattr("p2pfleet.node.tabs.own_pages.run_chromium", fake.run)
-    monkeypatch.setattr(own_browser, "fetch_engine", dict)
-    return fake
 
 
 def held(volunteer: Any) -> set[int]:

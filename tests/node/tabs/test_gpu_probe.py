@@ -32,31 +32,15 @@ from p2pfleet.sandbox.inside.generation.names import BIAS, POSITIONS
 from p2pfleet.sandbox.reader import ModelReader
 from tests.adapters.browser.gateway import fault_of
 from tests.core.samples import manifest
-from tests.generation.test_long_texts import phi
-from tests.generation.test_loop import CONFIG
-from tests.node.tabs.test_browser_on_demand import _short_waits, browser  # noqa: F401
-from tests.node.tabs.test_devices import config
 from tests.sandbox import models
-from tests.sandbox.guarded import guarded, until
+from tests.sandbox.guarded import guarded
+from tests.support.generation.long_texts import phi
+from tests.support.generation.loop import CONFIG
+from tests.support.node.devices import config
+from tests.support.node.own_browser import CARD, NativeTab, _short_waits, browser  # noqa: F401
+from tests.support.waiting import until
 
 GIB = 2**30
-CARD = GpuAdapter("a card", software=False)
-
-
-class NativeTab:
-    def __init__(self, sandbox, adapter=CARD, change=bytes):
-        self._sandbox, self._change = sandbox, change
-        self.adapter = AsyncMock(return_value=adapter)
-
-    def start(self, work):
-        self._model = self._change(work.read(0, work.manifest.model_bytes))
-        return self
-
-    async def load(self):
-        self._child = await self._sandbox.load(self._model, LIMITS, OPTIONS)
-
-    def __getattr__(self, name):
-        return getattr(self._child, name)
 
 
 def attending(**attributes):

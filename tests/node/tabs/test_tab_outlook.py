@@ -16,8 +16,8 @@ from p2pfleet.core.wire import messages as ms
 from p2pfleet.node.tabs import outlook
 from tests.core.bench import Bench
 from tests.core.samples import ALICE, PAULA, manifest, received, seal
-from tests.core.state.node.test_gateway import ROOMY, TABS
-from tests.core.state.node.test_project import FIRST, meet
+from tests.support.core.gateway import ROOMY, TABS
+from tests.support.core.project import FIRST, meet
 
 MIB = 2**20
 

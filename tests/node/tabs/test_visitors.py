@@ -27,8 +27,9 @@ from p2pfleet.ports.tabs import TabRefused
 from p2pfleet.runtime.crypto.signing import open_sealed
 from p2pfleet.runtime.crypto.visitor_keys import VisitorKey
 from tests.adapters.browser.scripted_tab import solve
-from tests.node.tabs.test_devices import config
-from tests.sandbox.guarded import guarded, until
+from tests.sandbox.guarded import guarded
+from tests.support.node.devices import config
+from tests.support.waiting import until
 
 
 class FakeTab(SimpleNamespace):

@@ -12,7 +12,7 @@ from p2pfleet.adapters.store.data_folder import reserve_data_dir
 from p2pfleet.core.effects import CloseJob
 from p2pfleet.node.workers.cleanup import worker_folder
 from p2pfleet.node.workers.pool import Report, report_file, report_of
-from tests.node.test_foreign_data import DAY_S, MODEL, Node
+from tests.support.node.stored_jobs import DAY_S, MODEL, Node
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from p2pfleet.core.model.job import BlobRef
 from p2pfleet.node.workers import models
 from p2pfleet.node.workers.pool import Report, report_file, take_folder
 from p2pfleet.system import Memory
-from tests.adapters.store.test_shared_folder import crash, mount
+from tests.support.node.store import crash, mount
 
 
 def taken(pool: Path, count: int) -> list[str]:

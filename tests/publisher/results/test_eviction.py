@@ -13,9 +13,9 @@ from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.core.model.job import PLAIN
 from p2pfleet.core.state.node import job_registry
 from p2pfleet.publisher.results import items
-from tests.e2e.local import wait_until
 from tests.evidence.stored_job import store_job
-from tests.evidence.test_malformed_items import BATCHED, JUNK, doubled, doubler
+from tests.support.jobs.results import BATCHED, JUNK, doubled, doubler
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.filterwarnings("ignore::p2pfleet.JobWarning")

@@ -25,8 +25,8 @@ from p2pfleet.publisher.submit.submitter import told_of
 from p2pfleet.runtime.uploads import LineRate
 from p2pfleet.system import Memory
 from tests.core.samples import ALICE, BOB, CAROL
-from tests.core.state.node.test_offers import offer, publisher
 from tests.spec.folders import Folder
+from tests.support.core.offers import offer, publisher
 
 FIRST = Execution(b"x" * 1_000, cpu_us=1_800_000, wall_ms=9_000)  # the machine was busy
 FOUR = NetworkCapacity(slots=(1, 1, 2, 4), publishers=0, checks=None, cpu_w=10.0, told=True)

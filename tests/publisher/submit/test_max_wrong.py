@@ -14,9 +14,8 @@ from p2pfleet.core.rules.audit import block_units
 from p2pfleet.core.rules.error_bound import wrong_share_max
 from p2pfleet.jobs.keywords import merged, request_from
 from p2pfleet.publisher.submit.submission import SubmitRequest, audit_notes, audit_ppm, comparable
-from tests.publisher.submit.test_row_layout import DOUBLE
-from tests.publisher.submit.test_trial import publisher, running
 from tests.sandbox import models
+from tests.support.jobs.publisher import DOUBLE, publisher, running
 
 __all__ = ["publisher", "running"]
 

@@ -19,7 +19,7 @@ from p2pfleet.node.data_dir import DataDir
 from p2pfleet.publisher.submit.no_volunteer_timeout import NoVolunteerTimeout, alone_text
 from p2pfleet.runtime.uploads import with_upload
 from tests.core.samples import ALICE, BOB
-from tests.core.state.node.test_offers import offer, publisher, view
+from tests.support.core.offers import offer, publisher, view
 
 
 def error_of(job: dict[str, Any]) -> str:

@@ -14,8 +14,8 @@ from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.publisher.submit import submitter
 from p2pfleet.runtime.basis import basis_view
 from tests.core.samples import manifest
-from tests.core.state.publisher.test_own_share import TENTH
-from tests.publisher.submit.test_submitter import Desk
+from tests.support.core.offers import TENTH
+from tests.support.jobs.submitter import Desk
 
 
 @pytest.mark.parametrize(

@@ -13,8 +13,8 @@ from p2pfleet.publisher.submit.batching import Audience
 from p2pfleet.publisher.submit.pinning import pin_class
 from p2pfleet.publisher.submit.submission import SubmitRequest
 from p2pfleet.sandbox.inside.onnx_writer import node, write_model
-from tests.publisher.submit.test_trial import ROWS, publisher, running
 from tests.sandbox import models
+from tests.support.jobs.publisher import ROWS, publisher, running
 
 __all__ = ["publisher", "running"]
 

@@ -6,12 +6,13 @@ from itertools import product
 
 import numpy as np
 import pytest
-from onnx import TensorProto, helper
+from onnx import helper
 
 from p2pfleet import Client, Job
 from p2pfleet.core.model.rows import NO_ROWS
 from tests.api.lone_computer import lone_link
 from tests.generation.tiny_model import tokenizer, write_model
+from tests.support.jobs.publisher import DOUBLE, model
 from tests.tasks.tiny import pair_model, text_model
 
 pytestmark = pytest.mark.filterwarnings("ignore::p2pfleet.JobWarning")
@@ -30,15 +31,6 @@ def lone(tmp_path_factory):
             yield client, lambda: list(computers[0].jobs.values())[-1].draft
 
 
-def model(*nodes, shape=("rows", 2)):
-    x = helper.make_tensor_value_info("x", TensorProto.FLOAT, ["rows", 2])
-    y = helper.make_tensor_value_info("y", TensorProto.FLOAT, shape)
-    graph = helper.make_graph(nodes, "rows", [x], [y])
-    opsets = [helper.make_opsetid("", 13)]
-    return helper.make_model(graph, opset_imports=opsets, ir_version=8).SerializeToString()
-
-
-DOUBLE = model(helper.make_node("Add", ["x", "x"], ["y"]))
 MEAN = helper.make_node("ReduceMean", ["x"], ["y"], axes=[0])
 CENTRED = model(
     helper.make_node("ReduceMean", ["x"], ["mean"], axes=[0]),

@@ -5,7 +5,6 @@ from __future__ import annotations
 from contextlib import asynccontextmanager
 from functools import partial
 
-import msgspec
 import numpy as np
 import pytest
 import trio
@@ -24,35 +23,18 @@ from p2pfleet.core.wire.batches import (
     failure,
     is_uniform,
 )
-from p2pfleet.core.wire.codec import encode
-from p2pfleet.core.wire.tables import decode_table, with_options
 from p2pfleet.core.wire.tensors import Tensor, decode_bundle, encode_bundle
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.executor.batches import OVERFLOW, run_batch, run_items, run_units
-from p2pfleet.runtime.executor.governor import Governor
-from p2pfleet.runtime.executor.worker_pool import KEEP_WARM_S, WorkerPool
+from p2pfleet.runtime.executor.worker_pool import KEEP_WARM_S
 from p2pfleet.sandbox import SandboxConfig, open_sandbox
 from tests.runtime.fake_sandbox import LIMITS, FakeSandbox
 from tests.runtime.workbench import JOB, bench, job_of
 from tests.sandbox.guarded import guarded
+from tests.support.runtime.batches import batched, lender, with_table
 
 OTHER_JOB = JobId(b"\10" * 32)
 ITEMS = [b"item %d" % number for number in range(10)]
-
-
-def lender(sandbox, model=b"model", limits=LIMITS):
-    pool = WorkerPool(sandbox, 1, Governor())
-    return lambda new: pool.child(JOB, lambda: model, limits, new=new)
-
-
-def with_table(packs, manifest, change):
-    table = encode(change(decode_table(packs.read(manifest.table))))
-    return msgspec.structs.replace(manifest, table=packs.add(table), table_bytes=len(table))
-
-
-def batched(packs, options, *batches, **how):
-    manifest = job_of(packs, *batches, **how)
-    return with_table(packs, manifest, partial(with_options, options=options))
 
 
 @pytest.mark.parametrize(

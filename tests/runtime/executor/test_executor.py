@@ -32,7 +32,8 @@ from p2pfleet.runtime.executor import output_writer
 from p2pfleet.runtime.executor.input_search import InputSharing
 from tests.runtime.fake_sandbox import FOREVER
 from tests.runtime.workbench import JOB, ME, MODEL, PUBLISHER, Peers, bench, job_of, ref_to
-from tests.sandbox.guarded import guarded, until
+from tests.sandbox.guarded import guarded
+from tests.support.waiting import until
 
 INPUT = b"an input"
 OWN_JOB = JobId(b"\x08" * 32)

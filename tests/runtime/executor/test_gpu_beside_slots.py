@@ -29,13 +29,14 @@ from p2pfleet.runtime.executor.tabs.gpu_terms import memory_within, too_slow
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from tests.adapters.browser.gateway import work_of
 from tests.jumping_clock import run_jumping
-from tests.node.tabs.test_devices import loaded
-from tests.runtime.executor.test_gpu_groups import FakeGpu, generate, plug
-from tests.runtime.executor.test_tabs import INPUTS, OTHER, FakeTab, _short_waits, rig  # noqa: F401
 from tests.runtime.fake_sandbox import FOREVER, FakeChild, FakeSandbox
 from tests.runtime.workbench import JOB
 from tests.sandbox import models
-from tests.sandbox.guarded import guarded, until
+from tests.sandbox.guarded import guarded
+from tests.support.node.devices import loaded
+from tests.support.runtime.gpu import FakeGpu, generate, plug
+from tests.support.runtime.tabs import INPUTS, OTHER, FakeTab, _short_waits, rig  # noqa: F401
+from tests.support.waiting import until
 
 MIB = 2**20
 
@@ -167,8 +168,7 @@ def test_busy_slots_of_a_16_gb_machine_make_room_and_get_it_back(
             memory = memory_within(work, tabs.room_beside(slot, (weights_mb + own_mb) * MIB))
             given = replace(work, gpu_only_bytes=memory)
             with trio.fail_after(11):
-                while not tabs.make_room(slot, JOB, given):  # noqa: ASYNC110
-                    await trio.sleep(1)
+                await until(lambda: tabs.make_room(slot, JOB, given), 1)
             child = await slot.child(JOB, given)
             await trio.sleep(100)
             assert not child.dead

@@ -6,72 +6,23 @@ import struct
 from unittest.mock import AsyncMock
 
 import pytest
-import trio
 
 from p2pfleet.core import events as ev
-from p2pfleet.core.effects import OpenJob, SetPaused
+from p2pfleet.core.effects import SetPaused
 from p2pfleet.core.model.comparison import Tolerance
-from p2pfleet.core.model.decoding import Decoding
-from p2pfleet.core.model.ids import sha256
-from p2pfleet.core.model.job import RunOptions, WeightBlob
+from p2pfleet.core.model.job import RunOptions
 from p2pfleet.core.rules.tabs import GENERATES, NEEDS_GPU
 from p2pfleet.core.wire.tensors import Tensor, encode_bundle
-from p2pfleet.ports.sandbox import Execution, ExecutionFault
 from p2pfleet.ports.tabs import Unsuited
 from p2pfleet.runtime.executor.tab_slots import BrowserDemand
 from p2pfleet.runtime.executor.tabs import tab_runner
-from tests.runtime.executor.test_batches import batched
-from tests.runtime.executor.test_tabs import (  # noqa: F401
-    INPUTS,
-    OTHER,
-    RIGHT,
-    FakeTab,
-    _short_waits,
-    rig,
-)
 from tests.runtime.fake_sandbox import FOREVER
 from tests.runtime.workbench import JOB
-from tests.sandbox.guarded import guarded, until
-
-WEIGHTS = b"some weights"
-OPTIONS = RunOptions(decoding=Decoding(8), weights=(WeightBlob(sha256(WEIGHTS), len(WEIGHTS)),))
-LOST = ExecutionFault("unsuited", "the GPU was lost")
-
-
-class FakeGpu(FakeTab):
-    """Finishes one prompt in each call, and fails with more than ``room`` of them."""
-
-    def __init__(self, room=64, output=None, **how):
-        super().__init__(**how)
-        self.room, self.output, self.groups, self.works = room, output, [], []
-
-    def start(self, work):
-        self.works.append(work)
-        child = super().start(work)
-
-        async def advance(inputs, real=child.advance):
-            self.groups.append(len(inputs))
-            await trio.lowlevel.checkpoint()
-            if len(inputs) > self.room:
-                raise LOST
-            done = await real(inputs)
-            return dict.fromkeys(done, Execution(self.output, 1, 1)) if self.output else done
-
-        child.advance = advance
-        return child
-
-
-def plug(there, tab, probe=None, memory=2**30):
-    there.tabs.browser = BrowserDemand(tries_gpu=True)
-    return there.add(tab, memory_bytes=lambda: memory, probe=probe or AsyncMock(return_value="G"))
-
-
-async def generate(there, job=JOB, options=OPTIONS):
-    there.there.packs.add(WEIGHTS)
-    manifest = batched(there.there.packs, options, *INPUTS, comparison=Tolerance())
-    there.there.act(OpenJob(job, manifest, ()))
-    await until(lambda: any(one.job == job for one in there.of(ev.SlotsChanged, ev.JobUnavailable)))
-    await there.order(job=job)
+from tests.sandbox.guarded import guarded
+from tests.support.runtime.batches import batched
+from tests.support.runtime.gpu import LOST, OPTIONS, FakeGpu, generate, plug
+from tests.support.runtime.tabs import INPUTS, OTHER, RIGHT, FakeTab, _short_waits, rig  # noqa: F401
+from tests.support.waiting import until
 
 
 @guarded()

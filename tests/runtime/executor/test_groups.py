@@ -9,52 +9,22 @@ import trio
 from p2pfleet.core.effects import CheckItems, Execute, Withdraw
 from p2pfleet.core.events import ItemsChecked, UnitExecuted, UnitFaulted
 from p2pfleet.core.model.decoding import Decoding
-from p2pfleet.core.model.ids import JobId, sha256
+from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.model.job import RunOptions
 from p2pfleet.core.wire.batches import encode_batch
-from p2pfleet.core.wire.generation import decode_drafts, encode_drafts, prompt_bundle, with_draft
+from p2pfleet.core.wire.generation import decode_drafts, encode_drafts, with_draft
 from p2pfleet.ports.sandbox import Execution, ExecutionFault
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
-from tests.runtime.executor.test_batches import batched
-from tests.runtime.executor.test_screening import answer
 from tests.runtime.fake_sandbox import LIMITS, FakeChild, FakeSandbox
 from tests.runtime.workbench import JOB, ME, bench, job_of
 from tests.sandbox.guarded import guarded
+from tests.support.runtime.batches import batched
+from tests.support.runtime.groups import INPUTS, OTHER, PROMPTS, script
+from tests.support.runtime.screening import answer
+from tests.support.waiting import until
 
-INPUTS = [b"prompt %d" % number for number in range(70)]
-OTHER = JobId(b"\10" * 32)
-
-
-class Script:
-    """The latest units of each child's group, and how the test ends them."""
-
-    def __init__(self):
-        self.groups, self.ends, self.fault = {}, {}, None
-
-    async def advance(self, child, inputs):
-        self.groups[child], self.inputs = set(inputs), inputs
-        await trio.sleep(0.002)
-        if self.fault is not None:
-            fault, self.fault = self.fault, None
-            raise fault
-        return {unit: self.ends.pop(unit) for unit in inputs if unit in self.ends}
-
-    def finish(self, *units):
-        self.ends.update({unit: Execution(INPUTS[unit], 1, 1) for unit in units})
-
-    async def until(self, *groups):
-        while sorted(map(sorted, self.groups.values())) != list(map(list, groups)):  # noqa: ASYNC110
-            await trio.sleep(0.002)
-
-
-@pytest.fixture
-def script(monkeypatch):
-    found = Script()
-    monkeypatch.setattr(
-        FakeChild, "advance", lambda child, inputs: Script.advance(found, child, inputs)
-    )
-    return found
+__all__ = ["script"]
 
 
 async def start(there, count, gap_ppm=2000):
@@ -80,8 +50,7 @@ async def test_waiting_units_replace_finished_and_withdrawn_ones_in_one_child(pa
 async def test_slots_get_equal_groups(packs, script):
     async with bench(packs, slots=2) as there:
         await start(there, 6)
-        while sorted(map(len, script.groups.values())) != [3, 3]:  # noqa: ASYNC110
-            await trio.sleep(0.002)
+        await until(lambda: sorted(map(len, script.groups.values())) == [3, 3], 0.002)
         assert set().union(*script.groups.values()) == set(range(6))
 
 
@@ -92,8 +61,7 @@ async def test_a_group_takes_no_more_units_while_another_job_waits(packs, script
         await script.until([0, 1])
         await there.open(job_of(packs, b"other"), OTHER)
         there.act(Execute(OTHER, 0, ()))
-        while not there.executor._children.contended:  # noqa: ASYNC110
-            await trio.sleep(0.002)
+        await until(lambda: there.executor._children.contended, 0.002)
         there.act(Execute(JOB, 2, ()))
         await trio.sleep(0.05)
         script.finish(0, 1)
@@ -113,9 +81,6 @@ async def test_only_an_execution_alone_fails_a_unit(packs, script, whole):
         else:
             script.ends[0] = None
         assert (await there.next(UnitFaulted)).reason == "it fails alone"
-
-
-PROMPTS = [prompt_bundle([number]) for number in range(120)]
 
 
 async def start_batches(there, script, size, count, draft=b""):

@@ -4,56 +4,21 @@ from __future__ import annotations
 
 from collections import Counter
 
-import msgspec
-import numpy as np
 import pytest
 
 from p2pfleet.core.effects import CheckItems, Compare
 from p2pfleet.core.events import Compared, ItemsChecked
 from p2pfleet.core.model.comparison import Tolerance
-from p2pfleet.core.model.ids import cid_of, sha256
-from p2pfleet.core.model.job import Exact, RunOptions
+from p2pfleet.core.model.ids import sha256
+from p2pfleet.core.model.job import Exact
 from p2pfleet.core.wire.batches import decode_batch, encode_batch
-from p2pfleet.core.wire.codec import encode
-from p2pfleet.core.wire.tables import decode_table, with_options
 from p2pfleet.ports.sandbox import ExecutionFault
-from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.executor import item_checks
 from p2pfleet.runtime.executor.comparison import batch_verdict
 from p2pfleet.runtime.executor.pipeline import calls
-from tests.runtime.workbench import JOB, ME, bench, job_of, ref_to
+from tests.runtime.workbench import JOB, bench, ref_to
 from tests.sandbox.guarded import guarded
-from tests.sandbox.models import bundle
-
-FAILED = "cpu: too slow"
-LOCK = JobCipher(b"\3" * 32, b"\3" * 16).unit(0)
-
-
-def item(*values):
-    return bundle(y=np.float32(values))
-
-
-ITEMS = [item(n + 1) for n in range(8)]
-
-
-def output(**changes):
-    return encode_batch(changes.get(f"at{n}", each) for n, each in enumerate(ITEMS))
-
-
-def batched_job(packs, private=False):
-    data = LOCK.encrypt("input", output()) if private else output()
-    plain = job_of(packs, data, chosen=() if private else None, comparison=Tolerance())
-    table = encode(with_options(decode_table(packs.read(plain.table)), RunOptions(8, 8)))
-    packs.add(table)
-    return msgspec.structs.replace(plain, publisher=ME, table=cid_of(table), table_bytes=len(table))
-
-
-async def check(there, claimed, items=(), failures=True):
-    there.packs.add(claimed)
-    there.act(CheckItems(JOB, 0, sha256(claimed), items, failures))
-    event = await there.next(ItemsChecked)
-    executed = [ITEMS.index(each) for call in there.own.calls for each in call]
-    return event.verdict, event.failed, executed
+from tests.support.runtime.batches import FAILED, ITEMS, LOCK, batched_job, check, item, output
 
 
 @pytest.mark.parametrize(

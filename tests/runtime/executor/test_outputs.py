@@ -35,8 +35,9 @@ from p2pfleet.runtime.executor import outputs
 from p2pfleet.runtime.executor.batcher import MemoryBlob
 from p2pfleet.runtime.executor.outputs import COMPARED_AT_ONCE
 from tests.runtime.workbench import JOB, ME, NETWORK, Bench, Peers, bench, job_of, ref_to
-from tests.sandbox.guarded import guarded, until
+from tests.sandbox.guarded import guarded
 from tests.sandbox.models import bundle
+from tests.support.waiting import until
 
 ALICE, BOB = PeerId(b"\x0a" * 32), PeerId(b"\x0b" * 32)
 OTHER = JobId(b"\x08" * 32)

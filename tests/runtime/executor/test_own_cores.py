@@ -19,13 +19,20 @@ from p2pfleet.runtime.executor.batches import OVERFLOW, run_batch, run_items
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.slots import Ramp
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
-from tests.runtime.executor.test_batches import batched, lender
-from tests.runtime.executor.test_item_checks import FAILED, ITEMS, batched_job, check, output
 from tests.runtime.fake_sandbox import LIMITS, FakeChild, FakeSandbox
 from tests.runtime.workbench import JOB, ME, bench, job_of
 from tests.sandbox.guarded import guarded
+from tests.support.runtime.batches import (
+    FAILED,
+    ITEMS,
+    MEMORY,
+    batched,
+    batched_job,
+    check,
+    lender,
+    output,
+)
 
-MEMORY = LIMITS.memory_bytes
 LARGE = Limits(3 * MEMORY, 1000, 2**20)
 OTHER = JobId(b"\10" * 32)
 

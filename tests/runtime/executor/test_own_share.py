@@ -12,12 +12,12 @@ from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import RunOptions
 from p2pfleet.ports.sandbox import Execution
 from p2pfleet.runtime.executor.batches import run_items
-from tests.runtime.executor.test_batches import batched, lender
-from tests.runtime.executor.test_groups import INPUTS, script
-from tests.runtime.executor.test_own_cores import MEMORY
 from tests.runtime.fake_sandbox import LIMITS, FakeChild, FakeSandbox
 from tests.runtime.workbench import JOB, ME, bench, job_of
 from tests.sandbox.guarded import guarded
+from tests.support.runtime.batches import MEMORY, batched, lender
+from tests.support.runtime.groups import INPUTS, script
+from tests.support.waiting import until
 
 __all__ = ["script"]
 UNITS = [bytes([number]) for number in range(12)]
@@ -36,8 +36,7 @@ class Gate:
         return Execution(inputs, 10**6, 1_000)
 
     async def until(self, count):
-        while len(self.running) < count:  # noqa: ASYNC110
-            await trio.sleep(0.002)
+        await until(lambda: len(self.running) >= count, 0.002)
         await trio.testing.wait_all_tasks_blocked(0.05)
         assert len(self.running) == count
 
@@ -85,8 +84,7 @@ async def test_an_audit_gets_the_next_free_core(packs, gate):
         await share(there, 2)
         await gate.until(2)
         there.act(Execute(JOB, 11, ()))
-        while not there.executor._pipelines[JOB].queue.ahead.get(11):  # noqa: ASYNC110
-            await trio.sleep(0.002)
+        await until(lambda: there.executor._pipelines[JOB].queue.ahead.get(11), 0.002)
         await gate.until(2)
         gate.running.popitem()[1].set()
         await gate.until(2)

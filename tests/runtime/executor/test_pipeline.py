@@ -18,7 +18,8 @@ from p2pfleet.runtime.executor.pipeline import buffer, calls, queue
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from tests.runtime.fake_sandbox import FOREVER, LIMITS, FakeSandbox
 from tests.runtime.workbench import JOB, PUBLISHER, Bench, Peers, bench, job_of
-from tests.sandbox.guarded import guarded, until
+from tests.sandbox.guarded import guarded
+from tests.support.waiting import until
 
 INPUTS = tuple(f"input {number:03}".encode() for number in range(101))
 LARGE = tuple(bytes([number]) * 100_000 for number in range(20))

@@ -15,11 +15,11 @@ from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.wire.generation import prompt_bundle
 from p2pfleet.ports.sandbox import DeclaredOutput, Execution, ExecutionFault
 from p2pfleet.runtime.executor.rows import cut_rows
-from tests.runtime.executor.test_screening import answer, own_job
 from tests.runtime.fake_sandbox import FakeChild
 from tests.runtime.workbench import JOB, bench
 from tests.sandbox.guarded import guarded
 from tests.sandbox.models import bundle
+from tests.support.runtime.screening import answer, own_job
 
 Y = np.arange(12, dtype=np.float32).reshape(6, 2)
 LAYOUT = RowLayout((6,), (6,), 0, ("y",), (("y", (None, 2)),), step=1, task=True)

@@ -10,38 +10,24 @@ from msgspec.structs import replace
 from p2pfleet.core.effects import CheckItems, Compare, Execute
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.events import Compared, ItemsChecked, UnitExecuted
-from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import Digest, cid_of, sha256
 from p2pfleet.core.model.job import RunOptions, Trust, UnitInput, UnitTable
 from p2pfleet.core.rules.custody import SMALL_BYTES
-from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.generation import draft_of, prompt_bundle, with_draft
-from p2pfleet.core.wire.tables import decode_table, with_options
+from p2pfleet.core.wire.tables import with_options
 from p2pfleet.ports.sandbox import DeclaredOutput, Execution, ExecutionFault
-from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.executor.inputs import ASK_AGAIN_S
 from p2pfleet.runtime.executor.signature import Signature
-from tests.runtime.executor.test_item_checks import FAILED, ITEMS, batched_job, check, item, output
 from tests.runtime.fake_sandbox import FOREVER, FakeChild
-from tests.runtime.workbench import JOB, ME, PUBLISHER, Peers, bench, job_of, ref_to
+from tests.runtime.workbench import JOB, PUBLISHER, Peers, bench, ref_to
 from tests.sandbox.guarded import guarded
 from tests.sandbox.models import bundle
+from tests.support.runtime.batches import FAILED, ITEMS, batched_job, check, item, output
+from tests.support.runtime.screening import AUDITED, CIPHER, answer, own_job, screen, with_table
+from tests.support.waiting import until
 
-AUDITED = Trust(audit_ppm=20_000)
-CIPHER = JobCipher(b"\3" * 32, b"\3" * 16)
 KEEPER = PUBLISHER
-
-
-def with_table(packs, manifest, table):
-    data = encode(table)
-    return replace(manifest, table=packs.add(data), table_bytes=len(data))
-
-
-def own_job(packs, *inputs, options=None, **changes):
-    job = job_of(packs, *inputs, publisher=ME, comparison=Tolerance(), **changes)
-    table = decode_table(packs.read(job.table))
-    return job if options is None else with_table(packs, job, with_options(table, options))
 
 
 def recovered_job(packs, shelf, options=None):
@@ -55,18 +41,6 @@ def recovered_job(packs, shelf, options=None):
     job = own_job(packs, b"x", trust=AUDITED)
     job = replace(job, units=len(units), total_bytes=sum(unit.length for unit in units))
     return with_table(packs, job, table if options is None else with_options(table, options))
-
-
-async def screen(there, claimed, unit=0, sources=()):
-    there.packs.add(claimed)
-    there.act(CheckItems(JOB, unit, sha256(claimed), (), True, sources))
-    event = await there.next(ItemsChecked)
-    return event.verdict, event.failed
-
-
-def answer(tokens, rows=None, columns=4):
-    sketch = np.zeros((len(tokens) if rows is None else rows, columns), np.float32)
-    return bundle(tokens=np.int32(tokens), sketch=sketch)
 
 
 MALFORMED = {
@@ -168,8 +142,7 @@ async def test_few_checks_hold_their_data_and_none_keeps_a_screening_waiting(pac
         for unit in range(7):
             there.act(CheckItems(JOB, unit, sha256(ITEMS[0]), (0,), False))
         executing = there.executor._checkers[JOB].executing
-        while executing.statistics().tasks_waiting < 5:  # noqa: ASYNC110
-            await trio.sleep(0.002)
+        await until(lambda: executing.statistics().tasks_waiting >= 5, 0.002)
         assert executing.borrowed_tokens == 2
         assert await screen(there, ITEMS[7], 7) == ("same", ())
 

@@ -17,12 +17,13 @@ from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.slots import divide_cores
 from p2pfleet.runtime.executor.worker_pool import WarmChild, WorkerPool
 from tests.jumping_clock import run_jumping
-from tests.runtime.executor.test_batches import batched
-from tests.runtime.executor.test_groups import OTHER, PROMPTS
-from tests.runtime.executor.test_screening import answer
 from tests.runtime.fake_sandbox import LIMITS, FakeChild, FakeSandbox
 from tests.runtime.workbench import JOB, ME, bench
-from tests.sandbox.guarded import guarded, until
+from tests.sandbox.guarded import guarded
+from tests.support.runtime.batches import batched
+from tests.support.runtime.groups import OTHER, PROMPTS
+from tests.support.runtime.screening import answer
+from tests.support.waiting import until
 
 OUTPUT = encode_batch([answer([7])] * 2)
 OWN = {"own_cores": 7, "own_memory_bytes": LIMITS.memory_bytes}

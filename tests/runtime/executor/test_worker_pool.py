@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
@@ -16,6 +16,7 @@ from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from tests.jumping_clock import run_jumping
 from tests.runtime.fake_sandbox import FOREVER, LIMITS, FakeSandbox
 from tests.sandbox.guarded import guarded
+from tests.support.waiting import until
 
 JOB = JobId(b"\1" * 32)
 OTHER = JobId(b"\2" * 32)
@@ -39,11 +40,6 @@ async def children_of(
 async def serve(children: WorkerPool, job: JobId = JOB) -> None:
     async with children.child(job, lambda: b"model", LIMITS) as child:
         await child.execute(b"")
-
-
-async def until(condition: Callable[[], object]) -> None:
-    while not condition():  # noqa: ASYNC110
-        await trio.sleep(0.002)
 
 
 @guarded()

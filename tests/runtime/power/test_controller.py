@@ -18,14 +18,13 @@ import trio.testing
 from p2pfleet.adapters.store import PolicyStateFile
 from p2pfleet.core.effects import SetPaused
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.core.events import Event, PermissionChanged
 from p2pfleet.core.model.energy import Departure, Plan, Preferences, Stretch, Tariff, Window
 from p2pfleet.core.model.permission import Permission
 from p2pfleet.ports.telemetry import Listener, SourceState
 from p2pfleet.runtime.power.controller import PowerController
 from tests.jumping_clock import run_jumping
+from tests.support.runtime.power import MONDAY_MS, Node
 
-MONDAY_MS = 1_767_571_200_000
 HOUR_MS = 3_600_000
 PARKED = Preferences(only_parked=True, pause_on_drive=True, dwell_s=5, stale_after_s=120)
 
@@ -81,28 +80,6 @@ class Source:
     def ear(self) -> Listener:
         assert self.listener is not None
         return self.listener
-
-
-class Node:
-    """Whom the controller moves: what it was told, in order."""
-
-    def __init__(self) -> None:
-        self.told: list[SetPaused | Permission | int] = []
-        self.units = 0
-
-    def act(self, effect: SetPaused) -> None:
-        self.told.append(effect)
-
-    def set_share(self, percent: int) -> None:
-        self.told.append(percent)
-
-    async def tell(self, event: Event) -> None:
-        assert isinstance(event, PermissionChanged)
-        self.told.append(event.permission)
-
-    @property
-    def permission(self) -> Permission:
-        return next(one for one in reversed(self.told) if isinstance(one, Permission))
 
 
 @asynccontextmanager

@@ -14,35 +14,11 @@ from p2pfleet.core.events import JobUnavailable, UnitUnavailable
 from p2pfleet.core.model.energy import Preferences
 from p2pfleet.core.model.ids import cid_of
 from p2pfleet.ports.traffic import OverBudget
-from p2pfleet.runtime.power.traffic_budget import GRACE_MS, MB, PROMISE_MS, DayCount, TrafficBudget
+from p2pfleet.runtime.power.traffic_budget import GRACE_MS, MB, PROMISE_MS, TrafficBudget
 from tests.runtime.workbench import JOB, PUBLISHER, bench, job_of
+from tests.support.runtime.power import Host
 
 OUTPUT, MODEL = cid_of(b"output"), cid_of(b"model")
-
-
-class Host:
-    """A clock and a store that outlive budgets."""
-
-    def __init__(self) -> None:
-        self.ms = 1_800_000_000_000
-        self.stored = DayCount()
-        self.writes = 0
-
-    def monotonic_ms(self) -> int:
-        return self.ms
-
-    def wall_ms(self) -> int:
-        return self.ms
-
-    def load(self) -> DayCount:
-        return self.stored
-
-    def save(self, value: DayCount) -> None:
-        self.stored = value
-        self.writes += 1
-
-    def budget(self, daily_mb: float | None = 100, **more: float) -> TrafficBudget:
-        return TrafficBudget(self, self, Preferences(daily_mb=daily_mb, **more))  # type: ignore[arg-type]
 
 
 @pytest.fixture

@@ -11,7 +11,6 @@ from datetime import date, datetime, time, timedelta
 from pathlib import Path
 from typing import Any
 
-import openpyxl
 import pytest
 from openpyxl.utils.datetime import MAC_EPOCH
 from openpyxl.xml.constants import SHEET_MAIN_NS
@@ -19,10 +18,9 @@ from openpyxl.xml.constants import SHEET_MAIN_NS
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.input_files import input_files
 from p2pfleet.tables.inputs.formats import open_table, sheets, workbook
-from tests.tables.formats import test_table_units as units
-from tests.tables.formats.test_open_table import read, refusal
+from tests.support.jobs import table_units as units
+from tests.support.jobs.tables import ROWS, book, read, refusal, saved
 
-ROWS: list[list[Any]] = [["id", "text", "score"], ["007", "a cat", 0.5], ["008", "a dog", 12]]
 COLUMNS = {"id": ["007", "008"], "text": ["a cat", "a dog"], "score": [0.5, 12]}
 SHEET, STRINGS = "xl/worksheets/sheet1.xml", "xl/sharedStrings.xml"
 HEADER = '<row><c t="str"><v>x</v></c></row>'
@@ -31,22 +29,6 @@ HEADER = '<row><c t="str"><v>x</v></c></row>'
 @pytest.fixture(autouse=True)
 def _in_a_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-
-
-def book(rows: Iterable[list[Any]] = ROWS, *merged: str, **others: list[list[Any]]) -> Any:
-    made = openpyxl.Workbook()
-    for name, content in {"Sheet": rows, **others}.items():
-        sheet = made[name] if name in made else made.create_sheet(name)
-        for row in content:
-            sheet.append(row)
-    for cells in merged:
-        made.active.merge_cells(cells)
-    return made
-
-
-def saved(made: Any, name: str = "t.xlsx") -> Path:
-    made.save(name)
-    return Path(name)
 
 
 def rewritten(parts: Mapping[str, Iterable[str]], name: str = "t.xlsx") -> Path:

@@ -7,7 +7,6 @@ import gzip
 import io
 import json
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pandas as pd
@@ -18,6 +17,7 @@ from hypothesis import strategies as st
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.tables.inputs.formats import is_table, json_rows, open_table, text, write_table_input
+from tests.support.jobs.tables import read, refusal
 
 CLEAN = 'id,title,score\n007,"Café, revisited",0.5\n008,"Two\nlines",12\n009,"A ""word""",3\n'
 COLUMNS = {
@@ -37,24 +37,6 @@ def written(delimiter: str = ",", end: str = "\n", more: int = 0) -> str:
 def save(folder: Path, content: str | bytes, name: str = "t.csv") -> Path:
     (folder / name).write_bytes(content.encode() if isinstance(content, str) else content)
     return folder / name
-
-
-def read(source: object) -> tuple[dict[str, list[Any]], dict[int, str], str]:
-    """Return the columns, the errors by row, and the notes."""
-    with open_table(source) as table:
-        batches, errors = [], {}
-        for batch in table.batches():
-            start = sum(map(len, batches))
-            errors |= {start + row: error for row, error in batch.errors.items()}
-            batches.append(batch.rows)
-        found = pa.Table.from_batches(batches, table.schema).to_pydict()
-        return found, errors, "\n".join(table.notes)
-
-
-def refusal(source: object) -> str:
-    with pytest.raises(P2pfleetError) as caught:
-        read(source)
-    return str(caught.value)
 
 
 SAVED: dict[str, str | bytes] = {

@@ -13,8 +13,7 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.tables.inputs.row_index import OutputRows, read_row_index
 from p2pfleet.tables.outputs.joined import joining
 from p2pfleet.tasks.generate import Generate
-from tests.tasks.test_formats import chosen
-from tests.tasks.test_prompts import inputs, model, prepare  # noqa: F401
+from tests.support.generation.prompts import chosen, inputs, model, prepare  # noqa: F401
 
 Mood = Enum("Mood", {"GOOD": "good", "BAD": 2})
 

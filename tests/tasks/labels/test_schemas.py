@@ -15,7 +15,7 @@ from p2pfleet.tasks.generate.formats import AnswerFormat, option_format
 from p2pfleet.tasks.masks.table import byte_automaton
 from p2pfleet.tasks.sources import BadItem
 from tests.generation.tiny_model import END, write_model
-from tests.tasks.test_prompts import (  # noqa: F401
+from tests.support.generation.prompts import (  # noqa: F401
     answer,
     batch_file,
     inputs,

@@ -35,8 +35,8 @@ from tests.adapters.network.harness import (
     parts,
     ref_of,
     trio_test,
-    until,
 )
+from tests.support.waiting import until
 
 DATA = noise(3_000_000, 40)
 ABSENT = encoded(BlobHeader(found=False, length=0))

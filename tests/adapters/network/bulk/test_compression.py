@@ -34,7 +34,6 @@ from p2pfleet.core.wire.blobs import BlobHeader, Block
 from p2pfleet.core.wire.names import BLOCK_BYTES, COMPRESSED_PROTOCOL
 from p2pfleet.ports.bulk import BlobNotFound
 from p2pfleet.ports.network import Disconnected
-from p2pfleet.ports.traffic import TrafficLimit
 from tests.adapters.network.harness import (
     QUICK,
     MemoryPartial,
@@ -48,6 +47,7 @@ from tests.adapters.network.harness import (
     ref_of,
     trio_test,
 )
+from tests.support.network.fakes import Counted
 
 both_transports = pytest.mark.parametrize("bulk", [True, False], ids=["bulk channel", "stream"])
 
@@ -132,16 +132,6 @@ def test_only_a_remote_peer_that_was_not_fast_is_asked_to_compress() -> None:
         assert policy.wanted(peer)
 
     trio.run(check, clock=MockClock(autojump_threshold=0))
-
-
-class Counted(TrafficLimit):
-    """The bytes that a node counts against its owner's limit."""
-
-    def __init__(self) -> None:
-        self.counts: list[int] = []
-
-    def count(self, wire_bytes: int) -> None:
-        self.counts.append(wire_bytes)
 
 
 @pytest.fixture

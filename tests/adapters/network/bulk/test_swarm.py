@@ -24,7 +24,8 @@ from p2pfleet.core.wire.names import PIECE_BYTES
 from p2pfleet.ports.bulk import BlobNotFound
 from p2pfleet.ports.network import Disconnected
 from p2pfleet.system import allow_open_files
-from tests.adapters.network.harness import QUICK, next_of, node, noise, ref_of, trio_test, until
+from tests.adapters.network.harness import QUICK, next_of, node, noise, ref_of, trio_test
+from tests.support.waiting import until
 
 PIECES = 12
 BIG = noise((PIECES - 1) * PIECE_BYTES + 4321, 30)

@@ -17,7 +17,8 @@ from libp2p.kad_dht.peer_routing import PeerRouting
 from p2pfleet.adapters.network.discovery.connection_manager import ConnectionManager
 from p2pfleet.core.effects import PeerTarget
 from p2pfleet.core.model.ids import PeerId
-from tests.adapters.network.harness import QUICK, meet, node, parts, trio_test, until
+from tests.adapters.network.harness import QUICK, meet, node, parts, trio_test
+from tests.support.waiting import until
 
 KEY = b"\x12\x20" + hashlib.sha256(b"a shard").digest()
 FAST = msgspec.structs.replace(

@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 import signal
-import subprocess
-import sys
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
-from pathlib import Path
+from contextlib import AsyncExitStack
 
 import msgspec
 import pytest
@@ -25,58 +21,9 @@ from tests.adapters.network.harness import (
     node,
     topic_of,
     trio_test,
-    until,
 )
-
-
-class Child:
-    """A node in a process of its own, and the lines that it printed."""
-
-    def __init__(self, process: trio.Process) -> None:
-        self.process = process
-        self.lines: list[str] = []
-
-    async def read(self) -> None:
-        assert self.process.stdout is not None
-        rest = b""
-        async for data in self.process.stdout:
-            *lines, rest = (rest + data).split(b"\n")
-            self.lines += [line.decode() for line in lines]
-
-    async def address(self) -> str:
-        await until(lambda: any(line.startswith("address ") for line in self.lines))
-        return next(line for line in self.lines if line.startswith("address ")).split()[1]
-
-    @property
-    def connected(self) -> set[str]:
-        now: set[str] = set()
-        for line in self.lines:
-            word, _, peer = line.partition(" ")
-            if word == "connected":
-                now.add(peer)
-            elif word == "disconnected":
-                now.discard(peer)
-        return now
-
-
-@asynccontextmanager
-async def child(number: int, *bootstrap: str) -> AsyncIterator[Child]:
-    script = str(Path(__file__).parents[1] / "child.py")
-    process = await trio.lowlevel.open_process(
-        [sys.executable, script, str(number), *bootstrap],
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-    )
-    try:
-        async with trio.open_nursery() as nursery:
-            one = Child(process)
-            nursery.start_soon(one.read)
-            yield one
-            nursery.cancel_scope.cancel()
-    finally:
-        process.kill()
-        with trio.CancelScope(shield=True):
-            await process.wait()
+from tests.support.network.peers import child
+from tests.support.waiting import until
 
 
 @trio_test(60)

@@ -22,7 +22,8 @@ from p2pfleet.adapters.network.discovery.record_store import (
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.streams import open_stream
 from p2pfleet.core.model.ids import PeerId
-from tests.adapters.network.harness import kademlia, meet, node, parts, seed_of, trio_test, until
+from tests.adapters.network.harness import kademlia, meet, node, parts, seed_of, trio_test
+from tests.support.waiting import until
 
 KAD = "/ipfs/kad/1.0.0"
 

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from typing import Any
 from unittest.mock import AsyncMock
 
 import msgspec
 import pytest
-import trio
 from libp2p.kad_dht.common import PROTOCOL_ID
 
 from p2pfleet.adapters.network.discovery import dht
@@ -20,7 +18,8 @@ from p2pfleet.core.wire.messages import JobsRecord, OwnJob
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.crypto.jobs_records import JobsRecords
 from p2pfleet.runtime.crypto.signing import Signer
-from tests.adapters.network.harness import QUICK, kademlia, meet, node, parts, trio_test, until
+from tests.adapters.network.harness import QUICK, kademlia, meet, node, parts, trio_test
+from tests.support.waiting import until
 
 NETWORK = NetworkId(bytes(32))
 PAULA, MALLORY = Signer(b"p" * 32), Signer(b"m" * 32)
@@ -34,15 +33,6 @@ def record(sequence: int, signer: Signer = PAULA, lasts_ms: int = 60_000) -> byt
     rows = (OwnJob(JobId(bytes(32)), now + lasts_ms),)
     body = JobsRecord(NETWORK, signer.peer, sequence, now, now + lasts_ms, rows)
     return encode(signer.seal(body))
-
-
-async def soon(holds: Callable[[], Awaitable[bool]]) -> None:
-    """Retry until it holds, since routing tables take a moment to fill."""
-    for _ in range(100):
-        if await holds():
-            return
-        await trio.sleep(0.2)
-    raise AssertionError("never")
 
 
 def keeping(number: int, *bootstrap: str) -> Any:
@@ -62,10 +52,10 @@ async def test_a_record_that_one_node_puts_is_found_by_another() -> None:
         async def newest() -> bool:
             return bool(await three.get_record(KEY) == new)
 
-        await soon(lambda: one.put_record(KEY, old))
+        await until(lambda: one.put_record(KEY, old), 0.2)
         assert await three.get_record(KEY) == old
         assert await two.put_record(KEY, new)
-        await soon(newest)
+        await until(newest, 0.2)
         await one.put_record(KEY, old)
         assert await newest(), "an older one replaces nothing"
 
@@ -74,7 +64,7 @@ async def test_a_record_that_one_node_puts_is_found_by_another() -> None:
 async def test_a_value_that_is_not_a_valid_record_of_its_publisher_is_not_stored() -> None:
     async with keeping(1) as one, keeping(2, *one.addresses) as two:
         await meet(one, two)
-        await soon(lambda: one.put_record(KEY, record(1)))
+        await until(lambda: one.put_record(KEY, record(1)), 0.2)
         store = kademlia(two).value_store
         await until(lambda: KEY.encode() in store.store)
         give = kademlia(one).value_store._store_at_peer
@@ -150,5 +140,5 @@ async def test_a_refresh_adds_unknown_nodes_with_one_search(
             assert len(searched) <= 1
             return bool(table.peer_in_table(parts(three).libp2p.get_id()))
 
-        await soon(knows)
+        await until(knows, 0.2)
         full.assert_not_called()

@@ -16,17 +16,8 @@ from p2pfleet.core.errors import Forged, P2pfleetError, Proven, Reject
 from p2pfleet.core.model.ids import PeerId, sha256
 from p2pfleet.core.rules.subnets import address_group
 from p2pfleet.ports.network import Ban
-from tests.adapters.network.harness import (
-    QUICK,
-    Book,
-    Shelf,
-    meet,
-    node,
-    part,
-    parts,
-    trio_test,
-    until,
-)
+from tests.adapters.network.harness import QUICK, Book, Shelf, meet, node, part, parts, trio_test
+from tests.support.waiting import until
 
 CONFIG = NetworkConfig(reject_limit=4, reject_window_s=10, ban_s=60)
 PEER = PeerId(bytes(range(32)))

@@ -11,7 +11,6 @@ import trio.testing
 from libp2p.network.exceptions import SwarmException
 from multiaddr import Multiaddr
 from nacl.secret import SecretBox
-from nacl.signing import SigningKey
 
 from p2pfleet.adapters.network.guard.connection_gater import NO_MEMBER, WRONG_KEY, NotAMember
 from p2pfleet.adapters.network.guard.swarm_key import (
@@ -22,56 +21,10 @@ from p2pfleet.adapters.network.guard.swarm_key import (
     key_stream,
 )
 from p2pfleet.adapters.network.identity import library_id
-from p2pfleet.core.model.ids import PeerId
 from p2pfleet.ports.network import Connected, Received
-from tests.adapters.network.harness import (
-    Book,
-    meet,
-    next_of,
-    node,
-    noise,
-    part,
-    parts,
-    seed_of,
-    trio_test,
-    until,
-)
-
-KEY = bytes(range(32))
-
-
-def peer(number: int) -> PeerId:
-    return PeerId(bytes(SigningKey(seed_of(number)).verify_key))
-
-
-class Gate:
-    """Admits the peers with these numbers, and any peer with the right proof."""
-
-    def __init__(self, *numbers: int, word: bytes = b"", shows: bytes = b"") -> None:
-        self.members = {peer(number) for number in numbers}
-        self.word = word
-        self.shows = shows
-        self.shown: list[tuple[PeerId, bytes]] = []
-
-    def admits(self, peer: PeerId) -> bool:
-        return peer in self.members
-
-    def proves(self, peer: PeerId, proof: bytes) -> bool:
-        self.shown.append((peer, proof))
-        if not self.word or proof != self.word:
-            return False
-        self.members.add(peer)
-        return True
-
-    def proof(self) -> bytes:
-        return self.shows
-
-    def refusal(self, peer: PeerId, proof: bytes) -> tuple[str, list[bytes]]:
-        return "unknown", []
-
-    def refused_by(self, peer: PeerId, evidence: Any) -> None:
-        assert not evidence
-
+from tests.adapters.network.harness import Book, meet, next_of, node, noise, part, parts, trio_test
+from tests.support.network.fakes import KEY, Gate
+from tests.support.waiting import until
 
 # ---- the cipher ------------------------------------------------------------------------------
 

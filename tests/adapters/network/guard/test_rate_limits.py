@@ -35,33 +35,11 @@ from tests.adapters.network.harness import (
     part,
     parts,
     trio_test,
-    until,
 )
+from tests.support.network.fakes import Connection, Identity
+from tests.support.waiting import until
 
 CONFIG = NetworkConfig(held_bytes_per_peer=100, held_bytes=250)
-
-
-class Identity:
-    def __init__(self, key: bytes) -> None:
-        self._key = key
-
-    def to_bytes(self) -> bytes:
-        return self._key
-
-
-class Connection:
-    """The part of a connection that ``AddressGroups`` uses."""
-
-    def __init__(self, key: bytes, address: str | None, *ways: str) -> None:
-        self.peer_id = Identity(key)
-        self._address = address
-        self._ways = ways
-
-    def get_remote_address(self) -> tuple[str, int] | None:
-        return None if self._address is None else (self._address, 4001)
-
-    def get_transport_addresses(self) -> list[str]:
-        return list(self._ways)
 
 
 def test_a_peer_has_the_address_group_of_its_newest_connection_until_it_disconnects() -> None:

@@ -6,8 +6,9 @@ from msgspec.structs import replace
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.core.effects import PeerTarget
 from p2pfleet.core.wire.names import ADDRESS_FULL_PROTOCOL, FULL_PROTOCOL, MAX_MESSAGE_BYTES
-from tests.adapters.network.guard.test_closed import KEY, Gate
-from tests.adapters.network.harness import QUICK, identity, meet, node, parts, trio_test, until
+from tests.adapters.network.harness import QUICK, identity, meet, node, parts, trio_test
+from tests.support.network.fakes import KEY, Gate
+from tests.support.waiting import until
 
 LONELY = replace(QUICK, target_peers=1, mdns=False, lookup_first_s=600)
 HOST = replace(LONELY.for_host(), target_peers=0, room_every_s=600)

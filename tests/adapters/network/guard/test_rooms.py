@@ -16,21 +16,22 @@ from p2pfleet.core.errors import Proven
 from p2pfleet.core.rules.subnets import address_group, site_of
 from p2pfleet.core.wire.names import ADDRESS_FULL_PROTOCOL, FULL_PROTOCOL
 from p2pfleet.ports.network import Connected
-from tests.adapters.network import test_pages
-from tests.adapters.network.guard.test_closed import Gate
-from tests.adapters.network.guard.test_rate_limits import Connection
-from tests.adapters.network.harness import identity, kademlia, node, parts, trio_test, until
-from tests.adapters.network.nat.test_relay import reserve
-from tests.adapters.network.test_pages import (
+from tests.adapters.network.harness import identity, kademlia, node, parts, trio_test
+from tests.support.network.fakes import Connection, Gate
+from tests.support.network.pages import (
     CLIENT,
     CONFIG,
     HOST,
     Proxy,
     host_in,
     member,
+    no_proxy,
+    place,
 )
+from tests.support.network.peers import reserve
+from tests.support.waiting import until
 
-no_proxy, place = test_pages.no_proxy, test_pages.place
+__all__ = ["no_proxy", "place"]
 
 ONCE = replace(
     CONFIG.patient(10), target_peers=0, events=1024, bulk=False, lookup_first_s=600, spare_s=600,

@@ -26,9 +26,9 @@ from tests.adapters.network.harness import (
     seed_of,
     topic_of,
     trio_test,
-    until,
 )
-from tests.adapters.network.test_hostile import attacker
+from tests.support.network.peers import attacker
+from tests.support.waiting import until
 
 PATIENT = msgspec.structs.replace(QUICK, reject_limit=10_000)
 ONE = library_id(PeerId(seed_of(7)))

@@ -22,7 +22,7 @@ from tests.adapters.network.harness import (
     ref_of,
     trio_test,
 )
-from tests.runtime.power.test_traffic_budget import Host
+from tests.support.runtime.power import Host
 
 LARGE, SMALL = noise(3 * MB, 1), noise(MB, 2)
 

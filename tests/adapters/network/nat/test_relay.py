@@ -34,26 +34,13 @@ from p2pfleet.core.model.ids import JobId, peer_text
 from p2pfleet.core.wire.inputs import InputsRequest
 from p2pfleet.ports.bulk import BlobNotFound
 from p2pfleet.ports.network import Connected, Received
-from tests.adapters.network.harness import (
-    QUICK,
-    meet,
-    next_of,
-    node,
-    noise,
-    part,
-    parts,
-    trio_test,
-    until,
-)
-from tests.runtime.power.test_traffic_budget import Host
+from tests.adapters.network.harness import QUICK, meet, next_of, node, noise, part, parts, trio_test
+from tests.support.network.peers import reserve
+from tests.support.runtime.power import Host
+from tests.support.waiting import until
 
 RELAY = msgspec.structs.replace(QUICK, relay="on")
 ALONE = msgspec.structs.replace(QUICK, target_peers=0)
-
-
-async def reserve(one: Any, relay: Any) -> bool:
-    """Reserve a relay slot, as a node does that cannot be dialled."""
-    return bool(await parts(one).nat.circuits._reserve(relay.peer))
 
 
 def way(one: Any) -> Any:

@@ -14,7 +14,8 @@ import trio.testing
 
 from p2pfleet.adapters.network.nat import upnp
 from p2pfleet.adapters.network.nat.gateway import Refused, WanConnection
-from tests.adapters.network.harness import QUICK, identity, node, parts, trio_test, until
+from tests.adapters.network.harness import QUICK, identity, node, parts, trio_test
+from tests.support.waiting import until
 
 ENTRY = "InternalClient", "InternalPort", "PortMappingDescription", "Enabled", "LeaseDuration"
 

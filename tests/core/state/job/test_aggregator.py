@@ -30,7 +30,7 @@ from tests.core.samples import (
     seal,
     unseal,
 )
-from tests.core.state.job.test_shards import fleet
+from tests.support.core.shards import fleet
 
 HOUR_MS = 3_600_000
 

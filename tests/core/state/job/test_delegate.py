@@ -31,7 +31,7 @@ from tests.core.samples import (
     seal,
     unseal,
 )
-from tests.core.test_cluster import check_ledger, finish
+from tests.support.core.fleet import check_ledger, finish
 
 BOX = b"s" * 112
 FRIEND = msgspec.structs.replace(CONSENT, trusted=(PAULA,))

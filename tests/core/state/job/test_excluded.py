@@ -11,7 +11,7 @@ from p2pfleet.core.model.record import Record
 from p2pfleet.core.wire.messages import Claim, Excluded, Failure
 from tests.core.bench import Bench, execute, executed_units, only, working
 from tests.core.samples import ALICE, BAD, BOB, CAROL, PAULA, Poll, manifest
-from tests.core.state.voting.test_commit_reveal import committed
+from tests.support.core.votes import committed
 
 
 def test_an_exclusion_from_anybody_but_the_publisher_is_rejected() -> None:

@@ -9,7 +9,7 @@ import pytest
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Reject
-from p2pfleet.core.model.ids import JobId, PeerId
+from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.rules.claims import rank
 from p2pfleet.core.state.job.private import PATIENCE_MS, READERS_A_REPLICA
 from p2pfleet.core.wire import messages as ms
@@ -31,27 +31,8 @@ from tests.core.samples import (
     seal,
     unseal,
 )
-from tests.core.test_cluster import check_ledger, finish, fleet, torment
-
-BOX = bytes(32)
-
-
-def private(*chosen: PeerId, **how: Any) -> tuple[Bench, JobId, Poll]:
-    """The publisher of a private job, whom everybody met."""
-    bench = Bench(PAULA, slots=0)
-    bench.meet(ALICE, BOB, CAROL, DAVE, MALLORY)
-    job = bench.publish(**how)
-    bench.tell(ev.InputsKnown(job, (), tuple(sorted(chosen))))
-    return bench, job, Poll(job)
-
-
-def given(effects: list[Any]) -> dict[PeerId, tuple[int, ...]]:
-    return {each.peer: each.units for each in only(ef.GiveKeys, effects)}
-
-
-def ask(bench: Bench, job: JobId, who: PeerId, *units: int) -> list[Any]:
-    return bench.tell(ev.KeysRequested(who, job, BOX, units))
-
+from tests.support.core.fleet import check_ledger, finish, fleet, torment
+from tests.support.core.private_jobs import BOX, ask, given, private
 
 # ---- at the publisher ------------------------------------------------------------------------
 

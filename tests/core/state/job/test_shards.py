@@ -34,7 +34,6 @@ from p2pfleet.core.state.job.shards import (
 )
 from p2pfleet.core.wire.messages import Claim, Frame, Release, ShardRow, ShardsSummary
 from tests.core.bench import Bench, executed_units, only
-from tests.core.cluster import Cluster
 from tests.core.samples import (
     ALICE,
     BOB,
@@ -48,18 +47,10 @@ from tests.core.samples import (
     seal,
     unseal,
 )
-from tests.core.test_cluster import check_ledger, finish, torment
+from tests.support.core.fleet import check_ledger, finish, torment
+from tests.support.core.shards import SALT, Desk, fleet
 
-SALT = b"0123456789abcdef"
 TERMS = NetworkTerms(NETWORK)
-
-
-def fleet(seed: int, volunteers: int, work_ms: int = 300, loss: float = 0.0) -> Cluster:
-    cluster = Cluster(seed, loss=loss)
-    cluster.add("paula", slots=0)
-    for number in range(volunteers):
-        cluster.add(f"volunteer {number}", work_ms=work_ms)
-    return cluster
 
 
 def test_a_job_needs_a_unit_for_each_of_its_shards() -> None:
@@ -141,29 +132,6 @@ def test_a_publisher_that_comes_back_collects_every_shard() -> None:
 
 
 # ---- where a volunteer works -----------------------------------------------------------------
-
-
-class Desk:
-    """One volunteer's view of a job of several shards."""
-
-    def __init__(self, shards: int = 8, need: int = 2, crowd: int = 1) -> None:
-        self.shards = Shards(ALICE, SALT, shards, crowd, Millis(0), DWELL_MS)
-        self.need = need
-        self.open = dict.fromkeys(range(shards), 5)
-        self.owing: set[int] = set()
-        self.order = rule.preference(SALT, shards, ALICE)
-
-    def look(self, now: int) -> tuple[int, ...]:
-        around = ShardContext(
-            self.need, self.open.__getitem__, lambda shard: shard not in self.owing
-        )
-        self.shards.look(around, Millis(now))
-        return self.shards.served
-
-    def hear(self, now: int, **how: dict[int, int]) -> None:
-        members, open_ = how["members"], how.get("open", {})
-        rows = [ShardRow(s, members[s], open_.get(s, 5), 0) for s in sorted(members)]
-        self.shards.hear(tuple(rows), Millis(now))
 
 
 def test_a_volunteer_is_at_home_in_the_shard_of_its_lowest_rank() -> None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from p2pfleet.core import effects as ef
@@ -15,9 +13,7 @@ from p2pfleet.core.state.node.handlers.abandoned import FULL_PAUSE_MS
 from p2pfleet.core.state.node.handlers.models import RETRY_MS
 from tests.core.bench import Bench, only
 from tests.core.samples import BOB, CAROL, DAVE, GOOD, PAULA, WALL_MS, digest
-from tests.core.state.node.test_cheap_keys import announce, close, work
-
-HOUR_MS = 3_600_000
+from tests.support.core.crowd import HOUR_MS, announce, close, full, work
 
 
 def offer(bench: Bench, publisher: PeerId, name: str = "job") -> JobId:
@@ -36,12 +32,6 @@ def later(hours: int = 48) -> tuple[Bench, JobId, JobId, JobId]:
     bench.now = Millis(bench.now + hours * HOUR_MS)
     bench.tell(ev.Tick())
     return bench, *old, work(bench, offer(bench, PAULA))
-
-
-def full(bench: Bench, job: JobId, shares: dict[JobId, float]) -> list[Any]:
-    """Report a full quota, of which jobs hold these ``shares``."""
-    held = tuple((one, int(2 * bench.node.model_bytes * shares[one])) for one in shares)
-    return bench.tell(ev.QuotaReached(job, held, lost_output=True))
 
 
 def test_models_go_first_and_then_only_the_results_beyond_half_of_the_quota() -> None:

@@ -12,7 +12,7 @@ from p2pfleet.core.wire.messages import Banned, Claim, Excluded, Wanted
 from p2pfleet.runtime.views import idle_reason
 from tests.core.bench import Bench, execute, executed_units, only, publishing, working
 from tests.core.samples import ALICE, BOB, CAROL, GOOD, MALLORY, PAULA, Poll
-from tests.core.state.publisher.test_judge import caught
+from tests.support.core.votes import caught
 
 
 def ban(bench: Bench, *volunteers: PeerId) -> list[Any]:

@@ -31,7 +31,7 @@ from tests.core.samples import (
     snapshot,
     unseal,
 )
-from tests.core.state.publisher.test_proofs import two_answers
+from tests.support.core.votes import two_answers
 
 
 def test_jobs_of_a_publisher_that_is_refused_end_here_and_others_go_on() -> None:

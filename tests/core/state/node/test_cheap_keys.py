@@ -9,7 +9,7 @@ import pytest
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.model.ids import Digest, JobId, PeerId, cid_from_sha256, cid_of
+from p2pfleet.core.model.ids import Digest, JobId, PeerId, cid_from_sha256
 from p2pfleet.core.model.job import RunOptions, WeightBlob
 from p2pfleet.core.rules import custody as rule
 from p2pfleet.core.rules.shards import meeting_key
@@ -24,7 +24,7 @@ from p2pfleet.core.state.replication.repair import TRIAL_MS
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.names import MAX_MESSAGE_BYTES
-from tests.core.bench import Bench, frames, only, working
+from tests.core.bench import Bench, only, working
 from tests.core.samples import (
     ALICE,
     BOB,
@@ -33,22 +33,25 @@ from tests.core.samples import (
     DAVE,
     GOOD,
     MALLORY,
-    NETWORK,
     PAULA,
     SAMPLE,
     WALL_MS,
     Poll,
     Voter,
     digest,
-    manifest,
-    peer,
-    received,
-    seal,
-    unseal,
 )
-from tests.core.state.job.test_private import ask, given, private
-from tests.core.state.job.test_shards import Desk
-from tests.core.state.replication.test_custody import (
+from tests.support.core.crowd import (
+    announce,
+    assert_numbers_unique,
+    close,
+    deliver,
+    disk,
+    joined,
+    keys,
+    offer,
+    work,
+)
+from tests.support.core.custody import (
     MODEL,
     PACK,
     holding,
@@ -58,11 +61,8 @@ from tests.core.state.replication.test_custody import (
     wanted,
     with_pack,
 )
-
-
-def keys(count: int, name: str = "key") -> list[PeerId]:
-    return [peer(f"{name} {number}") for number in range(count)]
-
+from tests.support.core.private_jobs import ask, given, private
+from tests.support.core.shards import Desk
 
 # ---- Keep ------------------------------------------------------------------------------------
 
@@ -165,25 +165,6 @@ def test_an_output_is_reviewed_again_when_its_trial_ends() -> None:
 # ---- floods of jobs --------------------------------------------------------------------------
 
 
-def announce(bench: Bench, publisher: PeerId, name: str = "job", **changes: Any) -> JobId:
-    body = msgspec.structs.replace(manifest(publisher=publisher, name=name), **changes)
-    job = unseal(seal(body))
-    bench.tell(ev.ManifestReceived(BOB, job))
-    return JobId(job.job)
-
-
-def work(bench: Bench, job: JobId) -> JobId:
-    """Open a job and let the node sign its first claim."""
-    bench.tell(ev.JobOpened(job))
-    bench.wait(100)
-    return job
-
-
-def close(bench: Bench, job: JobId) -> None:
-    publisher = bench.node.jobs[job].manifest.publisher
-    bench.tell(received(BOB, seal(ms.Closure(NETWORK, job, publisher, True, WALL_MS))))
-
-
 def test_two_publishers_cannot_fill_the_custody_quota_and_named_ones_have_a_reserve() -> None:
     for named, count in ((False, 2), (True, 20)):
         bench = Bench(consent=msgspec.structs.replace(CONSENT, trusted=(PAULA,) * named))
@@ -215,11 +196,6 @@ def test_jobs_without_work_are_evicted_before_those_of_a_larger_publisher(monkey
     flood = [announce(bench, MALLORY, name) for name in "ab"]
     late = announce(bench, DAVE)
     assert list(bench.node.jobs) == [*honest, flood[0], late]
-
-
-def assert_numbers_unique(bench: Bench) -> None:
-    signed = [one.frame for one in frames(bench, ALICE).values()]
-    assert len({(one.job, one.incarnation, one.sequence) for one in signed}) == len(signed)
 
 
 def replay(bench: Bench, name: str) -> None:
@@ -282,30 +258,6 @@ def test_sharded_jobs_without_work_do_not_take_all_wanted_connections() -> None:
 
 
 # ---- disks full of models --------------------------------------------------------------------
-
-
-def disk(*trusted: PeerId) -> Bench:
-    """A volunteer with room for 1,000 bytes of models."""
-    bench = Bench(consent=msgspec.structs.replace(CONSENT, trusted=trusted))
-    bench.node.model_bytes = 1_000
-    bench.meet(BOB)
-    return bench
-
-
-def offer(bench: Bench, publisher: PeerId, length: int, name: str = "job") -> JobId:
-    model = cid_of(publisher + name.encode())
-    sizes = {"model_bytes": length, "table_bytes": length}
-    return announce(bench, publisher, name, model=model, table=model, **sizes)
-
-
-def deliver(bench: Bench, job: JobId) -> list[Any]:
-    """Deliver the model if the node asks for it."""
-    volunteer = bench.node.jobs[job].volunteer
-    return bench.tell(ev.JobOpened(job)) if volunteer is not None and volunteer.opening else []
-
-
-def joined(bench: Bench) -> list[JobId]:
-    return [job.id for job in bench.node.jobs.values() if job.joined]
 
 
 @pytest.mark.parametrize("count", [2, 20, 200])

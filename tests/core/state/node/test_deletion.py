@@ -9,7 +9,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.state.node import job_registry
 from tests.core.bench import Bench, execute, only, restarted, working
 from tests.core.samples import ALICE, BOB, OWNER, manifest, seal, unseal
-from tests.core.state.node.test_closed import NETWORK, NOW, closed_node, meets, page, told
+from tests.support.core.closed_network import NETWORK, NOW, closed_node, meets, page, told
 
 
 def deleted(effects):

@@ -38,9 +38,9 @@ from tests.core.samples import (
     seal,
     snapshot,
 )
-from tests.core.state.node.test_cheap_keys import assert_numbers_unique, close, keys, work
-from tests.core.state.node.test_gateway import ROOMY, TABS, serving
-from tests.core.state.node.test_project import DESCRIBED, OWNED, meet
+from tests.support.core.crowd import assert_numbers_unique, close, keys, work
+from tests.support.core.gateway import ROOMY, TABS, serving
+from tests.support.core.project import DESCRIBED, OWNED, meet
 
 PLACES = 16
 

@@ -12,7 +12,6 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.inbound import message_event
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.choice import Choice
-from p2pfleet.core.model.ids import JobId, PeerId
 from p2pfleet.core.model.job import Limits
 from p2pfleet.core.model.memory import ONE_COPY, stating_packed
 from p2pfleet.core.model.needs import DEFAULT_ACCEPTS, accepted_needs, known_before_1_7
@@ -36,19 +35,14 @@ from tests.core.samples import (
     peer,
     record,
 )
+from tests.support.core.offers import ASKED, MOST, causes, offer, publisher, view
 
-MOST = Limits(2048 * 2**20, 3_600_000, 2048 * 2**20)
-ASKED = Limits(512 * 2**20, 60_000, 64 * 2**20)
 WEAK = Capability("C", b"", "1.32.0")
 DAVE = peer("dave")
 HYBRID = ("contrib_ops", "generation", "state_ops", "states")
 RELEASED = known_before_1_7(DEFAULT_ACCEPTS)
 OLD_ENGINE = tuple(need for need in DEFAULT_ACCEPTS if need not in ("state_ops", "weights"))
 GPU = accepted_needs(None, supported=GPU_ACCEPTS)
-
-
-def offer(available: bool = True, accepts: tuple[str, ...] = DEFAULT_ACCEPTS, **most: int) -> Any:
-    return ms.Offer(msgspec.structs.replace(MOST, **most), accepts, available)
 
 
 def answer(bench: Bench) -> Any:
@@ -64,28 +58,6 @@ def volunteer(minor: int = 7, **consent: Any) -> Bench:
     hello: Any = message_event(PAULA, ms.Hello(NETWORK, 1, 1, minor, told.sealed), lambda _: told)
     bench.tell(hello)
     return bench
-
-
-def publisher(offers: dict[PeerId, Any], **limits: int) -> tuple[Bench, JobId]:
-    """A publisher with one job; a volunteer whose offer is ``None`` runs release 0.1.0."""
-    bench = Bench(PAULA, slots=0)
-    for other, made in offers.items():
-        bench.tell(ev.PeerConnected(other))
-        bench.tell(ev.HelloReceived(other, record(other), offers=made is not None))
-        if made is not None:
-            bench.tell(ev.OfferReceived(other, made))
-    asked = msgspec.structs.replace(ASKED, **limits)
-    signed = sign(msgspec.structs.replace(manifest(), limits=asked))
-    bench.tell(ev.ManifestReceived(PAULA, signed))
-    return bench, signed.job
-
-
-def view(bench: Bench, job: JobId) -> dict[str, Any]:
-    return job_view(bench.node, bench.node.jobs[job], bench.now, {})
-
-
-def causes(bench: Bench, job: JobId) -> dict[str, int]:
-    return {one["cause"]: one["count"] for one in view(bench, job)["waiting"]["causes"]}
 
 
 @pytest.mark.parametrize(

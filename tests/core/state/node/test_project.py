@@ -10,40 +10,22 @@ import pytest
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Ignore, Reject
-from p2pfleet.core.inbound import message_event
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.ids import NetworkId, PeerId
-from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.handlers.project import TELLINGS
 from p2pfleet.core.wire import messages as ms
 from tests.core.bench import Bench, entries, only, working
 from tests.core.samples import (
     ALICE,
     BOB,
-    CAPABILITY,
     CAROL,
     MALLORY,
-    NETWORK,
     OWNER,
     PAULA,
     description,
     received,
-    record,
-    unseal,
 )
-
-OWNED = Consent(CAPABILITY, owner=OWNER)
-FIRST = description(PAULA, sequence=5)
-DESCRIBED = msgspec.structs.replace(OWNED, description=FIRST)
-
-
-def meet(bench: Bench, *peers: PeerId, minor: int = 4) -> list[Any]:
-    told = []
-    for peer in peers:
-        hello = message_event(peer, ms.Hello(NETWORK, 1, 1, minor, record(peer).sealed), unseal)
-        assert isinstance(hello, ev.HelloReceived)
-        told += bench.tell(ev.PeerConnected(peer)) + bench.tell(hello)
-    return told
+from tests.support.core.project import DESCRIBED, FIRST, OWNED, meet
 
 
 def described(effects: list[Any]) -> list[PeerId]:

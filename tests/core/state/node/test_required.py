@@ -27,17 +27,11 @@ from tests.core.samples import (
     seal,
     unseal,
 )
-from tests.core.state.node.test_gateway import ROOMY, TABS, handed, serving
-from tests.core.state.node.test_offers import causes, offer, view
-from tests.core.state.replication.test_hosts import HOST, SECOND, member
-from tests.core.state.replication.test_places import meet, report, sent
-
-NEWER = Required("0.6.1", "", "A hole")
-
-
-def requiring(required, sequence=2, known=None):
-    body = (known or description(PAULA)).description
-    return seal(replace(body, sequence=sequence, addresses=(*body.addresses, *required.entries)))
+from tests.support.core.gateway import ROOMY, TABS, handed, serving
+from tests.support.core.hosts import HOST, SECOND, member
+from tests.support.core.offers import causes, offer, view
+from tests.support.core.places import meet, report, sent
+from tests.support.core.project import NEWER, requiring
 
 
 def greet(bench, peer, release, engine="1.32.0"):

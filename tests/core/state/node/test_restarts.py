@@ -18,7 +18,7 @@ from tests.core.bench import (
     working,
 )
 from tests.core.samples import BAD, BOB, GOOD, PAULA, Poll, peer
-from tests.core.state.voting.test_commit_reveal import FLUSH_MS, WINDOW_MS, committed
+from tests.support.core.votes import FLUSH_MS, WINDOW_MS, committed
 
 
 def test_a_restarted_volunteer_reveals_what_it_had_committed_to() -> None:

@@ -34,8 +34,9 @@ from tests.core.samples import (
     seal,
     unseal,
 )
-from tests.core.state.node import test_closed as closed
-from tests.core.state.node.test_project import DESCRIBED, OWNED, meet
+from tests.support.core import closed_network as closed
+from tests.support.core.closed_network import acceptance
+from tests.support.core.project import DESCRIBED, OWNED, meet
 
 NEXT, RECOVERY = peer("the next key"), peer("the recovery key")
 PARTING = description(NEXT, sequence=ms.SEQUENCE_MAX).sealed
@@ -120,7 +121,7 @@ def test_a_part_of_another_kind_is_malformed(part: str) -> None:
 def test_members_of_a_closed_project_stay_until_the_new_key_has_signed_their_page() -> None:
     node, now, network = closed.closed_node(BOB, MALLORY), closed.NOW, closed.NETWORK
     node.consent = replace(OWNED)
-    node.handle(ev.AcceptanceReceived(ALICE, closed.acceptance(OWNER, CAROL, 0)), now)
+    node.handle(ev.AcceptanceReceived(ALICE, acceptance(OWNER, CAROL, 0)), now)
     for other in (OWNER, BOB, CAROL):
         closed.meets(node, other)
     handed = succession(change(OWNER, "replace", NEXT, network=network), network=network)
@@ -138,7 +139,7 @@ def test_members_of_a_closed_project_stay_until_the_new_key_has_signed_their_pag
         assert not closed.told(effects, CAROL), "an older node would take it for a forgery"
     assert [one for one in everyone if node.roster.member(one)] == [NEXT, BOB]
     (thiefs,) = closed.page((MALLORY, True), sequence=ms.SEQUENCE_MAX)
-    late = ev.AcceptanceReceived(BOB, closed.acceptance(BOB, DAVE, 0))
+    late = ev.AcceptanceReceived(BOB, acceptance(BOB, DAVE, 0))
     for event in (ev.MembersReceived(BOB, thiefs), late):
         assert [type(one.verdict) for one in only(ef.Report, node.handle(event, now))] == [Ignore]
     assert not any(map(node.roster.member, (MALLORY, DAVE)))

@@ -19,9 +19,9 @@ from p2pfleet.publisher.submit.estimate.figures import NetworkCapacity, estimate
 from p2pfleet.publisher.submit.no_volunteer_timeout import NoVolunteerTimeout
 from tests.core.bench import only
 from tests.core.samples import ALICE, BOB, PAULA, manifest, record, seal, unseal
-from tests.core.state.node.test_gateway import handed, serving
-from tests.core.state.node.test_offers import causes, offer, publisher, view
-from tests.core.state.node.test_project import FIRST
+from tests.support.core.gateway import handed, serving
+from tests.support.core.offers import causes, offer, publisher, view
+from tests.support.core.project import FIRST
 
 MIB = 2**20
 HOST = ALICE

@@ -30,8 +30,8 @@ from tests.core.samples import (
     seal,
     unseal,
 )
-from tests.core.state.node.test_gateway import answer, handed
-from tests.core.state.node.test_project import meet
+from tests.support.core.gateway import answer, handed
+from tests.support.core.project import meet
 
 HOME, AWAY, THIRD = "11.0.0.1", "12.0.0.1", "13.0.0.1"
 TAB = [peer(f"tab {number}") for number in range(12)]

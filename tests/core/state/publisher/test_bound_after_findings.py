@@ -7,7 +7,7 @@ from p2pfleet.core.model.audit import AuditTally, SamplingHistory
 from p2pfleet.core.rules.error_bound import escaped_limit
 from tests.core.bench import restarted
 from tests.core.samples import BAD, CAROL, DAVE
-from tests.core.state.publisher.test_items import batched, lie, vote
+from tests.support.core.votes import batched, lie, vote
 
 
 @pytest.mark.parametrize("honest", [0, 30, 70, 150, 199])

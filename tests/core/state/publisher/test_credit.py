@@ -11,7 +11,6 @@ import pytest
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Accept, Ignore, Reject, Verdict
-from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.ids import (
     Digest,
     FrameHash,
@@ -19,15 +18,13 @@ from p2pfleet.core.model.ids import (
     Millis,
     NetworkId,
     PeerId,
-    cid_of,
     sha256,
 )
-from p2pfleet.core.model.job import MAX_UNITS, Exact, FixedQuorum, Limits
-from p2pfleet.core.model.network import NetworkParameters, NetworkTerms, network_terms
+from p2pfleet.core.model.job import MAX_UNITS
+from p2pfleet.core.model.network import NetworkTerms
 from p2pfleet.core.model.puzzle import fits
 from p2pfleet.core.rules import credit as rule
 from p2pfleet.core.state.job import intake
-from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.job_registry import ENDED_MAX
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.node.state import JOBS_SUMMARY_MS
@@ -47,49 +44,25 @@ from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.state.voting.units import EntryPosition, Vote
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedReceipt
-from p2pfleet.sim.signatures import peer_of, seal, unseal
-
-TERMS = network_terms(NetworkParameters("credit-tests", testnet=True))
-PAULA, ALICE, BOB, CAROL, MALLORY = map(peer_of, ("paula", "alice", "bob", "carol", "mallory"))
-WORK = 1_000_000
-WALL_MS = 1_700_000_000_000
-NOW = Millis(1_000_000)
-
-
-def manifest(units: int = 10, work: int = WORK, lease_ms: int = 60_000) -> ms.Manifest:
-    cid = cid_of(b"blob")
-    return ms.Manifest(
-        network=TERMS.id,
-        publisher=PAULA,
-        name="a job",
-        model=cid,
-        model_bytes=5,
-        table=cid,
-        table_bytes=5,
-        units=units,
-        total_bytes=1000,
-        limits=Limits(2**20, 1000, 1000),
-        comparison=Exact(),
-        stop=FixedQuorum(2, 4),
-        shards=1,
-        lease_ms=lease_ms,
-        issued_ms=WALL_MS,
-        expires_ms=WALL_MS + 10**8,
-        salt=bytes(16),
-        work=work,
-    )
-
-
-MANIFEST = manifest()
-JOB = JobId(seal(MANIFEST).hash)
-
-
-def receipt(**changes: Any) -> ms.Receipt:
-    """Three units of Alice's, one of them quick."""
-    return msgspec.structs.replace(
-        ms.Receipt(TERMS.id, JOB, PAULA, ALICE, 4, 3, 3 * WORK, 4 * WORK, WALL_MS), **changes
-    )
-
+from p2pfleet.sim.signatures import seal, unseal
+from tests.support.core.credit import (
+    ALICE,
+    BOB,
+    CAROL,
+    JOB,
+    MALLORY,
+    MANIFEST,
+    NOW,
+    PAULA,
+    TERMS,
+    WALL_MS,
+    WORK,
+    greet,
+    knowing,
+    receipt,
+    started,
+    verified,
+)
 
 # ---- what a unit earns ---------------------------------------------------------------------------
 
@@ -431,12 +404,6 @@ def test_what_was_earned_and_not_signed_for_before_a_restart_is_signed_for_after
 # ---- the ledger, and the node around it ----------------------------------------------------------
 
 
-def verified(body: ms.Receipt) -> VerifiedReceipt:
-    found = unseal(seal(body))
-    assert isinstance(found, VerifiedReceipt)
-    return found
-
-
 def test_frames_that_others_hand_on_or_that_a_newcomer_brings_tell_no_times() -> None:
     body = ms.Frame(TERMS.id, JOB, ALICE, 1, 0, (ms.Claim((0,)),))
     for greeted_ago, source, known in (
@@ -481,36 +448,6 @@ def test_only_a_publisher_has_receipts_to_send_to_who_comes() -> None:
     assert ledger.greet(ALICE, NOW) == []
     ledger.begin(JOB, MANIFEST)
     assert ledger.greet(ALICE, NOW) == [ef.SendReceipts(ALICE, TOLD_AT_HELLO)]
-
-
-def started(me: PeerId, slots: int) -> Node:
-    consent = Consent(Capability("A", bytes(32), "1.32.0"))
-    node = Node.create(me, TERMS.id, slots, (), consent)
-    node.handle(ev.Started(1, WALL_MS, "", ()), NOW)
-    node.handle(ev.RestoreFinished(), NOW)
-    return node
-
-
-def greet(node: Node, peer: PeerId, now: Millis = NOW) -> list[ef.Effect]:
-    node.handle(ev.PeerConnected(peer), now)
-    record = unseal(
-        seal(
-            ms.PeerRecord(
-                TERMS.id, peer, 1, WALL_MS, WALL_MS + 10**6, "", ("volunteer",), 1, (),
-                Capability("A", bytes(32), "1.32.0"),
-            )
-        )
-    )  # fmt: skip
-    return node.handle(ev.HelloReceived(peer, record), now)  # type: ignore[arg-type]
-
-
-def knowing(me: PeerId, slots: int = 1) -> Node:
-    """A node that knows the job."""
-    node = started(me, slots)
-    source = me if me == PAULA else PAULA
-    node.handle(ev.ManifestReceived(source, unseal(seal(MANIFEST))), NOW)  # type: ignore[arg-type]
-    node.jobs[JOB].outbox.sequences[0] = 1  # it has signed a frame
-    return node
 
 
 def test_a_volunteer_keeps_a_receipt_once_and_rejects_one_for_others() -> None:

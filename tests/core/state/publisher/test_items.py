@@ -9,45 +9,14 @@ import pytest
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.audit import AuditTally
-from p2pfleet.core.model.job import RunOptions, Trust
+from p2pfleet.core.model.job import RunOptions
 from p2pfleet.core.rules.audit import default_ppm
 from p2pfleet.core.state.publisher.items import ItemChecks
 from p2pfleet.core.state.publisher.lots import Lots
-from tests.core.bench import executed_units, only, publishing, restarted
+from tests.core.bench import executed_units, only, restarted
 from tests.core.judge_bench import attend, counts_of, foreigner, kinds
-from tests.core.samples import ALICE, BAD, BOB, CAROL, DAVE, digest, peer
-
-TENTH = 100_000
-BATCH = 20
-
-
-def answer(unit):
-    return digest(f"answer {unit}")
-
-
-def batched(units=10, audit_ppm=TENTH):
-    bench, job, poll = publishing(votes=(), units=units, trust=Trust(audit_ppm=audit_ppm))
-    bench.seasoned(ALICE, BOB, CAROL, DAVE)
-    bench.tell(ev.InputsKnown(job, (), options=RunOptions(BATCH, BATCH * units)))
-    return bench, job, poll
-
-
-def agrees(check):
-    return "same", ()
-
-
-def vote(bench, poll, units, voters=(ALICE, BOB), said=answer, check=agrees, verdict="different"):
-    frames = poll.closed({who: {unit: said(unit) for unit in units} for who in voters})
-    return attend(bench, bench.hear(*frames), answer, lambda *_: verdict, check)
-
-
-def lie(verdict, failed=()):
-    """Only a sample finds a wrong item; the screening finds a false failure."""
-    return lambda check: (
-        (verdict if check.items or failed else "same", failed)
-        if check.digest == BAD
-        else ("same", ())
-    )
+from tests.core.samples import ALICE, BAD, BOB, CAROL, DAVE, peer
+from tests.support.core.votes import BATCH, TENTH, agrees, answer, batched, lie, vote
 
 
 @pytest.mark.parametrize("batch", [1, 3, 7, 10, 15, 64])

@@ -55,6 +55,7 @@ from tests.core.samples import (
     digest,
     peer,
 )
+from tests.support.core.votes import caught
 
 
 def valid(bench: Bench, number: int) -> bool:
@@ -275,16 +276,6 @@ def test_ringers_stay_hidden_until_the_job_ends_and_are_opened_then() -> None:
 
 
 # ---- who is caught ---------------------------------------------------------------------------
-
-
-def caught() -> tuple[Bench, Poll, list[Any]]:
-    """Mallory voted on unit 1, which waits for its lot, and has then failed the ringer 0."""
-    bench, _, poll = with_ringers({0: GOOD, 2: GOOD}, audit_ppm=100_000)
-    attend(bench, bench.hear(*poll.closed({who: {2: GOOD} for who in (ALICE, MALLORY)})))
-    attend(bench, bench.hear(*poll.closed({who: {1: GOOD} for who in (ALICE, MALLORY)})))
-    assert [bench.state(unit) for unit in (0, 1, 2)] == ["open", "certified", "settled"]
-    told = attend(bench, bench.hear(*poll.closed({BOB: {0: BAD}, MALLORY: {0: BAD}})))
-    return bench, poll, told
 
 
 def test_a_wrong_result_reopens_everything_unsettled_from_its_voters() -> None:

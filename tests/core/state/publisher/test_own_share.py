@@ -27,8 +27,7 @@ from tests.core.samples import (
     digest,
     unseal,
 )
-
-TENTH = Trust(audit_ppm=100_000)
+from tests.support.core.offers import TENTH
 
 
 def computes(bench, job, cores=1):

@@ -46,14 +46,9 @@ from tests.core.samples import (
     peer,
     record,
 )
+from tests.support.core.votes import two_answers
 
 WINDOW_MS = Trust().window_ms
-
-
-def two_answers(voter: Voter) -> tuple[VerifiedFrame, VerifiedFrame, VerifiedFrame]:
-    """A commitment to unit 0, and two reveals of it that say different things."""
-    made = voter.commits({0: GOOD})
-    return made, voter.reveals(made), voter.reveals(made, digest=BAD)
 
 
 def sent_proofs(effects: list[Any]) -> list[tuple[PeerId, ...]]:

@@ -17,7 +17,7 @@ from p2pfleet.runtime.views import job_view
 from tests.core.bench import executed_units, only, publishing
 from tests.core.judge_bench import foreigner, kinds
 from tests.core.samples import ALICE, BAD, BOB, CAROL, DAVE, Poll
-from tests.core.state.publisher.test_items import TENTH, lie, vote
+from tests.support.core.votes import TENTH, lie, vote
 
 COUNTS = (2, 2, 2, 60, 2, 2, 2, 28)
 

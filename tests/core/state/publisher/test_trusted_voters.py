@@ -17,7 +17,7 @@ from p2pfleet.runtime.views import record_view
 from tests.core.bench import Bench, arrive, executed_units, only, restarted
 from tests.core.judge_bench import attend, foreigner, kinds
 from tests.core.samples import ALICE, BAD, BOB, CAROL, PAULA, WALL_MS, Poll, peer, unseal
-from tests.core.state.publisher.test_items import agrees, answer, lie, vote
+from tests.support.core.votes import agrees, answer, lie, vote
 
 TRUSTED = Record(agreed=40, milli=40 * MILLI, own=40)
 VOUCHED_FOR = Record(agreed=40, milli=40 * MILLI)

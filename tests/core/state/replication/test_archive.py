@@ -15,10 +15,9 @@ from p2pfleet.core.wire import messages as ms
 from p2pfleet.runtime.views import idle_reason
 from tests.core.bench import execute, only, restarted, reveals
 from tests.core.samples import ALICE, BOB, CAROL, GOOD, PAULA, WALL_MS, Poll, digest
-from tests.core.state.node.test_abandoned import HOUR_MS, full
-from tests.core.state.node.test_cheap_keys import announce, close
-from tests.core.state.replication.test_custody import arrive, kept, wanted
-from tests.core.state.replication.test_hosts import HOST, OTHER, PACK, hosting, meet, member, opened
+from tests.support.core.crowd import HOUR_MS, announce, close, full
+from tests.support.core.custody import arrive, kept, wanted
+from tests.support.core.hosts import HOST, OTHER, PACK, hosting, meet, member, opened
 
 UNITS = 400
 OUTPUTS = [digest(f"output {unit}") for unit in range(UNITS)]

@@ -12,18 +12,15 @@ from p2pfleet.core.model.ids import cid_from_sha256
 from p2pfleet.core.model.job import Tolerance
 from p2pfleet.core.rules.custody import COPIES
 from p2pfleet.core.rules.hosts import HOSTS_MAX, Host, hosts_in
-from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.replication.host_copies import HEAD_START_MS
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.runtime.views import idle_reason
-from tests.core.bench import Bench, entries, execute, only, restarted
+from tests.core.bench import entries, execute, only, restarted
 from tests.core.samples import (
     ALICE,
     BOB,
-    CAPABILITY,
     CAROL,
     GOOD,
-    NETWORK,
     OWNER,
     PAULA,
     Poll,
@@ -31,56 +28,22 @@ from tests.core.samples import (
     digest,
     manifest,
     peer,
-    record,
     seal,
     unseal,
 )
-from tests.core.state.replication.test_custody import MODEL, arrive, kept, wanted
-
-HOST, SECOND = peer("host"), peer("second host")
-PACK, OTHER = digest("a pack"), digest("another answer")
-
-
-def described(*hosts, publishers=(PAULA,), sequence=1):
-    listed = tuple(Host(one, "https://a.example").entry for one in hosts)
-    return unseal(
-        seal(replace(description(*publishers, sequence=sequence).description, addresses=listed))
-    )
-
-
-def member(me, *hosts, slots=0, capability=CAPABILITY, **how) -> Bench:
-    consent = Consent(capability, owner=OWNER, description=described(*(hosts or [HOST]), **how))
-    roles = ("bootstrap",) if me in (HOST, SECOND) and not slots else ()
-    return Bench(me, slots=slots, consent=consent, roles=roles)
-
-
-def meet(bench, *peers, current=True):
-    told = []
-    for one in peers:
-        roles = ("bootstrap",) if one in (HOST, SECOND) else ("volunteer",)
-        told += bench.tell(ev.PeerConnected(one))
-        told += bench.tell(
-            ev.HelloReceived(one, record(one, roles=roles), True, True, True, current)
-        )
-    return told
-
-
-def opened(bench, length=500, **how):
-    job = unseal(seal(replace(manifest(**how), total_bytes=2**24)))
-    bench.tell(ev.ManifestReceived(PAULA, job))
-    bench.tell(ev.InputsKnown(job.job, ((PACK, length, (0,)),)))
-    bench.tell(ev.JobOpened(job.job))
-    return job
-
-
-def hosting(**how):
-    """A host that has all inputs of a job, with its publisher and two volunteers."""
-    bench = member(HOST)
-    meet(bench, PAULA, ALICE, BOB)
-    job = opened(bench, **how)
-    arrive(bench, job.job, bench.effects)
-    bench.wait(2_000)
-    return bench, job.job, Poll(job.job)
+from tests.support.core.custody import MODEL, arrive, kept, wanted
+from tests.support.core.hosts import (
+    HOST,
+    OTHER,
+    PACK,
+    SECOND,
+    ban_list,
+    described,
+    hosting,
+    meet,
+    member,
+    opened,
+)
 
 
 def test_entries_name_a_few_hosts_and_malformed_ones_are_skipped():
@@ -270,10 +233,6 @@ def test_a_host_gets_no_key_of_a_private_job_although_it_claims_a_unit():
         bench.hear(Poll(job)[who].says(ms.Claim((unit,))))
         given += only(ef.GiveKeys, bench.tell(ev.KeysRequested(who, job, bytes(32), (unit,))))
     assert [one.peer for one in given] == [ALICE]
-
-
-def ban_list(*volunteers, sequence=1, owner=OWNER):
-    return unseal(seal(ms.BanList(NETWORK, owner, sequence, volunteers, (), ("11.0.0.0/24",))))
 
 
 def receivers(effects, kind):

@@ -20,20 +20,14 @@ from tests.core.samples import (
     WALL_MS,
     Poll,
     manifest,
-    record,
     seal,
     snapshot,
     unseal,
 )
-from tests.core.state.replication.test_custody import arrive
-from tests.core.state.replication.test_hosts import HOST, hosting, meet, member, opened
+from tests.support.core.custody import arrive
+from tests.support.core.hosts import HOST, greet, hosting, meet, member, opened, states
 
 GIB, HOUR_MS = 2**30, 3_600_000
-
-
-def greet(bench, one, role="bootstrap"):
-    bench.tell(ev.PeerConnected(one))
-    return bench.tell(ev.HelloReceived(one, record(one, roles=(role,)), *[True] * 5))
 
 
 def part(bench, number, units=10):
@@ -114,11 +108,6 @@ def test_the_word_of_a_lost_host_does_not_last():
     bench.tell(ev.PeerDisconnected(HOST))
     assert open_all(bench, 200_000) == []
     assert open_all(bench, 200_000) == [1]
-
-
-def states(told, to):
-    sent = [one for one in only(ef.Send, told) if isinstance(one.message, ms.HostState)]
-    return [one.message for one in sent if to in one.peers]
 
 
 def test_a_job_is_finished_only_while_the_host_has_its_outputs_and_nothing_is_wanted():

@@ -4,34 +4,14 @@ from collections import Counter
 
 import pytest
 
-from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.rules.hosts import must_spread, needless_hosts, places_for
-from p2pfleet.core.state.node.handlers import places
 from p2pfleet.core.wire import messages as ms
-from tests.core.bench import only
-from tests.core.samples import ALICE, BOB, CAROL, GOOD, OWNER, PAULA, Poll, peer, record
-from tests.core.state.replication.test_hosts import HOST, SECOND, member, opened
+from tests.core.samples import ALICE, BOB, CAROL, GOOD, OWNER, PAULA, Poll, peer
+from tests.support.core.hosts import HOST, SECOND, member, opened
+from tests.support.core.places import HOSTS, meet, report, sent
 
-HOSTS = HOST, SECOND
 HOME, OTHER = HOSTS if needless_hosts(ALICE, HOSTS, HOST.__eq__) else HOSTS[::-1]
-
-
-def meet(bench, *peers, fleets=True):
-    for one in peers:
-        roles = ("bootstrap",) if one in HOSTS else ("volunteer",)
-        bench.tell(ev.PeerConnected(one))
-        bench.tell(ev.HelloReceived(one, record(one, roles=roles), True, True, True, True, fleets))
-
-
-def report(host, spread=True, size=256, volunteers=()):
-    marks = b"".join(map(places.mark, volunteers))
-    return ev.PlacesReceived(host, ms.Places(size, 0, 0, 0, 0, spread, marks))
-
-
-def sent(effects, kind):
-    sends = [one for one in only(ef.Send, effects) if isinstance(one.message, kind)]
-    return {whom: one.message for one in sends for whom in one.peers}
 
 
 def targets(bench):

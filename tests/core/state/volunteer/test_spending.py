@@ -9,7 +9,7 @@ from p2pfleet.core.rules.spending import bound_uj
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.sim.signatures import peer_of, seal, unseal
-from tests.core.state.publisher.test_credit import (
+from tests.support.core.credit import (
     JOB,
     MANIFEST,
     NOW,

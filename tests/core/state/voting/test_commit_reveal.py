@@ -3,22 +3,17 @@ one, and nothing that was said is lost or taken back."""
 
 from __future__ import annotations
 
-from typing import Any
-
 import msgspec
 import pytest
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.ids import Digest, FrameHash, PeerId
-from p2pfleet.core.model.job import Trust
 from p2pfleet.core.model.permission import PAUSED
 from p2pfleet.core.state.voting.settlement import DEBT_WINDOWS
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import encode
-from p2pfleet.core.wire.verified import VerifiedManifest
 from tests.core.bench import (
-    Bench,
     commits,
     entries,
     execute,
@@ -29,18 +24,7 @@ from tests.core.bench import (
     working,
 )
 from tests.core.samples import ALICE, BAD, BOB, CAROL, DAVE, GOOD, OUTPUT_BYTES, Poll, peer
-
-WINDOW_MS = Trust().window_ms
-FLUSH_MS = 60
-
-
-def committed(units: int = 1, **how: Any) -> tuple[Bench, VerifiedManifest, ms.Commit]:
-    """Alice has run unit 0 and committed to her answer."""
-    bench, job = working(units=units, **how)
-    execute(bench, job, 0)
-    told = bench.wait(bench.node.jobs[job.job].outbox.flush_at - bench.now)
-    (entry,) = [e for e in entries(told) if isinstance(e, ms.Commit)]
-    return bench, job, entry
+from tests.support.core.votes import FLUSH_MS, WINDOW_MS, committed
 
 
 def before(who: PeerId) -> PeerId:

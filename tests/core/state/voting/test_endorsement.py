@@ -37,7 +37,7 @@ from tests.core.samples import (
     output_of,
     peer,
 )
-from tests.core.test_cluster import check_ledger, check_records, records
+from tests.support.core.fleet import check_ledger, check_records, records
 
 WINDOW_MS = Trust().window_ms
 

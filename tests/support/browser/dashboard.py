@@ -1,0 +1,57 @@
+"""Start a dashboard, and check its layout in a browser."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+from contextlib import contextmanager
+from pathlib import Path
+
+from tests.e2e.local import COMMAND
+from tests.support.waiting import PATIENCE_S
+
+BROKEN_WORDS = r"""() => {
+    const texts = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT), broken = [];
+    for (let text; (text = texts.nextNode()); ) {
+        for (const { 0: word, index } of text.data.matchAll(/\S{21,}|\w+/g)) {
+            const range = new Range();
+            range.setStart(text, index);
+            range.setEnd(text, index + word.length);
+            const lines = new Set([...range.getClientRects()].map(({ top }) => Math.round(top)));
+            if (lines.size > 1 && word.length <= 20) broken.push(word);
+        }
+    }
+    return broken;
+}"""
+
+
+def visit(page, url, width):
+    page.set_viewport_size({"width": width, "height": 800})
+    page.goto(url)
+
+
+def check_layout(page, name):
+    """Nothing is wider than the window, no short word is broken, and no text became markup.
+
+    PICTURES names a folder.
+    """
+    width = page.viewport_size["width"]
+    assert page.evaluate("document.documentElement.scrollWidth") == width
+    assert page.evaluate(BROKEN_WORDS) == []
+    assert page.locator("main img, main b").count() == 0
+    if folder := os.environ.get("PICTURES"):
+        page.screenshot(path=Path(folder) / f"{name}-{width}.png", full_page=True)
+
+
+@contextmanager
+def started(*arguments):
+    """A command that serves until Ctrl-C, and then ends with exit code 0."""
+    command = [*COMMAND, *map(str, arguments)]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield process
+            process.send_signal(signal.SIGINT)
+            assert process.wait(PATIENCE_S) == 0
+        finally:
+            process.kill()

@@ -1,0 +1,104 @@
+"""A car's broker and its recorded day."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+
+from p2pfleet.adapters.telemetry.recorded_lines import Moment, encoded, moments
+from p2pfleet.resources import resource_path
+from tests.adapters.telemetry.heard import Publisher
+from tests.adapters.telemetry.mosquitto import Mosquitto, find
+from tests.debian import NoProgram
+
+CAR = """
+[energy]
+only_parked = true
+pause_on_drive = true
+pause_on_user_present = true
+dwell_s = 0
+
+[[telemetry]]
+kind = "mqtt"
+profile = "teslamate"
+car = "1"
+port = %d
+"""
+
+
+@pytest.fixture
+def broker(tmp_path: Path) -> Iterator[Mosquitto]:
+    try:
+        find()
+    except NoProgram as error:
+        pytest.skip(str(error))
+    broker = Mosquitto(tmp_path)
+    broker.start()
+    yield broker
+    broker.stop()
+
+
+class Tesla:
+    """What TeslaMate publishes of a car."""
+
+    def __init__(self, port: int) -> None:
+        self._publisher = Publisher(port)
+
+    def say(self, **fields: str) -> None:
+        for field, value in fields.items():
+            self._publisher.publish(f"teslamate/cars/1/{field}", value, retain=field != "healthy")
+
+    def parks(self) -> None:
+        self.say(state="online", shift_state="P", is_user_present="false", healthy="true")
+
+    def close(self) -> None:
+        self._publisher.close()
+
+
+@pytest.fixture
+def tesla(broker: Mosquitto) -> Iterator[Tesla]:
+    tesla = Tesla(broker.port)
+    yield tesla
+    tesla.close()
+
+
+DAY = resource_path("testnet", "days", "commuter.jsonl")
+T0 = 1_773_100_800_000
+MINUTE = 60_000
+
+
+class Turn(NamedTuple):
+    """What has to be decided, and when: minutes since midnight."""
+
+    minute: float
+    action: str
+    code: str
+
+
+def turns(text: str) -> list[Turn]:
+    rows = [line.split() for line in text.splitlines() if line]
+    return [Turn(int(at[:2]) * 60 + int(at[3:]), action, code) for at, action, code in rows]
+
+
+def part(path: Path, begin: str, end: str) -> Path:
+    """The recorded day from ``begin`` to ``end``, with what was known before in its first line."""
+    first_ms, last_ms = (T0 + round(turns(f"{at} - -")[0].minute) * MINUTE for at in (begin, end))
+    kept: dict[str, Any] = {}
+    first: Moment | None = None
+    with path.open("wb") as file:
+        for moment in moments([DAY]):
+            if moment.utc_ms <= first_ms:
+                kept |= moment.said
+                first = first or moment
+            elif moment.utc_ms <= last_ms:
+                if first is not None:
+                    begins = Moment(
+                        utc_ms=first_ms, said=kept, alive=moment.alive, tariff=first.tariff
+                    )
+                    file.write(encoded(begins))
+                    first = None
+                file.write(encoded(moment))
+    return path

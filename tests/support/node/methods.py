@@ -1,0 +1,21 @@
+"""The methods of the control socket."""
+
+from __future__ import annotations
+
+from p2pfleet.core.model.ids import JobId
+from p2pfleet.node.ban_service import BanService
+from p2pfleet.node.job_service import JobService
+from p2pfleet.node.project.figures.service import FiguresService
+from p2pfleet.node.project.web.host_watch import HostWatch
+from p2pfleet.node.rpc import rpc_methods
+from p2pfleet.node.service import NodeService
+
+JOB = JobId(b"\xab" * 32)
+# Without their fields: a request that passes the checks fails with an AttributeError.
+METHODS = rpc_methods(
+    [
+        object.__new__(one)
+        for one in (NodeService, JobService, BanService, FiguresService, HostWatch)
+    ],
+    lambda _: JOB,
+)
