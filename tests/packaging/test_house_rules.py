@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
+import tomllib
 from collections import Counter
 from pathlib import Path
 
@@ -81,6 +82,17 @@ def test_an_import_that_runs_the_wrong_way_breaks_its_contract(copy: Path) -> No
         assert re.search(rf"^{contract}.* BROKEN( \(.*\))?$", summary, re.MULTILINE), contract
         start = details.index(f"\n{contract}")
         assert module in details[start:].split("\n\n\n\n")[0], f"{contract} does not name {name}"
+
+
+def test_the_architecture_lists_the_packages_in_the_order_of_their_layers() -> None:
+    settings = tomllib.loads((CHECKOUT / "pyproject.toml").read_text("utf-8"))
+    layers = settings["tool"]["importlinter"]["contracts"][0]["layers"]
+    depth = {name: at for at, row in enumerate(layers) for name in re.findall(r"\b[a-z]\w+", row)}
+    page = (CHECKOUT / "docs/architecture.md").read_text("utf-8")
+    listed = re.findall(r"`(\w+)`", "".join(re.findall(r"^\|.*?\|", page, re.MULTILINE)))
+
+    assert sorted(listed) == sorted(depth)
+    assert listed == sorted(listed, key=depth.get)
 
 
 def test_no_folder_of_the_package_is_crowded() -> None:
