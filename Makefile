@@ -4,7 +4,7 @@
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help setup fetch install uninstall demo test test-rest test-all test-windows durations lint format long soak rehearsal sim conformance fuzz bench bench-latency profile peers bench-sandbox bench-attack lock check-wheels release clean
+.PHONY: help setup fetch install uninstall demo test test-rest test-all test-windows durations lint format long soak rehearsal sim conformance fuzz bench bench-latency profile peers bench-sandbox bench-attack lock check-wheels release release-check clean
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -34,7 +34,7 @@ help:
 	@echo 'make durations     keep the times of the last test-all; they order the test files'
 	@echo 'make lint          ruff, mypy, import-linter and TypeScript only'
 	@echo 'make format        apply the fixes and the format of ruff'
-	@echo 'make long          the tests that are too slow for CI (ARGS=tests/sim: one folder)'
+	@echo 'make long          the tests that are too slow for CI, stalest first (MINUTES=60 ARGS=tests/sim)'
 	@echo 'make soak          8 nodes under load for half an hour'
 	@echo 'make rehearsal     a whole project with real models and mishaps; needs root (SEED=0)'
 	@echo 'make sim           all simulator scenarios, twice (SEEDS=20)'
@@ -46,6 +46,7 @@ help:
 	@echo 'make bench-attack  the cost of hostile peers to honest nodes'
 	@echo 'make profile       profile a volunteer and a publisher'
 	@echo 'make lock          regenerate the pins in requirements/ (UPGRADE=1: newest versions)'
+	@echo 'make release-check the previous release, the tutorial, a host and the installation'
 	@echo 'make release       build the wheel and copy its requirements to dist/'
 	@echo 'make setup         create the development environment in .venv'
 	@echo 'make fetch         download the programs and packages that tests need into .cache'
@@ -166,11 +167,14 @@ test-windows: $(VENV)/.stamp
 	$(BIN)/python -m tests.fetch onnxruntime-web
 	$(BIN)/python -m pytest --group windows -n 2 $(BY_FILE) tests/windows $(ARGS)
 
-# Elsewhere the property tests draw the same examples at every run. Here they draw fresh ones.
+# Without MINUTES, all of them run.
+MINUTES :=
+
 long: fetch
-	$(BIN)/python -m pytest --group long -m long $(ARGS) || [ $$? -eq 5 ]
-	$(BIN)/python -m pytest --group fresh -m 'hypothesis and not long' --hypothesis-profile fresh \
-	    $(ARGS) || [ $$? -eq 5 ]
+	$(BIN)/python -m tests.long '$(MINUTES)' $(ARGS)
+
+release-check: fetch
+	$(BIN)/python -m tests.release_check $(ARGS)
 
 soak: $(VENV)/.stamp
 	$(BIN)/python -m pytest --group soak -m soak $(ARGS)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import faulthandler
+import math
 import os
 import signal
 import threading
@@ -22,6 +23,9 @@ LONG_LIMIT_S = 3 * 3600.0
 # Clean-up that hangs is interrupted too. If that does not help, the worker exits.
 GRACE_S = 30.0
 INTERRUPTS = 3
+SHORTEST_S = 0.2  # an interrupt must not arrive before its phase has begun
+DEADLINE = pytest.StashKey[float]()
+"""The session's end on the monotonic clock. A test that it interrupts is skipped, not failed."""
 
 
 def _limit_s(item: pytest.Item) -> float:
@@ -74,10 +78,10 @@ class _Watchdog(threading.Thread):
                     process.kill()
 
 
-def _limited(item: pytest.Item) -> Generator[None, object, object]:
+def _limited(item: pytest.Item, deadline: float = math.inf) -> Generator[None, object, object]:
     """Limit one phase of a test: its set-up, its call or its teardown."""
-    limit_s = _limit_s(item)
-    watchdog = _Watchdog(limit_s)
+    limit_s, left_s = _limit_s(item), max(deadline - time.monotonic(), SHORTEST_S)
+    watchdog = _Watchdog(min(limit_s, left_s))
     watchdog.start()
     try:
         return (yield)
@@ -86,17 +90,19 @@ def _limited(item: pytest.Item) -> Generator[None, object, object]:
         watchdog.join()
         if watchdog.fired:
             watchdog.kill_processes()
+            if left_s < limit_s:
+                pytest.skip("interrupted, because the run's time is up")
             raise TimeoutError(f"the test took more than {limit_s:g} s")
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_setup(item: pytest.Item) -> Generator[None, object, object]:
-    return (yield from _limited(item))
+    return (yield from _limited(item, item.session.stash.get(DEADLINE, math.inf)))
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call(item: pytest.Item) -> Generator[None, object, object]:
-    return (yield from _limited(item))
+    return (yield from _limited(item, item.session.stash.get(DEADLINE, math.inf)))
 
 
 @pytest.hookimpl(wrapper=True)

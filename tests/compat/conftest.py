@@ -8,14 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.archives import extract
-
-RELEASES = {
-    "0.1.0": "163c5ea",
-    "0.2.0": "14400b0",
-    "0.3.0": "645a7a3",
-    "0.4.0": "150d2d1",
-    "0.5.0": "bfcd60c",
-}
+from tests.compat.releases import RELEASES
 
 
 def with_version(*versions: str) -> pytest.MarkDecorator:

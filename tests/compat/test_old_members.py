@@ -19,6 +19,7 @@ from p2pfleet.node.project.description import read_project, sign_project
 from p2pfleet.runtime.crypto.signing import Signer
 from tests.compat.conftest import RELEASES, with_version
 from tests.compat.released import Release
+from tests.compat.releases import since
 from tests.e2e.local import COMMAND, affine_model, document, finished, inputs, node
 from tests.ports import free_port
 from tests.support.e2e.releases import run
@@ -88,7 +89,7 @@ def test_a_project_spreads_and_an_older_volunteer_keeps_working(old: Path, tmp_p
         assert owner.client.call("names") == named
 
 
-@with_version("0.3.0", "0.4.0", "0.5.0")
+@with_version(*since("0.3.0"))
 def test_a_member_follows_and_computes_for_an_owner_of_an_older_release(
     old: Path, version: str, tmp_path: Path
 ) -> None:

@@ -7,6 +7,7 @@ import pytest
 
 from p2pfleet.adapters.control import client as control
 from tests.compat.conftest import RELEASES
+from tests.compat.releases import since
 from tests.e2e.local import finished, inputs
 from tests.hostile import building
 from tests.support.e2e.releases import model, net, released_volunteer  # noqa: F401
@@ -23,7 +24,7 @@ def releases_can_be_asked(monkeypatch):
     monkeypatch.setattr(control, "STABLE_METHODS", (*control.STABLE_METHODS, *more))
 
 
-@pytest.mark.parametrize("old", ["0.2.0", "0.3.0", "0.4.0", "0.5.0"], indirect=True)
+@pytest.mark.parametrize("old", since("0.2.0"), indirect=True)
 def test_a_released_publisher_reads_a_current_offer_and_gives_work(net, old, tmp_path):  # noqa: F811
     released = released_volunteer(net, old, roles=["publisher"])
     current, client = net.volunteer(contrib_ops=True, unit_cpu_s=100), released.client

@@ -19,6 +19,7 @@ from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.evidence.reader import read_manifest
 from tests.adapters.browser.real_tab import CACHE
 from tests.compat.conftest import RELEASES, with_version
+from tests.compat.releases import since
 from tests.e2e import local
 from tests.e2e.local import COMMAND
 from tests.e2e.tabs import gateway
@@ -85,7 +86,7 @@ def test_an_older_publisher_uses_a_volunteer_that_computes_in_its_browser(
         assert client.call("status")["devices"]["browser"]["units"] > 0
 
 
-@with_version("0.3.0", "0.4.0", "0.5.0")
+@with_version(*since("0.3.0"))
 @pytest.mark.parametrize("released", ["gateway", "colleague"])
 def test_visitors_compute_for_a_publisher_of_another_release(
     old: Path, version: str, released: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

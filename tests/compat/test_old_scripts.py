@@ -11,10 +11,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.compat.releases import since
+
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 CHECKOUT = Path(__file__).parents[2]
-WITH_SCRIPTS = pytest.mark.parametrize("old", ["0.1.0", "0.3.0", "0.4.0", "0.5.0"], indirect=True)
+WITH_SCRIPTS = pytest.mark.parametrize("old", ["0.1.0", *since("0.3.0")], indirect=True)
 
 
 def python(folder: Path, *arguments: object) -> str:

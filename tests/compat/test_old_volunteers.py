@@ -9,6 +9,7 @@ import pytest
 
 from p2pfleet.adapters.control import client as control
 from p2pfleet.core.model.decoding import Decoding
+from tests.compat.releases import since
 from tests.e2e import small_network as small
 from tests.e2e.local import finished, inputs
 from tests.generation import masked
@@ -132,7 +133,7 @@ def test_a_release_skips_a_job_with_masks(net: small.SmallNetwork, old: Path) ->
     assert owner.call("bans") == released.client.call("bans") == []
 
 
-@pytest.mark.parametrize("old", ["0.4.0", "0.5.0"], indirect=True)
+@pytest.mark.parametrize("old", since("0.4.0"), indirect=True)
 def test_a_release_agrees_with_a_current_volunteer_on_masks_and_batches_of_prompts(
     net: small.SmallNetwork, old: Path
 ) -> None:

@@ -21,6 +21,7 @@ from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from tests.compat.conftest import RELEASES
 from tests.compat.json_fields import connect_device
 from tests.compat.released import Release, command, folder_of, machine_paths, restricted
+from tests.compat.releases import since
 from tests.e2e import local
 from tests.ports import free_port
 from tests.support.jobs.training import learn
@@ -60,7 +61,7 @@ def test_the_data_folder_keeps_its_identity_and_both_jobs(release: Release, tmp_
     }
 
 
-@only("0.2.0", "0.3.0", "0.4.0", "0.5.0")
+@only(*since("0.2.0"))
 def test_the_data_folder_keeps_its_identity_and_all_jobs(release: Release, tmp_path: Path) -> None:
     release.unpack(tmp_path)
     assert command("identity", "show")["peer"] == release.facts["publisher"]
@@ -74,7 +75,7 @@ def test_the_data_folder_keeps_its_identity_and_all_jobs(release: Release, tmp_p
     }
 
 
-@only("0.2.0", "0.3.0", "0.4.0", "0.5.0")
+@only(*since("0.2.0"))
 def test_training_resumes_from_the_checkpoint(release: Release, tmp_path: Path) -> None:
     file = Path(shutil.copy(release.files / "checkpoint.safetensors", tmp_path))
     assert list(learn(1, file).losses) == release.facts["losses"][:2]
@@ -92,7 +93,7 @@ def test_the_finished_job_gives_signed_results(release: Release, tmp_path: Path)
     assert [each["snr"].tolist() for each in outputs] == [[16 * 9 - 16]] * 3
 
 
-@only("0.3.0", "0.4.0", "0.5.0")
+@only(*since("0.3.0"))
 def test_a_projects_owner_keeps_its_link_and_names_and_can_update_it(
     release: Release, tmp_path: Path
 ) -> None:
@@ -111,7 +112,7 @@ def test_a_projects_owner_keeps_its_link_and_names_and_can_update_it(
     assert (shown["name"], shown["link"]) == ("Songs", old["link"])
 
 
-@only("0.3.0", "0.4.0", "0.5.0")
+@only(*since("0.3.0"))
 def test_the_saved_project_json_joins_the_same_project(release: Release) -> None:
     command("join", release.files / "project.json", "--agree", "--no-start")
     old = shown_project(release)
@@ -119,7 +120,7 @@ def test_the_saved_project_json_joins_the_same_project(release: Release) -> None
 
 
 @pytest.mark.e2e
-@only("0.3.0", "0.4.0", "0.5.0")
+@only(*since("0.3.0"))
 def test_a_member_keeps_its_projects_its_credit_and_its_paired_device(
     release: Release, tmp_path: Path
 ) -> None:
@@ -141,7 +142,7 @@ def test_a_member_keeps_its_projects_its_credit_and_its_paired_device(
         assert credit["publisher"] == facts["show"]["owner"]
 
 
-@only("0.4.0", "0.5.0")
+@only(*since("0.4.0"))
 def test_a_member_joins_after_a_key_change_and_follows_a_recovery(
     release: Release, tmp_path: Path
 ) -> None:

@@ -25,9 +25,10 @@ from p2pfleet.cli.main import cli
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.evidence.reader import read_manifest
 from tests.compat.released import Release, command, folder_of, restricted, text_of
+from tests.compat.releases import since
 
 RELEASE = Release("0.2.0")
-RELEASES = {name: Release(name) for name in ("0.2.0", "0.3.0", "0.4.0", "0.5.0")}
+RELEASES = {name: Release(name) for name in since("0.2.0")}
 JOBS = {key: one.facts["jobs"] for key, one in RELEASES.items()}
 GROUPS = {key: one.facts["groups"] for key, one in RELEASES.items() if "groups" in one.facts}
 """Tasks of several jobs: in parts, with a retry, and with both."""

@@ -16,6 +16,7 @@ from playwright.sync_api import expect
 
 from tests.adapters.browser.real_tab import CACHE, needs_tabs
 from tests.compat.conftest import old, with_version  # noqa: F401 - a fixture
+from tests.compat.releases import since
 from tests.e2e.hosted import HostedInternet, hosted_internet, wants_pebble
 from tests.e2e.hosted_locally import assert_right
 from tests.e2e.local import COMMAND, affine_model, document, inputs
@@ -125,7 +126,7 @@ def test_two_nodes_and_a_tab_embed_a_laptops_table_and_the_page_counts_it(tmp_pa
     )
 
 
-@with_version("0.4.0", "0.5.0")
+@with_version(*since("0.4.0"))
 def test_a_volunteer_of_an_older_release_joins_and_computes(tmp_path, old, version):  # noqa: F811
     model, files = (
         affine_model(tmp_path / "m.onnx", width=256),

@@ -16,6 +16,7 @@ from playwright.sync_api import expect
 
 from p2pfleet import __version__
 from tests.compat.conftest import old  # noqa: F401
+from tests.compat.releases import PREVIOUS
 from tests.e2e.dashboard.conftest import press
 from tests.e2e.hosted import NAME, TO_PEBBLE, Machine, hosted_internet, wants_pebble
 from tests.packaging.booted import HOME, Booted, wants_systemd
@@ -156,7 +157,7 @@ def test_a_volunteer_stays_and_a_security_fix_reaches_it(tmp_path: Path) -> None
             assert uninstall(ana, page, "keep") == [DATA]
 
 
-@pytest.mark.parametrize("old", ["0.5.0"], indirect=True)
+@pytest.mark.parametrize("old", [PREVIOUS], indirect=True)
 def test_the_installer_upgrades_a_running_host_of_the_last_release(old, tmp_path):  # noqa: F811
     with hosted_internet(tmp_path) as net:
         laptop, server = net.machine("laptop"), Booted(net, net.server(), "root")

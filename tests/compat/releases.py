@@ -1,0 +1,16 @@
+"""The releases and their commits, oldest first."""
+
+RELEASES = {
+    "0.1.0": "163c5ea",
+    "0.2.0": "14400b0",
+    "0.3.0": "645a7a3",
+    "0.4.0": "150d2d1",
+    "0.5.0": "bfcd60c",
+}
+PREVIOUS = list(RELEASES)[-1]
+
+
+def since(first: str) -> list[str]:
+    """Return a release and all later ones."""
+    names = list(RELEASES)
+    return names[names.index(first) :]
