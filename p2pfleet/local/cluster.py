@@ -76,6 +76,15 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     publisher: bool = False
     options: tuple[str, ...] = ("--slots", "1")
 
+    def runs_elsewhere(self, folder: Path) -> bool:
+        """Whether the node answers in ``folder`` although its id is of another PID namespace."""
+        if self.process is None or is_alive(self.process):
+            return False
+        with suppress(P2pfleetError):
+            ping = ControlClient(folder, _ASK_TIMEOUT_S).call("ping")
+            return isinstance(ping, dict) and ping.get("pid") == self.process.pid
+        return False
+
 
 @dataclass(frozen=True)
 class Seat:
@@ -462,6 +471,11 @@ class LocalNetwork:
                     f"another command is starting or stopping the testnet in {self.directory}.",
                     "Wait for it, or stop it.",
                 ) from error
+            if any(node.runs_elsewhere(self.folder(node.number)) for node in self._load()):
+                raise P2pfleetError(
+                    f"the testnet in {self.directory} runs in another container or PID namespace.",
+                    "Run this command there.",
+                )
             yield
 
 

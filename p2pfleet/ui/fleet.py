@@ -50,7 +50,7 @@ class Member:
             if process is not None and is_alive(process):
                 frozen = psutil.Process(process.pid).status() == psutil.STATUS_STOPPED
                 return "frozen" if frozen else "running"
-        return "stopped"
+        return "running" if self.record.runs_elsewhere(self.home) else "stopped"
 
 
 class Fleet:

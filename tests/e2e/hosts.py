@@ -17,6 +17,9 @@ from tests.e2e.local import NodeProcess
 PORT = 4001
 
 # Where no hosts can be built, there is nothing to test.
+OWN_PIDS = ("unshare", "--pid", "--fork", "--mount-proc", "--kill-child")
+"""Runs a command in a new PID namespace."""
+
 wants_hosts = pytest.mark.skipif(bool(obstacle()), reason=obstacle() or "hosts can be built")
 
 

@@ -219,8 +219,8 @@ def _held(folder: Path, kind: type[FolderInUse] = FolderInUse) -> FolderInUse:
         )
     if kind is FolderInUse and holder.pid and not alive(holder.pid):
         return kind(
-            f"a child process left behind by an earlier node (pid {holder.pid}, ended) is using "
-            f"{folder}.",
+            f"a child process left behind by an earlier node (pid {holder.pid}, ended), or a node "
+            f"in another container, is using {folder}.",
             "Find the process that has the file 'lock' there open (with fuser, lsof or Resource "
             "Monitor), stop it, and start again.",
         )

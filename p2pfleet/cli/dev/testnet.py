@@ -203,7 +203,8 @@ def node(
 
 def node_row(network: LocalNetwork, record: NodeRecord) -> dict[str, Any]:
     """One node as JSON has it: what is written down, and what it answers now."""
-    alive = record.process is not None and is_alive(record.process)
+    here = record.process is not None and is_alive(record.process)
+    alive = here or record.runs_elsewhere(network.folder(record.number))
     answer = network.status(record.number) if alive else None
     return {
         "node": record.number,
@@ -212,7 +213,7 @@ def node_row(network: LocalNetwork, record: NodeRecord) -> dict[str, Any]:
         "peers": answer["peers"] if answer else None,
         "executed": answer["executed"] if answer else None,
         "liar": record.liar,
-        "pid": record.process.pid if record.process is not None and alive else None,
+        "pid": record.process.pid if record.process is not None and here else None,
         "peer": record.peer,
         "address": record.address,
         "data_dir": str(network.folder(record.number)),

@@ -23,7 +23,7 @@ _PREFIX = f"{MARK}=".encode()
 
 def mark_of(supervisor: ProcessName) -> str:
     """Return the environment value that marks the processes in a supervisor's hosts."""
-    return f"{supervisor.pid}:{supervisor.started}:{supervisor.boot}"
+    return f"{supervisor.pid}:{supervisor.started}:{supervisor.boot}:{_namespace('self', 'pid')}"
 
 
 def end_all(namespaces: Collection[int], mark: str, spare: Collection[int]) -> int:
@@ -39,11 +39,14 @@ def end_all(namespaces: Collection[int], mark: str, spare: Collection[int]) -> i
 
 
 def end_orphans() -> int:
-    """Kill the processes whose supervisor has exited, and return their number."""
+    """Kill the processes whose supervisor has exited, and return their number.
+
+    A supervisor's id means nothing outside its PID namespace, so those of others are spared.
+    """
 
     def orphaned(pid: int) -> bool:
         mark = _mark(pid)
-        return mark is not None and not _is_supervised(mark)
+        return mark is not None and not _is_supervised(pid, mark)
 
     return _end(orphaned, {os.getpid()})
 
@@ -67,10 +70,10 @@ def _running() -> list[int]:
     return [int(entry.name) for entry in Path("/proc").iterdir() if entry.name.isdigit()]
 
 
-def _namespace(pid: int) -> int | None:
-    """Return the inode of a process's network namespace, or ``None`` if it has exited."""
+def _namespace(pid: int | str, kind: str = "net") -> int | None:
+    """Return the inode of a process's namespace, or ``None`` if it has exited."""
     try:
-        return Path(f"/proc/{pid}/ns/net").stat().st_ino
+        return Path(f"/proc/{pid}/ns/{kind}").stat().st_ino
     except OSError:
         return None
 
@@ -83,10 +86,13 @@ def _mark(pid: int) -> bytes | None:
     return next((one[len(_PREFIX) :] for one in variables if one.startswith(_PREFIX)), None)
 
 
-def _is_supervised(mark: bytes) -> bool:
-    """Whether the supervisor that a mark names is still running."""
+def _is_supervised(marked: int, mark: bytes) -> bool:
+    """Whether the supervisor that a mark names may still be running."""
     try:
-        pid, started, boot = mark.decode("ascii").split(":")
+        pid, started, boot, *named = mark.decode("ascii").split(":")
+        # The marks of 0.5.0 and earlier name no namespace.
+        if (int(named[0]) if named else _namespace(marked, "pid")) != _namespace("self", "pid"):
+            return True
         return is_alive(ProcessName(int(pid), int(started), boot))
     except (ValueError, OverflowError):
         return True  # we did not write this mark, so leave the process alone

@@ -22,6 +22,7 @@ from p2pfleet.local import cluster
 from p2pfleet.system import sessions as processes
 from p2pfleet.system.sessions import ProcessName, is_alive, name_process, stop_processes
 from tests.cli.conftest import Invoke, document
+from tests.cli.fake_node import serving
 from tests.support.waiting import wait_until
 
 ROOT = Path(p2pfleet.__file__).parents[1]
@@ -89,6 +90,21 @@ def test_up_starts_nodes_that_outlive_it_and_down_stops_them(invoke: Invoke, net
     assert not any(name_process(node["pid"]) for node in nodes)
     assert document(invoke("testnet", "down", "--dir", net, "--json"))["stopped"] == 0
     assert invoke("testnet", "status", "--dir", net).exit_code == ExitCode.NO_NODE
+
+
+def test_a_testnet_in_another_pid_namespace_is_not_taken_for_stopped(invoke, home, tmp_path):
+    process = {"pid": 1, "started": -1, "boot": processes.boot_id()}  # the pid of a fake node
+    nodes = {"nodes": [{"number": 0, "liar": False, "process": process}]}
+    (tmp_path / "testnet.json").write_text(json.dumps(nodes))
+    (tmp_path / "node-0").mkdir()
+    with serving(tmp_path / "node-0"):
+        (node,) = document(invoke("testnet", "status", "--dir", tmp_path, "--json"))["nodes"]
+        assert (node["alive"], node["answers"], node["pid"]) == (True, True, None)
+        for command in ("down", "up"):
+            refused = invoke("testnet", command, "--dir", tmp_path)
+            assert (refused.exit_code, "another container" in refused.stderr) == (1, True)
+            assert record(tmp_path) == nodes
+    assert invoke("testnet", "down", "--dir", tmp_path).exit_code == 0
 
 
 def test_a_stopped_testnet_is_continued_under_its_name(invoke: Invoke, net: Path) -> None:

@@ -19,7 +19,15 @@ import pytest
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.testnet.netns import CLEAR, Host, Internet, LinkConditions, Router, sweep
-from tests.e2e.hosts import Tag, devices, in_namespaces, mounted_namespaces, udp, wants_hosts
+from tests.e2e.hosts import (
+    OWN_PIDS,
+    Tag,
+    devices,
+    in_namespaces,
+    mounted_namespaces,
+    udp,
+    wants_hosts,
+)
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.e2e, wants_hosts]
@@ -337,6 +345,19 @@ def test_nothing_is_left_when_the_process_that_built_it_is_killed() -> None:
         process.kill()
         wait_until("the guard has tidied up", lambda: gone(guard) and gone(sleeper), 10)
     assert (devices(), mounted_namespaces()) == before
+
+
+def test_a_sweep_spares_a_live_network_in_another_pid_namespace() -> None:
+    command = [*OWN_PIDS, sys.executable, "-c", RUNNER]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        try:
+            assert process.stdout.readline()
+            inside = psutil.Process(process.pid).children(recursive=True)
+            (sleeper,) = wait_until("it runs", lambda: [x for x in inside if x.name() == "sleep"])
+            sweep()
+            assert not gone(sleeper)
+        finally:
+            process.kill()
 
 
 def test_what_is_left_when_the_guard_is_killed_too_is_swept_up_next_time() -> None:
