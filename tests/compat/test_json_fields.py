@@ -57,7 +57,8 @@ def test_a_renamed_or_retyped_field_is_missing_and_one_in_an_empty_list_is_unsee
 def test_no_released_field_is_missing(group: str, tmp_path: Path) -> None:
     path = os.pathsep.join([str(HERE.parents[1]), os.environ["PYTHONPATH"]])
     program = [sys.executable, "-P", HERE / "exact_replies.py", tmp_path / "fields.json", group]
-    subprocess.run(program, env=os.environ | {"PYTHONPATH": path}, check=True)
+    variables = {"PYTHONPATH": path, "P2PFLEET_TEST_WIRED": "1"}
+    subprocess.run(program, env=os.environ | variables, check=True)
     today = json.loads((tmp_path / "fields.json").read_text())[group]
     files = {file: json.loads(file.read_text()) for file in HERE.glob("data/*/fields.json")}
     groups = {file: found[group] for file, found in files.items() if group in found}

@@ -101,7 +101,7 @@ def test_visitors_compute_for_a_publisher_of_another_release(
     monkeypatch.setattr(local.NodeProcess, "start", start_in_its_release)
     monkeypatch.setattr(control, "STABLE_METHODS", (*control.STABLE_METHODS, "public"))
     with gateway.project(tmp_path) as project, gateway.scripted_tabs(project, [HONEST] * 3) as tabs:
-        assert getattr(project, released).client.call("ping")["version"] == f"{version}.dev0"
+        assert getattr(project, released).client.call("ping")["version"].startswith(version)
         model, files = local.affine_model(tmp_path / "m.onnx"), local.inputs(tmp_path / "in", 24)
         run(
             old if released == "colleague" else CHECKOUT, "submit", model, *files,

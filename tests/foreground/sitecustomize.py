@@ -4,7 +4,8 @@ At idle priority they starve beside other tests. ``tests/conftest.py`` puts this
 ``PYTHONPATH``, so the change reaches nodes however they are started: by a fork, in a network
 namespace, or by another command. ``tests.e2e.local.real_priority`` turns it off.
 
-In the same way, the records of written outputs are kept out of the user's cache.
+In the same way, the records of written outputs are kept out of the user's cache, and
+``P2PFLEET_TEST_WIRED`` makes a node report a wired network whatever the machine's routes are.
 """
 
 import os
@@ -30,7 +31,14 @@ def _move_records(guard):
     guard.cache_folder = lambda: Path(os.environ.get("P2PFLEET_TEST_RECORDS") or real())
 
 
+def _plug_in(telemetry):
+    if "P2PFLEET_TEST_WIRED" in os.environ:
+        wired = telemetry.readings.Connection("cable", None)
+        telemetry.MachineTelemetry._from_kernel_files = lambda _: wired
+
+
 _PATCHES = {
+    "p2pfleet.adapters.telemetry.machine": _plug_in,
     "p2pfleet.node.machine": _patch,
     "p2pfleet.tables.outputs.output_guard": _move_records,
     "p2pfleet.adapters.outputs.output_guard": _move_records,  # in release 0.5.0
