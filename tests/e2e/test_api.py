@@ -55,8 +55,7 @@ PICK = models.model(
 )
 
 
-@pytest.fixture(scope="module")
-def client() -> Iterator[Client]:
+def open_client() -> Iterator[Client]:
     """With four volunteers of whom one lies."""
     with Client.local(nodes=4, liars=1) as opened:
         with real_priority():
@@ -64,11 +63,17 @@ def client() -> Iterator[Client]:
         yield opened
 
 
-def test_hundreds_of_units_come_back_right_though_one_volunteer_lies(client: Client) -> None:
-    futures = {client.submit(DOUBLE, x=np.full(2, number, F32)): number for number in range(300)}
+client = pytest.fixture(open_client, scope="module", name="client")
+own_client = pytest.fixture(open_client, name="own_client")
+
+
+def test_hundreds_of_units_come_back_right_though_one_volunteer_lies(own_client: Client) -> None:
+    futures = {
+        own_client.submit(DOUBLE, x=np.full(2, number, F32)): number for number in range(300)
+    }
     for future in as_completed(futures, 120):
         assert future.result()["y"].tolist() == [2 * futures[future]] * 2
-    assert sum(client.status()["jobs"].values()) <= 5
+    assert sum(own_client.status()["jobs"].values()) <= 5
 
 
 def test_mapped_inputs_reach_the_node_without_a_file_or_a_fingerprint(client, monkeypatch) -> None:
@@ -169,17 +174,16 @@ def test_a_job_is_cancelled(client: Client, tmp_path: Path) -> None:
 
 
 def test_volunteers_learn_what_one_process_learns_though_one_lies(
-    client: Client, tmp_path: Path
+    own_client: Client, tmp_path: Path
 ) -> None:
     step, plan = (LEAST_SQUARES, zeros(), line()), {"optimizer": Adam(0.1), "units": 6}
     file = tmp_path / "run.safetensors"
-    completed = client.status()["jobs"]["completed"]
-    client.fit(*step, rounds=2, checkpoint=file, exact=True, **plan)
-    found = client.fit(*step, rounds=3, checkpoint=file, **plan)
+    own_client.fit(*step, rounds=2, checkpoint=file, exact=True, **plan)
+    found = own_client.fit(*step, rounds=3, checkpoint=file, **plan)
     alone = fit_here(*step, rounds=3, **plan)
     assert found.losses == alone.losses
     assert found.parameters["w"].tobytes() == alone.parameters["w"].tobytes()
-    assert client.status()["jobs"]["completed"] <= completed, "its rounds are gone from the disk"
+    assert not own_client.status()["jobs"].get("completed"), "its rounds are gone from the disk"
 
 
 def test_the_node_that_runs_in_the_folder_publishes(client: Client, tmp_path: Path) -> None:

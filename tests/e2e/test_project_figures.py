@@ -35,7 +35,7 @@ PAGES = ("https://one.example.org", "https://two.example.org")
 QUIET = 'mdns = false\nupnp = false\n{}\n[energy]\nbased_on = "none"\n'
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def project(tmp_path_factory):
     """Two named volunteers and the first host run. The owner never does."""
     folder, keys = tmp_path_factory.mktemp("figures"), {}
@@ -194,6 +194,10 @@ def test_a_host_that_is_off_is_named_until_it_has_dropped_the_name(project):
     def status():
         return local.p2pfleet("status", "--data-dir", bo.data_dir).stdout
 
+    embed(project, TEXTS[400:410])
+    bo.stop()
+    running(project.two, bo)
+    wait_until("both hosts have the name", lambda: "Bo" in str(project.two.client.call("names")))
     project.two.stop()
     bo.client.call("configure", display_name="")
     wait_until("the first page is clear", lambda: stays in status())

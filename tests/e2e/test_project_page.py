@@ -41,8 +41,7 @@ def page_processes(node: local.NodeProcess) -> list[psutil.Process]:
     return [one for one in children if "--beside-node" in one.cmdline()]
 
 
-@pytest.fixture(scope="module")
-def project(tmp_path_factory):
+def open_project(tmp_path_factory):
     folder, port, interruptions = tmp_path_factory.mktemp("page"), free_port(), Interruptions()
     network, url = LocalNetwork(folder / "net", print), f"http://127.0.0.1:{port}"
     for name in ("colleague", "net/node-2"):
@@ -75,6 +74,10 @@ def project(tmp_path_factory):
         network.down(interruptions)
 
 
+project = pytest.fixture(open_project, scope="module", name="project")
+own_project = pytest.fixture(open_project, name="own_project")
+
+
 def figures(project, publishers=None):
     publishers = publishers or read_project(project.node.data_dir).view()["publishers"]
     return project.node.client.call("public", publishers=publishers)
@@ -85,34 +88,36 @@ def order(project, method):
         project.network.ask(number, method)
 
 
-def test_only_public_jobs_of_listed_publishers_are_shown_and_counted(project):
-    node = project.node
-    secret = project.submit(node, "secret", private=True)
+def test_only_public_jobs_of_listed_publishers_are_shown_and_counted(own_project):
+    node = own_project.node
+    secret = own_project.submit(node, "secret", private=True)
     local.finished(node.client, secret)
-    shown = project.submit(node, "shown")
+    shown = own_project.submit(node, "shown")
     local.finished(node.client, shown)
 
     def stated(count):
-        jobs = [job for job in figures(project)["jobs"] if job["counted"]]
+        jobs = [job for job in figures(own_project)["jobs"] if job["counted"]]
         return jobs if len(jobs) == count else None
 
     def total(publishers=None):
-        return figures(project, publishers)["work"]["amounts"]
+        return figures(own_project, publishers)["work"]["amounts"]
 
     wait_until("the work", lambda: total() == {"items": 4})
-    assert [(job["name"], job["done"]) for job in figures(project)["jobs"]] == [("shown", 4)]
+    assert [(job["name"], job["done"]) for job in figures(own_project)["jobs"]] == [("shown", 4)]
 
     node.client.call("remove", jobs=[secret, shown], unfetched=True)
-    with local.publisher(project.folder / "colleague", project.network.network_file) as colleague:
-        order(project, "pause")
-        hidden = project.submit(colleague, "theirs in secret", private=True)
-        project.submit(colleague, "theirs")
+    with local.publisher(
+        own_project.folder / "colleague", own_project.network.network_file
+    ) as colleague:
+        order(own_project, "pause")
+        hidden = own_project.submit(colleague, "theirs in secret", private=True)
+        own_project.submit(colleague, "theirs")
         theirs, _ = wait_until("the public one", lambda: stated(2))
         assert (theirs["name"], theirs["exact"], theirs["done"]) == ("theirs", True, 0)
-        order(project, "resume")
+        order(own_project, "resume")
         local.finished(colleague.client, hidden)
-        wait_until("it is over", lambda: figures(project)["jobs"][0]["completed"])
-    assert [job["name"] for job in figures(project)["jobs"]] == ["theirs", "shown"]
+        wait_until("it is over", lambda: figures(own_project)["jobs"][0]["completed"])
+    assert [job["name"] for job in figures(own_project)["jobs"]] == ["theirs", "shown"]
     wait_until("both are counted", lambda: total() == {"items": 8})
     assert total([node.client.call("ping")["peer"]]) == {"items": 4}, "a removed publisher's goes"
 

@@ -75,10 +75,10 @@ def test_a_volunteer_sees_its_own_answer_again_even_while_it_is_paused(
     volunteer = net.volunteers[0]
     before = volunteer.client.call("job", job=job), volunteer.status()["executed"]
     volunteer.client.call("pause", for_ms=None)
-    kept = volunteer.children()
+    kept = set(volunteer.children())  # those of earlier jobs may end at any time
     try:
         found = unit_run(volunteer.node.data_dir, job, 1)
-        wait_until("its own child is gone", lambda: volunteer.children() == kept)
+        wait_until("its own child is gone", lambda: set(volunteer.children()) <= kept)
     finally:
         volunteer.client.call("resume")
 

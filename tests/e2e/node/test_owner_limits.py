@@ -25,12 +25,10 @@ pytestmark = pytest.mark.e2e
 PATIENCE_S = 60
 
 
-@pytest.fixture(scope="module")
-def net(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SmallNetwork]:
+@pytest.fixture
+def net(tmp_path: Path) -> Iterator[SmallNetwork]:
     """Its publisher is a careless one, which does not run the long units itself."""
-    with small_network(tmp_path_factory.mktemp("limits") / "net", checked=False) as network:
-        network.volunteer()
-        network.volunteer()
+    with small_network(tmp_path / "net", checked=False) as network:
         yield network
 
 
@@ -51,15 +49,8 @@ def begin(
     The other volunteers stay paused, since two can claim a unit at once.
     """
     first = net.volunteers[0]
-
-    def unloaded() -> bool:
-        first.client.call("pause")  # ends the children that are kept warm
-        first.client.call("resume")
-        return not first.children()
-
     for other in net.volunteers[1:]:
         other.client.call("pause")
-    wait_until("no child of an earlier job is left", unloaded, PATIENCE_S)
     job = net.submit(*unit, **terms)
     return job, first, wait_until("it computes", lambda: first.computing(0.3), PATIENCE_S)
 
@@ -81,18 +72,10 @@ def test_children_have_the_lowest_priority_there_is(tmp_path: Path) -> None:
         assert os.sched_getscheduler(volunteer.process.pid) == os.SCHED_OTHER
 
 
-def test_the_volunteers_of_other_tests_compute_at_normal_priority(
+def test_a_volunteer_of_other_tests_has_the_default_limits_and_normal_priority(
     net: SmallNetwork, tmp_path: Path
 ) -> None:
-    job, _, child = begin(net, long_unit(tmp_path))
-    priority = child.nice(), os.sched_getscheduler(child.pid)
-    net.owner.client.call("cancel", job=job)
-
-    assert priority == (psutil.Process().nice(), os.SCHED_OTHER)
-
-
-def test_status_shows_the_limits(net: SmallNetwork) -> None:
-    folder = net.volunteers[0].node.data_dir
+    folder = net.volunteer().node.data_dir
     limits = document("status", "--data-dir", folder)["limits"]
     assert limits.pop("disk_used_mb") >= 0
     assert limits == {
@@ -102,11 +85,19 @@ def test_status_shows_the_limits(net: SmallNetwork) -> None:
     shown = p2pfleet("status", "--data-dir", folder).stdout
     assert "2048 MiB and 3600 s per unit, 1 at a time within 2048 MiB, 100 % of the time" in shown
 
+    _, _, child = begin(net, long_unit(tmp_path))
+    assert (child.nice(), os.sched_getscheduler(child.pid)) == (
+        psutil.Process().nice(),
+        os.SCHED_OTHER,
+    )
+
 
 def test_a_pause_freezes_within_a_second_and_others_finish_the_unit(
     net: SmallNetwork, tmp_path: Path, latency
 ) -> None:
     lease_s = 5
+    net.volunteer()
+    net.volunteer()
     before = net.records()
     job, paused, child = begin(net, long_unit(tmp_path), lease_s=lease_s)
 
@@ -143,6 +134,7 @@ def test_a_pause_freezes_within_a_second_and_others_finish_the_unit(
 
 
 def test_a_resumed_child_goes_on_where_it_stood(net: SmallNetwork, tmp_path: Path) -> None:
+    net.volunteer()
     job, paused, child = begin(net, long_unit(tmp_path), lease_s=30)
     executed = paused.status()["executed"]
     paused.client.call("pause")
@@ -188,7 +180,7 @@ def starving(volunteer: Volunteer) -> Iterator[list[int]]:
 def test_a_wall_limit_on_a_busy_machine_leaves_the_unit_to_others_and_is_no_fault(
     net: SmallNetwork, tmp_path: Path
 ) -> None:
-    busy, idle = net.volunteers
+    busy, idle = net.volunteer(), net.volunteer()
     model, files = long_unit(tmp_path, layers=60)  # 0.3 to 0.8 s, far below the limit
     before = net.records()
     executed = idle.status()["executed"]
@@ -207,19 +199,16 @@ def test_a_wall_limit_on_a_busy_machine_leaves_the_unit_to_others_and_is_no_faul
     assert net.records().get(busy.peer) == before.get(busy.peer)
     document("pause", "--data-dir", busy.node.data_dir)  # unloads a model that was kept warm
     wait_until("no child is left", lambda: not busy.children(), PATIENCE_S)
-    document("resume", "--data-dir", busy.node.data_dir)
 
 
 def test_a_small_share_of_the_processor_is_kept(net: SmallNetwork, tmp_path: Path) -> None:
-    """A node of its own network, because it is slow on purpose."""
-    with small_network(tmp_path / "net", checked=False) as slow_net:
-        slow = slow_net.volunteer(cpu_percent=20)
-        assert slow.status()["limits"]["cpu_percent"] == 20
-        job, _, child = begin(slow_net, long_unit(tmp_path, layers=400))
-        began, used = time.monotonic(), run_s(child)
-        time.sleep(3)
-        share = (run_s(child) - used) / (time.monotonic() - began)
-        print(f"share {share:.3f}")
-        assert 0.02 < share < 0.26
-        slow_net.owner.client.call("cancel", job=job)
-        wait_until("the child is gone", lambda: ended(child))
+    slow = net.volunteer(cpu_percent=20)
+    assert slow.status()["limits"]["cpu_percent"] == 20
+    job, _, child = begin(net, long_unit(tmp_path, layers=400))
+    began, used = time.monotonic(), run_s(child)
+    time.sleep(3)
+    share = (run_s(child) - used) / (time.monotonic() - began)
+    print(f"share {share:.3f}")
+    assert 0.02 < share < 0.26
+    net.owner.client.call("cancel", job=job)
+    wait_until("the child is gone", lambda: ended(child))

@@ -59,12 +59,13 @@ def embed(project, folder, count, *options) -> float:
     (folder / "texts.csv").write_text("\n".join(["text", *texts]))
     where, file = ("--data-dir", node.data_dir), folder / "vectors.parquet"
     source = (f"hf:{MINILM}", folder / "texts.csv", "--column", "text", "--anew")
+    earlier = {one["id"] for one in local.own_jobs(node.client)}
     done = subprocess.run(
         [*local.COMMAND, "embed", *source, "--output", file, *where, *options],
         capture_output=True, text=True, timeout=900, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr
-    job = local.own_jobs(node.client)[-1]["id"]
+    (job,) = {one["id"] for one in local.own_jobs(node.client)} - earlier
     local.document("job", "results", job, "--output", folder / "results", *where)
     local.document("verify", folder / "results", "--publisher", node.client.call("ping")["peer"])
 

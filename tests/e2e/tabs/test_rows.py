@@ -24,12 +24,15 @@ HONEST = onnx_compute()
 WORDS = np.array(["red", "green", "blue", "cat", "dog"])
 
 
-@pytest.fixture(scope="module")
-def birds(tmp_path_factory):
+def open_birds(tmp_path_factory):
     with project(tmp_path_factory.mktemp("rows")) as found:
         model = text_model(found.folder / "model")
         found.model = write(model, {"config.json": {"max_position_embeddings": 512}})
         yield found
+
+
+birds = pytest.fixture(open_birds, scope="module", name="birds")
+own_birds = pytest.fixture(open_birds, name="own_birds")
 
 
 def embed(birds, cheat, seed):
@@ -61,16 +64,16 @@ def spoiling(change):
     return compute
 
 
-def test_honest_tabs_get_the_bound_of_as_many_single_items(birds, tmp_path):
-    bound, wrong = embed(birds, HONEST, 1)
+def test_honest_tabs_get_the_bound_of_as_many_single_items(own_birds, tmp_path):
+    bound, wrong = embed(own_birds, HONEST, 1)
     assert (wrong, bound.rows, bound.wrong, bound.wrong_share_max) == (0, 2_100, 0, 0.036)
     assert bound.executed < bound.units / 4, "the tabs computed it"
     assert "of 2,100 rows re-executed here, none wrong" in bound.sentence
 
-    (job,) = local.own_jobs(birds.gateway.client)
+    (job,) = local.own_jobs(own_birds.gateway.client)
     assert job["rows"] == {"total": 2_100, "computed": 2_100, "settled": 2_100}
     assert job["basis"]["settled"] == job["units"] < 100
-    folder, node = tmp_path / "results", birds.gateway
+    folder, node = tmp_path / "results", own_birds.gateway
     local.document("job", "results", job["id"], "--output", folder, "--data-dir", node.data_dir)
     verified = local.document("verify", folder, "--publisher", job["publisher"])
     assert (verified["format"], verified["basis"]) == (4, job["basis"])
