@@ -15,6 +15,7 @@ from p2pfleet.evidence.row_text import missed_bound
 from p2pfleet.jobs.request import TERMS, SubmitRequest
 from p2pfleet.jobs.usage import KEY_ENTRY, WHOLE_UNIT, Usage, most_rows, packed
 from p2pfleet.publisher.reuse.terms import terms_hash, weaker_term
+from p2pfleet.publisher.reuse.usable import cause_text
 from p2pfleet.publisher.submit.submission import comparable, stop_of
 from p2pfleet.tasks import prepare_task, row_keys
 from p2pfleet.tasks.classify import Classify
@@ -174,3 +175,17 @@ def test_a_usage_that_does_not_add_up_is_refused(uses, repeats):
     assert Usage("", "", (packed(np.array([[3, 1]])),), {3: 1}).uses([1]).tolist() == [[3, 1]]
     with pytest.raises(Malformed):
         Usage("", "", (packed(np.array(uses)),), repeats).uses([1])
+
+
+@pytest.mark.parametrize(
+    ("asked", "said"),
+    [
+        ({"tolerance": False}, "has --exact, and they were computed without it"),
+        ({"strict": True}, "has --strict, and they were computed without it"),
+        ({"quorum": 3}, "fewer agreeing volunteers"),
+        ({"audit": 0.5}, "audited a smaller share"),
+    ],
+)
+def test_the_note_says_how_the_earlier_job_differed(asked, said):
+    earlier, later = SubmitRequest("m", ()), SubmitRequest("m", (), **asked)
+    assert said in cause_text(weaker_term(earlier, 100, 100_000, later))

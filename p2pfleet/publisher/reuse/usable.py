@@ -20,12 +20,23 @@ _CAUSES: Final = {
     SINGLE: "they rest on one signature, and this task asks for two",
     IN_UNITS: "with this model a row's result may depend on the other rows of its unit",
     IN_PROJECT: "a project's volunteers computed them, so only that project reuses them",
+    "quorum": "their job needed fewer agreeing volunteers than this task does ({})",
+    "confidence": "they were not checked to the {} that this task needs",
+    "assume_faulty": "their job allowed for fewer faulty volunteers than this task does ({})",
+    "exact": "this task has {}, and they were computed without it",
+    "strict": "this task has {}, and they were computed without it",
+    "tolerance": "they were compared with a different {}",
+    "audit": "their job audited a smaller share than this task asks for ({})",
+    "max_wrong": "too few of them were audited to meet this task's {}",
+    "ringers": "their job had a smaller share of hidden test units than this task ({})",
+    "private": "their job or this task is private ({})",
+    "volunteers": "their job was open to others than this task's {}",
 }
 
 
 def cause_text(cause: str) -> str:
     """Word one of the causes above, or the name of a term that earlier results do not meet."""
-    return _CAUSES.get(cause) or f"their terms do not meet this task's {option(cause)}"
+    return _CAUSES.get(cause, "their job had a different {}").format(option(cause))
 
 
 class Usable(NamedTuple):
