@@ -300,9 +300,12 @@ class NodeService:
         roster = self.driver.node.roster
 
         def member(peer: PeerId, how: Literal["owner", "listed", "invited"]) -> Member:
-            return Member(
+            row = Member(
                 peer=peer_text(peer), name=roster.name(peer), admitted=roster.member(peer), how=how
             )
+            if by := roster.named.get(peer):
+                row["invitation_key"] = peer_text(by.admission.key)
+            return row
 
         return [
             *([] if roster.terms.signer is None else [member(roster.terms.signer, "owner")]),

@@ -20,7 +20,7 @@ from p2pfleet.node.project.owner.invitations import (
     address_warning,
     issue_invitation,
 )
-from p2pfleet.node.project.owner.members import issued_invitations, remove_members
+from p2pfleet.node.project.owner.members import issued_invitations, remove_members, with_uses
 from p2pfleet.ports.replies.node import Status
 from p2pfleet.ports.replies.peers import MEMBERS
 from p2pfleet.ui.reader import NodeReader
@@ -54,7 +54,7 @@ def roster(reader: NodeReader, status: Status) -> dict[str, Any] | None:
     entry = reader.in_background(("invitations",), valid, MEMBERS_EVERY_S, wait_s=1)
     return {
         "members": [row for row in rows or () if row["how"] != "owner" and row["admitted"]],
-        "invitations": entry.value or [],
+        "invitations": with_uses(entry.value or [], rows or []),
         "problem": entry.error and str(entry.error),
     }
 

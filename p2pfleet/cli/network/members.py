@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import click
-import msgspec
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.options import (
@@ -26,6 +25,7 @@ from p2pfleet.node.project.owner.members import (
     issued_invitations,
     known_members,
     remove_members,
+    with_uses,
 )
 from p2pfleet.node.project.owner.records import Issued
 from p2pfleet.ports.replies.peers import MEMBERS, Member
@@ -74,7 +74,8 @@ def list_(output: Output, folder: Path, file: Path | None) -> None:
     """List the members of the network in FILE (default: the data folder's).
 
     A member that has joined with an invitation is shown as 'invited'. The owner also sees the
-    machine on which each worker last ran, and the unexpired invitations, even if they are used up.
+    machine on which each worker last ran, and the unexpired invitations with the uses that this
+    node has heard of. Removing a member does not give its use back.
     """
     network = remembered_network(folder) if file is None else load_network(file)
     if network is None:
@@ -115,14 +116,15 @@ def _label(row: Member) -> str:
 
 def _show(output: Output, rows: list[Member], invitations: list[Issued], **more: Any) -> None:
     now_ms = time.time_ns() // 10**6
-    valid = [one for one in invitations if one.expires_ms > now_ms]
+    valid = with_uses([one for one in invitations if one.expires_ms > now_ms], rows)
     lines = [
         f"{row['peer']}  {row['how'] if row['admitted'] else 'removed':<10}  {_label(row)}".rstrip()
         for row in rows
     ]
     for one in valid:
-        left = duration((one.expires_ms - now_ms) / 1000)
-        terms = f"(for {one.uses} machine{'s' if one.uses > 1 else ''}, expires in {left})"
-        lines.append(f"{one.key}  invitation  {f'{one.name} {terms}'.lstrip()}")
-    document = {"members": rows, "invitations": msgspec.to_builtins(valid), **more}
+        uses, used, left = one["uses"], one["used"], duration((one["expires_ms"] - now_ms) / 1000)
+        spent = "used up, " if used >= uses else f"used by {used}, " if used else ""
+        label = f"{one['name']} (for {uses} machine{'s' * (uses > 1)}, {spent}expires in {left})"
+        lines.append(f"{one['key']}  invitation  {label.lstrip()}")
+    document = {"members": rows, "invitations": valid, **more}
     output.result(document, lines or ["no members except the owner"])

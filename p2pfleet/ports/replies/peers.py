@@ -61,12 +61,16 @@ class BanView(TypedDict):
 
 
 class Member(TypedDict):
-    """A peer on the roster of a closed network; it is not ``admitted`` after its removal."""
+    """A peer on the roster of a closed network; it is not ``admitted`` after its removal.
+
+    ``invitation_key`` names the invitation that it used. Nodes of 0.5.0 or earlier omit it.
+    """
 
     peer: str
     name: str
     admitted: bool
     how: Literal["owner", "listed", "invited"]
+    invitation_key: NotRequired[str]
     machine: NotRequired[str]
 
 

@@ -27,8 +27,8 @@ export function membersCard({ roster, status, node, members }) {
     const state = connected.has(peer) ? badge("good", "Connected") : badge("idle", "Not connected");
     return [peerName(peer), state, removal("Remove", peer, called, `Remove ${called} from the network?`)];
   };
-  const invitation = ({ key, name, uses, expires_ms: expires }) => [
-    [name ? foreign(name) : "No name", note(`for ${count(uses, "machine")}`)],
+  const invitation = ({ key, name, uses, used, expires_ms: expires }) => [
+    [name ? foreign(name) : "No name", note(`for ${count(uses, "machine")}${used >= uses ? ", used up" : used ? `, used by ${used}` : ""}`)],
     `in ${duration((expires - Date.now()) / 1000)}`,
     removal("Withdraw", key, name || shortPeer(key), "Withdraw this invitation? Machines that have joined with it are removed too."),
   ];

@@ -147,6 +147,18 @@ def test_join_and_doctor_give_the_deadline_and_doctor_says_when_it_has_passed(
     assert checked("punctual").level == "ok"
 
 
+def test_the_list_counts_the_uses_of_each_invitation_even_after_a_removal(
+    invoke: Invoke, done: Run, home: Path
+) -> None:
+    done("new", "lab")
+    made = done("invite", "--uses", 2)
+    for folder, said in [("first", "used by 1"), ("second", "used up")]:
+        peer = done("join", made["invitation"], "--data-dir", folder)["peer"]
+        accept(home, folder, home)
+        assert f"for 2 machines, {said}," in invoke("network", "members", "list").stdout
+    assert [one["used"] for one in done("members", "remove", peer)["invitations"]] == [0, 2]
+
+
 def test_a_used_up_or_withdrawn_invitation_is_named_as_far_as_it_is_known(
     done: Run, home: Path
 ) -> None:

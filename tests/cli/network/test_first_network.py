@@ -132,11 +132,12 @@ def test_an_invited_member_is_listed_and_removed_by_name_while_the_owners_node_i
     done: Run, home: Path, tmp_path: Path
 ) -> None:
     done("new", "lab")
-    text = done("invite", "--name", "LAB-PC-7")["invitation"]
-    peer = done("join", text, "--data-dir", tmp_path / "seven")["peer"]
+    made = done("invite", "--name", "LAB-PC-7")
+    peer = done("join", made["invitation"], "--data-dir", tmp_path / "seven")["peer"]
     admit(home, tmp_path / "seven")
     file = home / "network.toml"
     row = {"peer": peer, "name": "LAB-PC-7", "admitted": True, "how": "invited"}
+    row["invitation_key"] = made["key"]
     assert done("members", "list", file)["members"][1:] == [row]
     done("members", "remove", file, "LAB-PC-7")
     assert done("members", "list")["members"][1:] == [{**row, "admitted": False, "how": "listed"}]

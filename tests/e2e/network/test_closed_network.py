@@ -56,9 +56,8 @@ def test_an_invitation_lets_one_machine_in_while_the_owner_is_away_and_strangers
     bootstrap("/ip4/127.0.0.1/tcp/1/p2p/" + first)  # nobody is there yet
     with publisher(tmp_path / "first") as one:
         bootstrap(status(one)["addresses"][0])
-        invitation = document("network", "invite", file, "--name", "LAB-PC-7", "--data-dir", owner)[
-            "invitation"
-        ]
+        made = document("network", "invite", file, "--name", "LAB-PC-7", "--data-dir", owner)
+        invitation = made["invitation"]
         # From here on nothing of the owner runs, and its key is used by nobody.
         with contextlib.ExitStack() as stack:
             with ThreadPoolExecutor() as pool:
@@ -75,9 +74,8 @@ def test_an_invitation_lets_one_machine_in_while_the_owner_is_away_and_strangers
             wait_until("the newcomer meets both members", everybody, REACTION_S)
             assert status(three)["network"]["member"]
             rows = document("network", "members", "list", "--data-dir", tmp_path / "second")
-            assert {"peer": third, "name": "LAB-PC-7", "admitted": True, "how": "invited"} in (
-                rows["members"]
-            )
+            row = {"peer": third, "name": "LAB-PC-7", "admitted": True, "how": "invited"}
+            assert {**row, "invitation_key": made["key"]} in rows["members"]
 
             with publisher(tmp_path / "stranger") as stranger:
                 wait_until(

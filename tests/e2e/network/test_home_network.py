@@ -116,6 +116,7 @@ def test_a_closed_network_of_three_machines_takes_two_commands_on_each(
     invited = fourth.run()
     wait_until("it is a member", lambda: status(invited)["network"]["member"])
     row = {"peer": peer, "name": "LAB-PC-7", "admitted": True, "how": "invited"}
+    row["invitation_key"] = later["key"]
     listing = "network", "members", "list", first.folder / "network.toml"
     wait_until("the owner lists it", lambda: row in first.type(*listing)["members"])
     changed = first.type("network", "members", "remove", "LAB-PC-7")["changed"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass
@@ -74,6 +75,8 @@ def known_members(network: NetworkFile, folder: Path) -> list[Member]:
         mine = merged.get(row["peer"], row)
         admitted = row["admitted"] and mine["admitted"]
         merged[row["peer"]] = {**mine, "name": mine["name"] or row["name"], "admitted": admitted}
+        if "invitation_key" in row:
+            merged[row["peer"]]["invitation_key"] = row["invitation_key"]
     for peer, name in machine_names_file(folder).load().items():
         if peer in merged:
             merged[peer]["machine"] = name
@@ -100,11 +103,15 @@ def _stored_rows(network: NetworkFile, folder: Path) -> list[Member]:
     newest = {page.page: page for page in pages}
     entries = {entry.peer: entry for page in newest.values() for entry in page.entries}
     named = invited([one for one in stored if isinstance(one, VerifiedAcceptance)], entries, owner)
-    return list(map(_listed, entries.values())) + [
+    rows = list(map(_listed, entries.values())) + [
         _row(peer_text(peer), by.invitation.name, belongs(peer, entries, named, owner), "invited")
         for peer, by in named.items()
         if peer not in entries
     ]
+    for row in rows:
+        if accepted := named.get(parse_peer(row["peer"])):
+            row["invitation_key"] = peer_text(accepted.admission.key)
+    return rows
 
 
 def _row(
@@ -124,6 +131,15 @@ def issued_invitations(network: NetworkFile, folder: Path) -> list[Issued]:
     withdrawn = {peer_text(key) for key, entry in listed(network).items() if not entry.admitted}
     issued = issued_file(folder).load()
     return [one for one in issued if one.network == network.id.hex() and one.key not in withdrawn]
+
+
+def with_uses(invitations: Sequence[Issued], rows: Sequence[Member]) -> list[dict[str, Any]]:
+    """Describe each invitation, with the number of ``rows`` that have ``used`` it.
+
+    Removed members count too. It is a lower bound, because other members also admit machines.
+    """
+    used = Counter(row.get("invitation_key") for row in rows)
+    return [{**msgspec.to_builtins(one), "used": used[one.key]} for one in invitations]
 
 
 def _removal(text: str, rows: list[Member], invitations: list[Issued]) -> MemberEntry:
