@@ -15,7 +15,13 @@ from typing import Any, Generic, TypeVar
 
 import trio
 
-from p2pfleet.core.errors import P2pfleetError, first_error, for_caller, usage_error
+from p2pfleet.core.errors import (
+    WHERE_TO_REPORT,
+    P2pfleetError,
+    first_error,
+    for_caller,
+    usage_error,
+)
 
 Resource = TypeVar("Resource")
 Result = TypeVar("Result")
@@ -171,7 +177,8 @@ class Background(Generic[Resource]):
             return self._error
         told = P2pfleetError(
             f"the client's node stopped with an internal error: {self._error!r}.",
-            "Report it with client.log from the data folder, then create a new client.",
+            "Report it with client.log from the data folder, then create a new client. "
+            f"{WHERE_TO_REPORT}",
         )
         told.__cause__ = self._error
         return told

@@ -18,7 +18,7 @@ import trio
 from p2pfleet.api.background import InterruptibleFuture
 from p2pfleet.api.job import TrioJob
 from p2pfleet.api.pending import MapCall, Outcome, PendingUnit
-from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.errors import WHERE_TO_REPORT, P2pfleetError
 from p2pfleet.evidence.error_bound import JobPart
 from p2pfleet.jobs.request import Series
 
@@ -244,7 +244,7 @@ def _as_error(error: Exception) -> P2pfleetError:
     if isinstance(error, P2pfleetError):
         return error
     log.error("a job of submitted units failed", exc_info=error)
-    return P2pfleetError(f"internal error: {error!r}.", "Please report it.")
+    return P2pfleetError(f"internal error: {error!r}.", f"Please report it. {WHERE_TO_REPORT}")
 
 
 async def _resolve(units: Sequence[tuple[PendingUnit, Outcome]]) -> None:

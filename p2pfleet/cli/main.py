@@ -21,7 +21,7 @@ import click
 from p2pfleet import system
 from p2pfleet.cli.help_all import HELP_ALL, help_all_option
 from p2pfleet.cli.output import Output, exit_codes
-from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
+from p2pfleet.core.errors import WHERE_TO_REPORT, ExitCode, P2pfleetError, usage_error
 from p2pfleet.installation.build import described
 from p2pfleet.system.console import arguments, escape_unprintable_output
 from p2pfleet.system.files import ensure_home
@@ -264,7 +264,7 @@ def _report_bug(leaf: BaseException, error: BaseException, output: Output) -> in
     output.error(
         P2pfleetError(
             f"Internal error: {type(leaf).__name__}: {str(leaf)[:300]}.",
-            "Run again with --debug and report it.",
+            f"Run again with --debug and report it. {WHERE_TO_REPORT}",
         )
     )
     return ExitCode.FAILED

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from p2pfleet.convert.environment import Converter, script_variables
 from p2pfleet.convert.footprint import checkpoint_bytes
 from p2pfleet.convert.staging import stage_settings, stage_weights
-from p2pfleet.core.errors import P2pfleetError, option
+from p2pfleet.core.errors import WHERE_TO_REPORT, P2pfleetError, option
 from p2pfleet.models import ModelSource
 from p2pfleet.system import usable_memory
 from p2pfleet.system.files import cache_folder
@@ -77,7 +77,8 @@ def export_checked(
             raise P2pfleetError(
                 f"{repository.spec} is not used, because its conversion fails the check: "
                 f"{failure}.",
-                f"Choose another model, and report this one. {checkpoint.example()}",
+                f"Choose another model, and report this one. {checkpoint.example()} "
+                f"{WHERE_TO_REPORT}",
             )
         converter.status(f"trying another exporter, because {failure}")
         traced.touch()

@@ -17,6 +17,11 @@ from contextvars import ContextVar
 
 import msgspec
 
+WHERE_TO_REPORT = (
+    "Send reports to where you got p2pfleet: the repository's issue tracker, or the contact on the "
+    "project's page."
+)
+
 
 class ExitCode(enum.IntEnum):
     """Exit codes of the command line (``docs/cli.md``)."""

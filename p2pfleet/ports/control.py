@@ -7,7 +7,7 @@ from typing import Any, Generic, Protocol, TypeVar, cast, get_args
 
 import msgspec
 
-from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.errors import WHERE_TO_REPORT, P2pfleetError
 
 Reply = TypeVar("Reply")
 
@@ -55,5 +55,6 @@ class ControlMethod(Generic[Reply]):
         except msgspec.ValidationError as error:
             raise P2pfleetError(
                 f"The node's reply to {self.name!r} cannot be read: {error}.",
-                "Restart the node with this installation. If that does not help, report it.",
+                "Restart the node with this installation. If that does not help, report it. "
+                f"{WHERE_TO_REPORT}",
             ) from error

@@ -31,7 +31,10 @@ _PROPERTIES = {
     "kernel": "cannot use uncommon kernel interfaces",
     "privileges": "cannot gain privileges",
 }
-_REPORT_IT = "Please report this as a bug, with the output of `p2pfleet doctor --json`."
+_REPORT_IT = (
+    "Please report this privately, with the output of `p2pfleet doctor --json`, to where you got "
+    "p2pfleet: see the repository's SECURITY.md, or the contact on the project's page."
+)
 _CONTAINER_MARKS = ("/.dockerenv", "/run/.containerenv")
 Text = Annotated[str, Meta(max_length=400)]
 

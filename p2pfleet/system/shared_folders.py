@@ -45,6 +45,25 @@ def holder_of(folder: Path) -> Holder:
     return Holder(int(pid) if pid.isdecimal() else 0, machine)
 
 
+def live_holder(folder: Path) -> int:
+    """Return the id of the process on this machine that holds ``folder``, or 0.
+
+    This does not try the lock, since that could make a starting node fail.
+    """
+    holder = holder_of(folder)
+    if not holder.machine or holder.elsewhere:  # releasing the lock erases the machine
+        return 0
+    import psutil
+
+    with suppress(OSError, ValueError, OverflowError, psutil.Error):
+        process = psutil.Process(holder.pid)
+        # After a crash, a later process may get the same id. FAT rounds times to two seconds.
+        wrote_it = process.create_time() <= (folder / "lock").stat().st_mtime + 2
+        if wrote_it and process.status() != psutil.STATUS_ZOMBIE:
+            return holder.pid
+    return 0
+
+
 def is_shared(path: Path) -> bool:
     """Whether ``path`` is on a network file system, or on any that is not known to be local.
 

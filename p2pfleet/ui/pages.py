@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from p2pfleet.adapters.control.client import NotReady
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.part_messages import split_part_name
 from p2pfleet.local.fork_server import PROGRAM
@@ -63,6 +64,8 @@ def status_of(
         return None, {"message": error.message, "advice": error.advice, "command": ""}
     if state == "running":
         return None, {"message": "This node is starting.", "advice": "", "command": ""}
+    if isinstance(error, NotReady):
+        return None, {"message": "This node is starting or stopping.", "advice": "", "command": ""}
     where = folder_option(member.home)
     if member.record is None and not has_project(member.home):
         return None, {

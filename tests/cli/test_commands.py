@@ -213,6 +213,7 @@ def test_a_bug_is_one_line_that_asks_for_a_report(
     error = document(result)["error"]
     assert "KeyError" in error["message"]
     assert "--debug" in error["advice"]
+    assert "issue tracker" in error["advice"]
 
     shown = invoke("status", "--debug")
     assert shown.exit_code == ExitCode.FAILED

@@ -131,6 +131,19 @@ def test_project_commands_suggest_joining_into_the_same_folder(
     assert f"p2pfleet join LINK --data-dir {tmp_path / 'other'}" in done.stdout + done.stderr
 
 
+def test_every_error_that_asks_for_a_report_says_where() -> None:
+    asking = {
+        f"{file}: {found[0]}": bool(re.search("WHERE_TO_REPORT|SECURITY.md", found[1]))
+        for file, text in SOURCE.items()
+        if "eport " in text
+        for found in re.finditer(
+            r"\b[Rr]eport (?:it|this|the log)\b(?=.*[^\"]\"[,)]?\n)(.*\n.*)", text
+        )
+    }
+    assert len(asking) > 5
+    assert [where for where, says in asking.items() if not says] == []
+
+
 def test_privacy_names_commands_for_the_same_folder(invoke: Invoke, tmp_path: Path) -> None:
     shown = " ".join(invoke("privacy", "--data-dir", "/x").stdout.split())
     assert "'p2pfleet pause --data-dir /x' stops it" in shown

@@ -21,7 +21,7 @@ from p2pfleet.installation.build import described
 from p2pfleet.system import channel
 from p2pfleet.system.clocks import awake_s
 from p2pfleet.system.console import quote
-from p2pfleet.system.shared_folders import holder_of
+from p2pfleet.system.shared_folders import holder_of, live_holder
 
 CALL_S = 600.0
 SILENCE_S = 2.0
@@ -62,6 +62,14 @@ class NoAnswer(P2pfleetError):
     """A node holds the control socket, but does not answer."""
 
 
+class NoNode(P2pfleetError):
+    """No node runs in the folder, and the advice is to start one."""
+
+
+class NotReady(P2pfleetError):
+    """A process holds the folder, but has no control socket."""
+
+
 class ControlClient:
     """Calls methods of the node that runs in ``data_dir``.
 
@@ -74,12 +82,20 @@ class ControlClient:
         self._timeout_s = CALL_S if timeout_s is None else timeout_s
         self._detect_freeze = timeout_s is None
 
-    def alive(self) -> bool:
-        """Whether a node answers. Without ``timeout_s``, a frozen one raises :class:`NoAnswer`."""
+    def alive(self, *, certain: bool = False) -> bool:
+        """Whether a node answers. Without ``timeout_s``, a frozen one raises :class:`NoAnswer`.
+
+        With ``certain``, one that is starting or stopping raises :class:`NotReady`. Pass it before
+        telling the user that no node runs.
+        """
         try:
             self.call("ping")
         except NoAnswer:
             if self._detect_freeze:
+                raise
+            return False
+        except NotReady:
+            if certain:
                 raise
             return False
         except P2pfleetError:
@@ -106,7 +122,14 @@ class ControlClient:
                     "Run the command there. If that node has crashed, start it again.",
                     ExitCode.NO_NODE,
                 ) from error
-            raise P2pfleetError(
+            if pid := live_holder(self._data_dir):
+                raise NotReady(
+                    f"The node in {self._data_dir} is starting or stopping, or another command is "
+                    f"using that folder (pid {pid}).",
+                    "Try again in a moment.",
+                    ExitCode.NO_NODE,
+                ) from error
+            raise NoNode(
                 f"No node is running in {self._data_dir}.",
                 suggest("Start one with: {}", f"run --data-dir {quote(self._data_dir)}"),
                 ExitCode.NO_NODE,

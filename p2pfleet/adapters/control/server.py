@@ -12,7 +12,7 @@ import msgspec
 import trio
 
 from p2pfleet.adapters.control.socket_path import MAX_LINE_BYTES, SOCKET_NAME
-from p2pfleet.core.errors import P2pfleetError, for_caller, usage_error
+from p2pfleet.core.errors import WHERE_TO_REPORT, P2pfleetError, for_caller, usage_error
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.system import channel
 
@@ -90,7 +90,7 @@ async def _answer(line: bytes, methods: Mapping[str, Method]) -> bytes:
         return _error(error)
     except Exception:
         log.exception("the request %s failed", request.method)
-        advice = "Its log has the details; please report it."
+        advice = f"Its log has the details; please report it. {WHERE_TO_REPORT}"
         return _error(P2pfleetError("Internal error in the node.", advice))
 
 

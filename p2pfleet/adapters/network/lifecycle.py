@@ -14,7 +14,7 @@ from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.fault_isolation import Tasks, describe, tame_library, unwrapped
 from p2pfleet.adapters.network.host import Host
 from p2pfleet.adapters.network.names import is_dnsaddr
-from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.errors import WHERE_TO_REPORT, P2pfleetError
 
 logger = logging.getLogger(__name__)
 
@@ -74,7 +74,7 @@ class _Lifecycle:
             logger.error("the network failed", exc_info=True)
             raise P2pfleetError(
                 f"The network stopped: {describe(error)}.",
-                "Start the node again; if it happens again, report the log.",
+                f"Start the node again; if it happens again, report the log. {WHERE_TO_REPORT}",
             ) from error
 
     async def _deadline(self) -> None:

@@ -33,6 +33,7 @@ _LABEL = "p2pfleet data folder "
 _VERSION_FILE = "VERSION"
 _MAX_VERSION_BYTES = 200
 _reserved: set[Path] = set()
+_early: dict[Path, ExitStack] = {}
 
 
 class FolderInUse(P2pfleetError):
@@ -55,12 +56,27 @@ def lock_data_dir(path: Path) -> Iterator[Path]:
     """
     with ExitStack() as stack:
         try:
-            if path not in _reserved:
+            if path in _early:
+                stack.enter_context(_early.pop(path).pop_all())
+            elif path not in _reserved:
                 stack.enter_context(_holding(path))
         except _Leased:
             expired = dict(watch_leases([path], _log.warning)).get(path, "")
             stack.enter_context(_holding(path, expired))
         yield path
+
+
+@contextmanager
+def lock_early(path: Path) -> Iterator[None]:
+    """Lock ``path`` for a node that is about to start, so that other commands know of it.
+
+    The block's first :func:`lock_data_dir` takes the lock over. Raises as that function does.
+    """
+    with ExitStack() as stack:
+        stack.enter_context(lock_data_dir(path))
+        _early[path] = stack
+        stack.callback(_early.pop, path, None)
+        yield
 
 
 @contextmanager

@@ -14,12 +14,14 @@ from p2pfleet.cli.doctor.proxy import check_proxy
 from p2pfleet.config.addresses import on_loopback
 from p2pfleet.core.errors import suggest
 from p2pfleet.core.model.ids import peer_text
+from p2pfleet.core.state.peers.roster import REMOVED
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.notices import UNREACHED, join_remedy
 from p2pfleet.node.project.description import PROJECT_FILE
 from p2pfleet.node.project.folders import home_of
 from p2pfleet.ports.network import PageRoute
 from p2pfleet.system.proxy import configured_proxy
+from p2pfleet.system.shared_folders import live_holder
 
 MOST_DIALLED = 8
 DIAL_S, PAGE_S = 3.0, 10.0
@@ -190,6 +192,8 @@ async def _is_node(encrypted: bool, stream: trio.abc.Stream) -> bool:
 def peers(context: CheckContext) -> Finding:
     """Who is connected."""
     if context.status is None:
+        if live_holder(context.folder):
+            return Finding("peers", "unknown", "the node does not answer; it may be starting")
         begin = suggest("Start one: {}", f"run{folder_option(home_of(context.folder))}")
         return Finding("peers", "unknown", "no node is running", begin)
     if not context.status["peers"] and context.status["clock"]["warning"]:
@@ -202,7 +206,7 @@ def peers(context: CheckContext) -> Finding:
         return Finding("peers", "problem", outside, f"See the '{check}' check.")
     if outside:
         seen, _, advice = str(outside).partition(". Ask ")
-        if not advice and "removed" in seen:  # no invitation admits a removed key
+        if outside.startswith(REMOVED):  # no invitation admits a removed key
             return Finding(
                 "peers", "problem", seen, suggest("The owner runs: {}", "network members add")
             )

@@ -62,7 +62,7 @@ def with_job_node(
 
 def check_used(place: DataDir) -> None:
     """Raise :class:`P2pfleetError` (NO_NODE) if the folder has no node, identity or jobs."""
-    if not _was_used(place.folder) and not client_of(place).alive():
+    if not _was_used(place.folder) and not client_of(place).alive(certain=True):
         others = sorted(filter(_was_used, place.folder.glob("networks/*")))
         named = " or".join(map(folder_option, others))
         raise P2pfleetError(

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 import click
 import msgspec
 
+from p2pfleet.adapters.control.client import NotReady
 from p2pfleet.adapters.telemetry.sensors.heat import cpu_heat
 from p2pfleet.cli.node.consent_screen import confirm, row
 from p2pfleet.cli.node.control import client_of
@@ -94,6 +95,7 @@ def summary_text(config: NodeConfig, trusts: bool = False) -> list[str]:
     heat, daily = _heat_limit(config), config.energy.daily_mb
     watts = cpu_w(config.meter, os.cpu_count() or 1) * config.slots + config.meter.awake_w
     when = "plus the GPU's" if config.devices.gpu else "while computing"
+    notes = (_ROUTER if config.upnp else "") + (_NAMED if config.worker else "")
     rows = {
         "Runs": runs,
         "Uses": f"Up to {config.slots} of the {usable_cores()} cores at the lowest priority, "
@@ -101,14 +103,13 @@ def summary_text(config: NodeConfig, trusts: bool = False) -> list[str]:
         f"MiB of memory for models, and {config.disk_mb:,} MiB of disk.",
         "Power": f"About {watts:.0f} W extra {when}. "
         + ("No heat limit." if heat is None else f"Pauses at {heat:g} °C."),
-        "Network": f"Peers and a project's web server see your IP address. {_ROUTER}"
+        "Network": f"Peers and a project's web server see your IP address. {notes}"
         + (f"At most {daily:,.10g} MB a day." if daily else "No daily traffic limit."),
         "To stop": "'p2pfleet pause' pauses. 'p2pfleet leave' or 'p2pfleet agreement withdraw' "
         "ends it." + (" Add your --data-dir to each." if folder_option(config.data_dir) else ""),
     }
     if config.worker:
         rows["Uses"] += " It adapts at every start."
-        rows["Network"] = rows["Network"].replace(_ROUTER, _ROUTER * bool(config.upnp) + _NAMED)
         rows["To stop"] = "'p2pfleet pause' pauses all workers, and 'p2pfleet leave' ends them."
     return [line for label, text in rows.items() for line in row(label, text)]
 
@@ -133,7 +134,7 @@ def agreement_text(config: NodeConfig) -> list[str]:
         "Power": _power_text(config) + (awake if config.energy.keep_awake else ""),
         "Disk": f"Up to {config.disk_mb} MiB in {folder}, apart from jobs that you publish.",
         "Network": _traffic_text(config),
-        "Ports": UPNP_NOTE,
+        "Ports": UPNP_NOTE if config.upnp else "The node does not ask your router to forward any.",
         "Privacy": "Other peers, and the web server of a project's page, see this machine's IP "
         "address and that it takes part. "
         f"'p2pfleet privacy{where}' lists everything that leaves this machine.",
@@ -443,7 +444,11 @@ def withdraw(output: Output, place: DataDir) -> None:
     now_ms = time.time_ns() // 10**6
     _save(folder, Agreement(VERSION, False, "terminal", now_ms, told=True, share=share))
     client = client_of(place)
-    stopped = client.alive() and STATUS.call_sync(client)["slots"] > 0
+    try:
+        stopped = client.alive(certain=True) and STATUS.call_sync(client)["slots"] > 0
+    except NotReady as error:  # it may have read the earlier answer
+        error.advice = "The withdrawal is saved. Repeat this command in a moment to stop the node."
+        raise
     if stopped:
         client.call("stop")
     lines = ["withdrawn: this data folder no longer runs other people's jobs"]
@@ -456,7 +461,8 @@ def _accepted(config: NodeConfig, how: How) -> Agreement:
     share = None
     if config.slots and config.total_memory_mb is not None:
         share = MachineShare(config.slots, config.memory_mb, config.total_memory_mb)
-    return Agreement(VERSION, True, how, time.time_ns() // 10**6, told=True, upnp=True, share=share)
+    now_ms = time.time_ns() // 10**6
+    return Agreement(VERSION, True, how, now_ms, told=True, upnp=bool(config.upnp), share=share)
 
 
 def _config(place: DataDir) -> NodeConfig:

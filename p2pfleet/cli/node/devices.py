@@ -33,7 +33,7 @@ def devices() -> None:
 def list_(output: Output, place: DataDir) -> None:
     """List the paired devices, with their state and the units that they have computed."""
     client = ControlClient(place.folder)
-    running = client.alive()
+    running = client.alive(certain=True)
     if running:
         found: PairedView = DEVICES.call_sync(client)
     else:
@@ -79,7 +79,7 @@ def pair(output: Output, place: DataDir, name: str) -> None:
 def remove(output: Output, place: DataDir, device: str) -> None:
     """Remove DEVICE, an id or a name. It stops at once, and needs a new code to come back."""
     client = ControlClient(place.folder)
-    if client.alive():
+    if client.alive(certain=True):
         removed = DEVICE_REMOVE.call_sync(client, device=device)
     else:
         from p2pfleet.adapters.store import lock_data_dir

@@ -11,11 +11,12 @@ from typing import Literal
 
 import click
 
+from p2pfleet.adapters.control.client import NoNode
 from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.config.node_file import load_config
-from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest, usage_error
+from p2pfleet.core.errors import ExitCode, suggest, usage_error
 from p2pfleet.core.model.metering import WITHOUT_GPU
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.replies.energy import ENERGY, LedgerRow, LedgerView
@@ -59,10 +60,10 @@ def energy(output: Output, place: DataDir, as_csv: bool, days: int, job: str | N
 def read_energy(place: DataDir, days: int, job: str | None) -> LedgerView:
     """Return ``ledger_view`` from the running node, or from the data folder if none is running."""
     client, folder = client_of(place), place.folder
-    if client.alive():
+    if client.alive(certain=True):
         return ENERGY.call_sync(client, days=days, job=job)
     if not (folder / "node.sqlite").is_file():
-        raise P2pfleetError(
+        raise NoNode(
             f"No node is running in {folder}, and no energy was ever metered there.",
             suggest("Start one with: {}", "run"),
             ExitCode.NO_NODE,

@@ -45,7 +45,7 @@ def list_(output: Output, place: DataDir) -> None:
     If no node is running here, their last stored reports are shown.
     """
     client = client_of(place)
-    if client.alive():
+    if client.alive(certain=True):
         found = MACHINES.call_sync(client)
     else:
         from p2pfleet.adapters.store import MachineFile
@@ -68,7 +68,7 @@ def add(output: Output, place: DataDir, name: str, peer: str) -> None:
     machine. To see its status here, add this machine there as well.
     """
     client = client_of(place)
-    if client.alive():
+    if client.alive(certain=True):
         me = MACHINE_ADD.call_sync(client, name=name, peer=peer)["me"]
     else:
         me = _changed(place, name, peer)
@@ -82,7 +82,7 @@ def add(output: Output, place: DataDir, name: str, peer: str) -> None:
 def remove(output: Output, place: DataDir, name: str) -> None:
     """Remove NAME and stop reporting this machine's status to it."""
     client = client_of(place)
-    if client.alive():
+    if client.alive(certain=True):
         client.call("machine_remove", name=name)
     else:
         _changed(place, name, None)

@@ -20,7 +20,7 @@ from p2pfleet.cli.options import located, parse_duration, stacked
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NO_PROJECT, NodeConfig, load_config
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import WHERE_TO_REPORT, ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import plain_name
 from p2pfleet.installation import relaunch
@@ -175,6 +175,7 @@ def run_node(
     """
     import trio
 
+    from p2pfleet.adapters.store.data_folder import lock_early
     from p2pfleet.cli.embedded import supervise
     from p2pfleet.ui.public.child import page_beside
 
@@ -200,7 +201,7 @@ def run_node(
         await trio.to_thread.run_sync(wait_for_end_of_input, abandon_on_cancel=True)
 
     try:
-        with Interruptions().raised():
+        with Interruptions().raised(), lock_early(config.data_dir):
             make_identity(output, config.data_dir, config.network)
             from p2pfleet.node.app import open_node  # slow, so a signal may arrive here
 
@@ -216,7 +217,8 @@ def run_node(
     if torn:
         raise P2pfleetError(
             "the node did not shut down in time and was terminated.",
-            "No data is lost. If this happens again, report it with the end of the node's log.",
+            "No data is lost. If this happens again, report it with the end of the node's log. "
+            f"{WHERE_TO_REPORT}",
         )
     if isinstance(why, P2pfleetError):
         raise why

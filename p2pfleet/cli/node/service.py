@@ -13,7 +13,7 @@ from typing import Any, Final
 import click
 import platformdirs
 
-from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.adapters.control.client import ControlClient, NoNode
 from p2pfleet.cli.node.agreement import settle_agreement
 from p2pfleet.cli.node.init import agree_option
 from p2pfleet.cli.node.login_service import LoginService, login_service
@@ -129,7 +129,7 @@ def start_command(folder: Path) -> list[str]:
 
 def correct_start_advice(error: P2pfleetError, place: DataDir) -> None:
     """Replace the advice to use ``run`` if the folder has a service, or has left its projects."""
-    if error.advice.startswith("Start one with: "):
+    if isinstance(error, NoNode):
         with suppress(P2pfleetError, OSError):
             home = home_of(place.folder)
             if place.network is None and _has_left(home):

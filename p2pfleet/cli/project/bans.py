@@ -197,7 +197,7 @@ def _listing(folder: Path) -> tuple[bool, VolunteersView]:
     from p2pfleet.node.project.owner.bans import bans_file
 
     client = ControlClient(folder)
-    if client.alive():
+    if client.alive(certain=True):
         return True, VOLUNTEERS.call_sync(client)
     saved = bans_file(folder).load() or ()
     out = {one.who for one in saved}

@@ -168,7 +168,7 @@ def _count(output: Output, folder: Path, project: Project, required: Required) -
         if client.alive():
             return ask()
         if not project.hosts:
-            output.note("The volunteers cannot be counted, because this node is not running.")
+            output.note("The volunteers cannot be counted, because no node answers here.")
             return None
         output.note("asking the hosts who is connected")
         with logged_aside(folder / LOG_FILE, "info"):

@@ -14,7 +14,7 @@ import trio
 from msgspec.structs import replace
 
 from p2pfleet.adapters.store import FilePacks
-from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
+from p2pfleet.core.errors import WHERE_TO_REPORT, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import JobId, cid_from_sha256
 from p2pfleet.core.model.notes import OTHER_JOB, STOPPED_JOB, Note
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout
@@ -264,7 +264,9 @@ class TaskPublisher:
                 suggest("For the results so far: {}", f"job results {task[:12]} --output FILE"),
             )
         if place.number not in (0, len(record.segments)):
-            raise usage_error("The parts of a job must be submitted in order.", "Report this.")
+            raise usage_error(
+                "The parts of a job must be submitted in order.", f"Report this. {WHERE_TO_REPORT}"
+            )
         return record
 
     async def _publish(

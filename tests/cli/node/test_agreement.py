@@ -102,6 +102,15 @@ def test_a_text_that_changed_is_agreed_to_anew_by_a_person(
     assert len(started) == 1
 
 
+def test_without_upnp_the_agreement_neither_mentions_nor_allows_it(
+    invoke: Invoke, home: Path
+) -> None:
+    told = invoke("network", "new", "lab", "--agree", "--no-upnp").stderr
+    for text in (told, invoke("agreement").stdout):
+        assert ("IP address" in " ".join(text.split()), "UPnP" in text) == (True, False)
+    assert (answer(home).agreed, answer(home).upnp) == (True, False)
+
+
 def test_upnp_is_used_when_needed_once_the_owner_has_read_about_it(
     invoke: Invoke, earnest: Path, started: Started
 ) -> None:

@@ -35,6 +35,7 @@ _UNKNOWN = Ignore("who signed it is not known to belong to this closed network")
 
 Named = tuple[PeerId, PeerId]
 """An invitation's key, and the peer that it admits."""
+REMOVED = "the network's owner removed this node"
 
 
 class Roster(msgspec.Struct):
@@ -75,7 +76,7 @@ class Roster(msgspec.Struct):
         if self.member(peer):
             return ""
         if peer in self.entries:
-            return "the network's owner removed this node: ask the owner to add it again"
+            return f"{REMOVED}: ask the owner to add it again"
         if peer in self.named:
             return "the network's owner withdrew this node's invitation: ask for a new one"
         return (

@@ -1,0 +1,60 @@
+"""A node that has no control socket yet is not reported as absent, and a crashed one is."""
+
+from __future__ import annotations
+
+import os
+from unittest.mock import Mock
+
+import pytest
+
+from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.adapters.store.data_folder import FolderInUse, lock_data_dir, lock_early
+from p2pfleet.cli.doctor.finding import CheckContext
+from p2pfleet.cli.doctor.network import peers
+from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.system.shared_folders import machine_name
+from p2pfleet.ui.pages import status_of
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["status", "pause", "energy", "machines", "devices list", "job list", "agreement withdraw"],
+)
+def test_commands_say_that_the_node_is_starting(invoke, home, command):
+    with lock_data_dir(home):
+        result = invoke(*command.split())
+    assert (result.exit_code, "is starting" in result.stderr) == (ExitCode.NO_NODE, True)
+    assert "No node is running" in invoke("status").stderr
+
+
+def test_doctor_and_the_dashboard_do_not_offer_to_start_a_second_node(home):
+    with lock_data_dir(home):
+        assert not peers(CheckContext(home)).advice
+        with pytest.raises(P2pfleetError) as raised:
+            ControlClient(home).call("status")
+    member = Mock(home=home, **{"reader.entry.return_value.error": raised.value})
+    _, shown = status_of(member)
+    assert ("starting" in shown["message"], shown["command"]) == (True, "")
+
+
+def test_a_node_counts_as_starting_before_its_slow_steps(invoke, home, monkeypatch):
+    invoke("init", "--profile", "publisher")
+    monkeypatch.setattr("p2pfleet.cli.node.run.log_to_stderr", lambda _: None)
+    monkeypatch.setattr(
+        "p2pfleet.cli.node.run.make_identity", lambda *_: ControlClient(home).call("status")
+    )
+    assert "is starting" in invoke("run").stderr
+    assert "No node is running" in invoke("status").stderr
+
+
+def test_only_one_node_takes_over_an_early_lock(home):
+    with lock_early(home), lock_data_dir(home), pytest.raises(FolderInUse), lock_data_dir(home):
+        pass
+
+
+@pytest.mark.parametrize("reused", [False, True])
+def test_the_lock_file_of_a_crashed_node_is_ignored(invoke, home, reused):
+    home.mkdir()
+    (home / "lock").write_text(f"{os.getpid() if reused else 2**22 + 1}\n{machine_name()}\n")
+    os.utime(home / "lock", (10**9, 10**9))
+    assert "No node is running" in invoke("status").stderr
