@@ -91,7 +91,7 @@ def checked_basis(
         raise Malformed(f"it does not refer to the {settled} settled units")
     # The items that were drawn from a batch leave no entry in its certificate.
     if tally.checked > (tally.executed if batching.size or tally.rows else 0):
-        raise Malformed(f"it cannot have checked {tally.checked} single items of batches")
+        raise Malformed(f"it cannot have checked {tally.checked} single units of batches")
     if tally.executed - tally.checked > audited:
         raise Malformed(
             f"it claims {tally.executed - tally.checked} executions by the publisher, but "

@@ -12,7 +12,7 @@ from typing import NamedTuple, cast
 import msgspec
 
 from p2pfleet.core.errors import Malformed
-from p2pfleet.core.model.job import MAX_BLOB_BYTES, RunOptions
+from p2pfleet.core.model.job import MAX_BLOB_BYTES, RunOptions, units_text
 from p2pfleet.core.wire.batches import MAX_RECORD_BYTES, Item, decode_batch, encode_batch
 from p2pfleet.core.wire.messages import Manifest
 
@@ -69,8 +69,7 @@ class Batching(msgspec.Struct, frozen=True):
 
     def label(self, unit: int) -> str:
         """Name a unit by its items, which commands call units: ``units 300 to 399``."""
-        span = self.span(unit)
-        return f"units {span.start} to {span[-1]}" if len(span) > 1 else f"unit {span.start}"
+        return units_text(self.span(unit))
 
 
 def items_in(output: bytes, count: int) -> list[Item]:

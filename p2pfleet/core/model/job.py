@@ -182,6 +182,11 @@ class WeightBlob(Packed, frozen=True):
         return BlobRef(self.cid, 0, self.length, self.sha256)
 
 
+def units_text(span: range) -> str:
+    """Name consecutive items for users, to whom they are units."""
+    return f"units {span.start} to {span[-1]}" if len(span) > 1 else f"unit {span.start}"
+
+
 class RunOptions(Packed, frozen=True):
     """How a job's units are executed, beyond one call of the model each (``protocol/batches.md``).
 

@@ -13,6 +13,7 @@ from p2pfleet.core.effects import CheckItems, Compare
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.events import Event, ItemsChecked
 from p2pfleet.core.model.ids import cid_from_sha256
+from p2pfleet.core.model.job import units_text
 from p2pfleet.core.model.needs import MASKS
 from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.wire.batches import Item, decode_batch, decode_inputs, encode_batch
@@ -155,8 +156,8 @@ class _Check:
         return self._found
 
     def _note(self, error: Exception) -> None:
-        effect = self._effect
-        log.info("items of unit %d of job %s: %s", effect.unit, effect.job.hex()[:8], error)
+        named = units_text(self._job.options.items_of(self._effect.unit))
+        log.info("checking %s of job %s: %s", named, self._effect.job.hex()[:8], error)
 
     def _claimed(self) -> list[Item]:
         try:

@@ -136,3 +136,12 @@ async def test_a_check_that_waits_for_a_child_holds_only_its_drawn_items(packs, 
         await there.open(batched_job(packs))
         assert (await check(there, output(), (2,)))[0] == "same"
     assert held == [2], "one input and one output"
+
+
+@guarded()
+async def test_the_log_numbers_units_as_the_commands_do(packs, caplog):
+    caplog.set_level("INFO")
+    async with bench(packs) as there:
+        await there.open(batched_job(packs))
+        await check(there, b"junk")
+    assert "units 0 to 7 of job" in caplog.text

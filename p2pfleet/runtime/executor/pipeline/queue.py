@@ -14,6 +14,7 @@ import trio
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.events import Event, UnitFaulted, UnitUnavailable
 from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.model.job import units_text
 from p2pfleet.ports.bulk import BlobNotFound
 from p2pfleet.ports.sandbox import Execution, ExecutionFault
 from p2pfleet.ports.traffic import OverBudget
@@ -269,7 +270,8 @@ class UnitQueue:
         if may_quote and not (self._job.context.own or log.isEnabledFor(logging.DEBUG)):
             logged = (f"it ended with a fault of the kind '{why[0]}' (details at the level debug)",)
         for unit in lost:
-            log.info("unit %d of job %s: %s", unit, self._job.id.hex()[:8], ": ".join(logged))
+            named = units_text(self._job.options.items_of(unit))
+            log.info("%s of job %s: %s", named, self._job.id.hex()[:8], ": ".join(logged))
             self._forget(unit)
         return [event(self._job.id, unit, *why) for unit in lost]
 
