@@ -11,7 +11,7 @@ HELP_ALL: Final = "help_all"
 """This key is in ``Context.meta`` while the full help is formatted."""
 
 
-def help_all_option(help: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+def help_all_option(help: str) -> Callable[[Any], Any]:
     """Add the option to a command that looks for :data:`HELP_ALL`."""
     return click.help_option("--help-all", help=help, callback=_show)
 
