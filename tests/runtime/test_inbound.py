@@ -13,14 +13,17 @@ from p2pfleet.core.errors import ACCEPT, Ignore, Malformed, Reject, Verdict
 from p2pfleet.core.events import Event, ProofReceived, SnapshotReceived
 from p2pfleet.core.model.ids import Digest, JobId, PeerId, sha256
 from p2pfleet.core.model.job import Trust
+from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Commit, CommitItem, Deliver, Proof, Sealed
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES, MAX_MESSAGE_BYTES
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedSnapshot
+from p2pfleet.core.wire.versions import OURS
 from p2pfleet.ports.network import Announced, Received
 from p2pfleet.runtime import inbound
 from p2pfleet.runtime.crypto.signing import open_sealed
 from p2pfleet.runtime.inbound import announcement_validator, interpret
+from tests.core import samples
 from tests.runtime.signed_bodies import (
     BOB,
     CAROL,
@@ -189,3 +192,35 @@ def test_whoever_delivers_known_bodies_without_end_is_charged_and_nothing_is_los
 
     trio.run(main)
     assert [(peer, type(verdict)) for peer, verdict in charged] == [(CAROL.peer, Ignore)] * 2
+
+
+def hello(record: Sealed, network=NETWORK) -> ms.Hello:
+    return ms.Hello(network, OURS.oldest, OURS.newest, OURS.minor, record)
+
+
+def test_a_hello_counts_only_on_this_network_and_with_the_senders_own_record() -> None:
+    own, other = (one.seal(samples.record(one.peer, NETWORK).record) for one in (CAROL, BOB))
+    assert received(hello(own)).record == open_sealed(own)
+    for wrong in (other, snapshot(publisher=CAROL)):
+        assert "not the sender's own" in refused(received(hello(wrong)))
+    assert isinstance(received(hello(own, sha256(b"other")))[1], Ignore)
+
+
+def test_a_body_of_the_wrong_kind_inside_a_message_is_refused() -> None:
+    assert "no list of bans" in refused(received(ms.KeptBans(1, snapshot())))
+    assert "another body" in refused(received(ms.Statements(0, (snapshot(),))))
+
+
+@pytest.mark.parametrize(
+    ("terms", "belongs", "verdict"),
+    [
+        ({"id": sha256(b"other")}, True, Reject),
+        ({"puzzle_bits": 24}, True, Reject),
+        ({}, False, Ignore),
+    ],
+)
+def test_the_announcements_of_strangers_are_not_forwarded(terms, belongs, verdict) -> None:
+    terms = msgspec.structs.replace(NETWORK_FILE.terms, **terms)
+    validate = announcement_validator(terms, StoppedClock(), lambda _: belongs)
+    for sealed in (manifest(), closure(JOB)):
+        assert isinstance(validate(CAROL.peer, encode(sealed)), verdict)

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from collections import Counter
+from contextlib import nullcontext
+from unittest.mock import AsyncMock, Mock
 
+import numpy as np
 import pytest
+import trio
 
 from p2pfleet.core.effects import CheckItems, Compare
 from p2pfleet.core.events import Compared, ItemsChecked
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import sha256
-from p2pfleet.core.model.job import Exact
+from p2pfleet.core.model.job import PLAIN, Exact
 from p2pfleet.core.wire.batches import decode_batch, encode_batch
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.executor import item_checks
@@ -18,6 +22,7 @@ from p2pfleet.runtime.executor.comparison import batch_verdict
 from p2pfleet.runtime.executor.pipeline import calls
 from tests.runtime.workbench import JOB, bench, ref_to
 from tests.sandbox.guarded import guarded
+from tests.sandbox.models import bundle
 from tests.support.runtime.batches import FAILED, ITEMS, LOCK, batched_job, check, item, output
 
 
@@ -145,3 +150,40 @@ async def test_the_log_numbers_units_as_the_commands_do(packs, caplog):
         await there.open(batched_job(packs))
         await check(there, b"junk")
     assert "units 0 to 7 of job" in caplog.text
+
+
+@guarded()
+async def test_a_check_that_cannot_run_blames_nobody(packs, monkeypatch):
+    (answer,) = await item_checks.check_items(CheckItems(JOB, 0, sha256(b""), (3,), True), None)
+    assert answer.verdict == "unable"
+    monkeypatch.setattr(item_checks._Check, "_execute", Mock(side_effect=KeyError("evicted")))
+    async with bench(packs) as there:
+        await there.open(batched_job(packs))
+        assert (await check(there, output(at3=item(99)), (3,)))[0] == "unable"
+
+
+OURS, THEIRS = (bundle(tokens=np.int32([1, last])) for last in (2, 3))
+
+
+@pytest.mark.parametrize(
+    ("fetched", "checked", "verdict"),
+    [
+        (THEIRS, Mock(outputs=THEIRS), "same"),
+        (THEIRS, Mock(outputs=OURS), "different"),
+        (THEIRS, ExecutionFault("memory", "no"), "near"),
+        (trio.TooSlowError(), None, "unavailable"),
+    ],
+    ids=["a tie", "no tie", "our fault", "no candidate"],
+)
+@guarded()
+async def test_other_tokens_are_wrong_only_if_the_model_says_so(
+    packs, monkeypatch, fetched, checked, verdict
+):
+    packs.add(OURS)
+    job = Mock(options=PLAIN, cipher=lambda _: None, input_of=AsyncMock())
+    job.drafts.executed, job.manifest.comparison = {sha256(OURS)}, Exact()
+    child = Mock(execute=AsyncMock(side_effect=[checked]))
+    pipeline = Mock(job=job, calls=Mock(child_for_check=lambda: nullcontext(child)))
+    monkeypatch.setattr(item_checks, "fetch_into_memory", AsyncMock(side_effect=[fetched]))
+    effect = Compare(JOB, 0, ref_to(THEIRS), sha256(OURS), ())
+    assert await item_checks.judge_tie(effect, pipeline, packs, None) == verdict
