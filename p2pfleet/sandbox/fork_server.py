@@ -11,7 +11,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Literal
 
@@ -82,9 +82,13 @@ class ForkServer:
         """A server that is warm and obeys. Raises :class:`ServerGone` if it does not become so."""
         flags = (["self_test"] if self_test else []) + (["idle"] if config.idle else [])
         home = _empty_folder()
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        log = memory_file("p2pfleet-server-log")
+        on_failure, always = ExitStack(), ExitStack()
         try:
+            ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            on_failure.enter_context(ours)
+            always.enter_context(theirs)
+            log = memory_file("p2pfleet-server-log")
+            on_failure.callback(os.close, log)
             with suppress(PermissionError):  # the server removes the folder in any case
                 os.chmod(home, 0o500)
             # In this thread, and quick: the server is to die with the thread that started it, and
@@ -100,14 +104,13 @@ class ForkServer:
                 start_new_session=True,
             )
         except BaseException as error:
-            ours.close()
-            os.close(log)
+            on_failure.close()
             os.rmdir(home)
             if isinstance(error, OSError):
                 raise ServerGone(f"{sys.executable} does not start: {error}") from error
             raise
         finally:
-            theirs.close()
+            always.close()
         server = cls(process, ours, log)
         try:
             if not await server._answers(config.start_wall_ms / 1000, _START_MOST_SECONDS):

@@ -404,3 +404,12 @@ def test_a_settlement_can_be_written_down_and_read_back() -> None:
     outcome = intake.apply(again, waiting, NOW, desk.counts)
     assert outcome.touched == [3], "what waited in it for its commitment waits still"
     assert isinstance(desk.poll[DAVE].opening(waiting), Reveal)
+
+
+def test_a_unit_that_mostly_failed_gives_that_reason_and_reopens_when_it_is_wanted() -> None:
+    desk = Desk(replicas_max=3)
+    desk.votes({ALICE: GOOD})
+    desk.fails(BOB, "memory: too much")
+    (row,) = desk.fails(CAROL, "memory: too much").rows
+    assert (row.state, row.detail) == ("failed", b"memory: too much")
+    assert (states(desk.settlement.ask([0])), desk.wants()) == (["open"], 1)
