@@ -90,7 +90,7 @@ def read(tmp_path, capfd, monkeypatch):
 
 def delay(samples, second, after=0):
     """Return how late that second of the sound is, searching from ``after`` seconds on."""
-    size, piece = 2**19, SOUND[second * RATE : (second + 1) * RATE]
+    size, piece = 2**18, SOUND[second * RATE : (second + 1) * RATE]
     spectrum = np.fft.rfft(samples[after * RATE :][: 21 * RATE], size)
     return np.fft.irfft(spectrum * np.fft.rfft(piece, size).conj()).argmax() / RATE - second
 
