@@ -47,7 +47,7 @@ from p2pfleet.jobs.keywords import merged
 from p2pfleet.ports.sandbox import ModelSignature
 from p2pfleet.publisher.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.tables.inputs import Array
-from p2pfleet.tasks import Task
+from p2pfleet.tasks.task import Task
 from p2pfleet.training import ADAM, Fitted, Optimizer, Plan, Round, fit
 
 if TYPE_CHECKING:

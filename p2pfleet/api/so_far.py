@@ -16,7 +16,7 @@ from p2pfleet.jobs.output_names import ARRAY_FORMATS, FORMATS, evidence_path
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.ports.control import Link
 from p2pfleet.system.console import quote
-from p2pfleet.tasks import task_results
+from p2pfleet.tasks.task import task_results
 
 QUIET_S = 5.0
 """A task that ends sooner does not mention the command."""

@@ -40,11 +40,11 @@ from p2pfleet.evidence.folder import check_writable
 from p2pfleet.jobs.keywords import merged, request_from
 from p2pfleet.local.nodes import wants_volunteers
 from p2pfleet.tables.inputs import Array
-from p2pfleet.tasks import Task
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
 from p2pfleet.tasks.generate import Generate
 from p2pfleet.tasks.rerank import Rerank
+from p2pfleet.tasks.task import Task
 from p2pfleet.tasks.transcribe import Transcribe
 
 

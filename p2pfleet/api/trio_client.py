@@ -74,7 +74,8 @@ from p2pfleet.tables.inputs.bundle_file import SUFFIX, lent, write_bundles
 from p2pfleet.tables.inputs.bundles import BundleEncoder
 from p2pfleet.tables.inputs.formats import is_table, write_table_input
 from p2pfleet.tables.outputs.output_guard import claimed
-from p2pfleet.tasks import PreparedTask, Task
+from p2pfleet.tasks.builder import PreparedTask
+from p2pfleet.tasks.task import Task
 
 _PATHS = (str, os.PathLike)
 _LIMITS = ("memory_mb", "cpu_s", "output_mb")

@@ -14,7 +14,7 @@ from p2pfleet.core.rules.terms import FIRST_PART_ANSWERS
 from p2pfleet.evidence.row_text import counted
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import JOB, RETRY, JobView, SubmitReply, latest_job, with_retries
-from p2pfleet.tasks import PreparedTask
+from p2pfleet.tasks.builder import PreparedTask
 
 _OWN_TERMS: Final = (
     "quorum", "confidence", "assume_faulty", "replicas_max", "weighted", "audit", "max_wrong",

@@ -14,7 +14,7 @@ from p2pfleet.durable_file import MIN_FREE_BYTES
 from p2pfleet.ports.replies.jobs import TermsView
 
 if TYPE_CHECKING:
-    from p2pfleet.tasks import PreparedTask
+    from p2pfleet.tasks.builder import PreparedTask
 
 RECORD_BYTES: Final = 100
 """For each row: its share of the votes, the ledger and the evidence."""

@@ -32,7 +32,7 @@ from p2pfleet.ports.replies.jobs import JOB, SubmitReply
 from p2pfleet.publisher.submit.no_volunteer_timeout import is_over
 from p2pfleet.system.files import locked
 from p2pfleet.system.nurseries import ungrouped
-from p2pfleet.tasks import PreparedTask
+from p2pfleet.tasks.builder import PreparedTask
 from p2pfleet.tasks.input_state import InputState
 from p2pfleet.tasks.long_rows import LongRows
 from p2pfleet.tasks.row_keys import ModelKey

@@ -47,10 +47,10 @@ from p2pfleet.tables.outputs.joined import Written, joined_table, joining, write
 from p2pfleet.tables.outputs.output_guard import OutputGuard, sha256_of
 from p2pfleet.tables.outputs.result_rows import IndexedPart, JobInputs, Join, Rows
 from p2pfleet.tables.outputs.row_digests import Columns, FileDigests, digest_file
-from p2pfleet.tasks import task_results
 from p2pfleet.tasks.openai_batch import write_error_file
 from p2pfleet.tasks.sound import recordings
 from p2pfleet.tasks.sound.windows import WindowSpan
+from p2pfleet.tasks.task import task_results
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -28,13 +28,13 @@ from p2pfleet.jobs.task_record import Origin
 from p2pfleet.jobs.usage import RowFolder
 from p2pfleet.tables.inputs.formats.header import parse_header
 from p2pfleet.tables.inputs.row_index import printable
-from p2pfleet.tasks import PreparedTask, Task, prepare_task
-from p2pfleet.tasks.builder import Cuts, job_title
+from p2pfleet.tasks.builder import Cuts, PreparedTask, job_title
 from p2pfleet.tasks.input_medium import input_medium
 from p2pfleet.tasks.input_state import InputState, copied
 from p2pfleet.tasks.medium import PICTURES
 from p2pfleet.tasks.options import TaskOptions, check_count
 from p2pfleet.tasks.row_keys import ModelKey, Reuse
+from p2pfleet.tasks.task import Task, prepare_task
 from p2pfleet.tasks.task_input import TaskInput
 
 

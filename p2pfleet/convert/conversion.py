@@ -36,7 +36,7 @@ from p2pfleet.models.reading import check_weights
 from p2pfleet.system.files import cache_folder, replace
 
 if TYPE_CHECKING:
-    from p2pfleet.tasks import Task
+    from p2pfleet.tasks.task import Task
 
 VERSION = 1
 """Raise this when earlier conversions must not be used again."""

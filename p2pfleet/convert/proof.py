@@ -24,7 +24,7 @@ from p2pfleet.sandbox.inside.units import ModelError
 from p2pfleet.tables.inputs import Array, arrays_from_bundle
 from p2pfleet.tables.inputs.bundle_file import read_bundles
 from p2pfleet.tables.inputs.row_index import read_row_index
-from p2pfleet.tasks import prepare_task, task_class, task_results
+from p2pfleet.tasks.task import prepare_task, task_class, task_results
 from p2pfleet.tasks.text.encoder import DEFAULT_MAX_TOKENS
 from p2pfleet.tasks.transcribe.graph_format import HEADER
 

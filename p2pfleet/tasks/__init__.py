@@ -4,18 +4,6 @@
 ``sources`` (reading rows), ``text``, ``pictures`` and ``sound`` (encoding them), ``graph``
 (extending the model) and ``builder`` (writing the job's files).
 See docs/adding-a-task.md.
-Importing this package or a task loads no optional dependency.
+Importing a task loads no optional dependency. This module imports nothing, because every command
+that publishes reads ``options`` at its start.
 """
-
-from p2pfleet.tasks.builder import JobBuilder, PreparedTask
-from p2pfleet.tasks.task import Task, prepare_task, register, task_class, task_results
-
-__all__ = [
-    "JobBuilder",
-    "PreparedTask",
-    "Task",
-    "prepare_task",
-    "register",
-    "task_class",
-    "task_results",
-]

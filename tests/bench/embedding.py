@@ -27,8 +27,8 @@ from p2pfleet import Client
 from p2pfleet.core.model.job import Limits, RunOptions
 from p2pfleet.sandbox import open_sandbox
 from p2pfleet.tables.inputs.bundle_file import read_bundles
-from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.embed import Embed
+from p2pfleet.tasks.task import prepare_task
 from tests.bench.accounting import SHARES, cpu_s
 from tests.bench.embedders import EMBEDDERS, MODEL, PEERS_PYTHON, sentences
 

@@ -28,8 +28,8 @@ import trio
 from huggingface_hub import snapshot_download
 
 from p2pfleet import Client
-from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.generate import Generate
+from p2pfleet.tasks.task import prepare_task
 from tests.bench.accounting import SHARES, cpu_s, volunteers
 from tests.bench.generators import Work
 from tests.bench.sandboxed import MOST_TOKENS, in_sandbox, work_of

@@ -37,8 +37,8 @@ from p2pfleet.sandbox.inside.generation.tree_cache import Request
 from p2pfleet.sandbox.inside.generation.whole_choices import ChoiceScores
 from p2pfleet.tables.inputs import arrays_from_bundle
 from p2pfleet.tables.inputs.bundle_file import read_bundles
-from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.generate import Generate
+from p2pfleet.tasks.task import prepare_task
 from tests.bench.sandboxed import as_sent
 from tests.support.generation.reviews import reviews
 

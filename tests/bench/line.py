@@ -22,8 +22,8 @@ from p2pfleet.sim.home.run import run as simulate
 from p2pfleet.sim.home.setting import WORKLOADS, Setting
 from p2pfleet.system import usable_cores
 from p2pfleet.tables.inputs.bundle_file import read_bundles
-from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.classify import Classify
+from p2pfleet.tasks.task import prepare_task
 from tests.bench import line_loads as loads
 from tests.bench.line_network import home_line
 from tests.generation.tiny_model import write_model

@@ -25,8 +25,8 @@ from typing import Any
 import trio
 from huggingface_hub.constants import HF_HOME
 
-from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.generate import Generate
+from p2pfleet.tasks.task import prepare_task
 from tests.bench.generation import batch_file, gguf, requests, rival
 from tests.bench.generators import Work
 from tests.bench.sandboxed import in_sandbox, under_schema, work_of

@@ -24,8 +24,8 @@ import numpy as np
 
 from p2pfleet import Client
 from p2pfleet.adapters.control.client import ControlClient
-from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.generate import Generate
+from p2pfleet.tasks.task import prepare_task
 from tests.bench import embedders, generation
 from tests.bench.accounting import SHARES, cpu_s
 from tests.bench.sandboxed import work_of

@@ -47,9 +47,9 @@ else:
     from p2pfleet.sandbox.config import SandboxConfig
     from p2pfleet.tables.inputs import arrays_from_bundle
     from p2pfleet.tables.inputs.bundle_file import read_bundles
-    from p2pfleet.tasks import prepare_task
     from p2pfleet.tasks.builder import PreparedTask
     from p2pfleet.tasks.generate import Generate
+    from p2pfleet.tasks.task import prepare_task
 
 MOST_TOKENS = 112
 

@@ -29,7 +29,8 @@ from p2pfleet.core.model.job import Limits, RunOptions
 from p2pfleet.models import store_model
 from p2pfleet.sandbox import SandboxConfig, open_sandbox
 from p2pfleet.tables.inputs.bundle_file import read_bundles
-from p2pfleet.tasks import PreparedTask, prepare_task
+from p2pfleet.tasks.builder import PreparedTask
+from p2pfleet.tasks.task import prepare_task
 from p2pfleet.tasks.transcribe import Transcribe
 from tests.bench.accounting import SHARES, cpu_s
 from tests.sound import recordings, tiny

@@ -18,7 +18,7 @@ import numpy as np
 import soundfile
 
 from p2pfleet.adapters.network.bulk.compression import wire_bytes
-from p2pfleet.tasks import prepare_task
+from p2pfleet.tasks.task import prepare_task
 from p2pfleet.tasks.transcribe import Transcribe
 from p2pfleet.tasks.transcribe.pauses import FRAME, Detector, _speech
 from tests.sound import recordings

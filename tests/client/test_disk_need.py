@@ -10,7 +10,7 @@ import pytest
 
 from p2pfleet.client.disk_need import disk_needs, disk_warnings
 from p2pfleet.jobs.group import ExpectedRows
-from p2pfleet.tasks import PreparedTask
+from p2pfleet.tasks.builder import PreparedTask
 
 GB = 10**9
 PART = {"last": False, "expected": ExpectedRows(1_000, True)}

@@ -11,7 +11,7 @@ from p2pfleet import P2pfleetError
 from p2pfleet.convert import Converter, find_model
 from p2pfleet.convert.architectures import KINDS, check_not_quantised
 from p2pfleet.models.layout import Unsupported
-from p2pfleet.tasks import task_class
+from p2pfleet.tasks.task import task_class
 from tests.support.models.checkpoints import (
     LLAMA,
     MODULES,

@@ -8,10 +8,10 @@ from PIL import Image
 from p2pfleet.core.model.audit import AuditTally, RowTally
 from p2pfleet.core.model.bound_words import worded
 from p2pfleet.runtime.basis import basis_view
-from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
 from p2pfleet.tasks.generate import Generate
+from p2pfleet.tasks.task import prepare_task
 from tests.generation.tiny_model import write_model
 from tests.spec.folders import Folder
 from tests.tasks.tiny import picture_model, text_model

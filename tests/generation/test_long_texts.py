@@ -15,8 +15,8 @@ from p2pfleet.models.generation.decoder import store_decoder
 from p2pfleet.models.generation.long_texts import repaired, usable_context
 from p2pfleet.publisher.submit.fingerprint import SameJob
 from p2pfleet.publisher.submit.model import job_model
-from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.generate import Generate
+from p2pfleet.tasks.task import prepare_task
 from tests.generation.tiny import LAYOUTS, Plain, decoder, prompt_files, tokens_of
 from tests.generation.tiny_model import write_model
 from tests.support.generation.groups import Grouped, steps  # noqa: F401

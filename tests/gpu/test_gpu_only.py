@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.job import RunOptions
 from p2pfleet.runtime.executor.comparison import verdict
-from p2pfleet.tasks import prepare_task
+from p2pfleet.tasks.task import prepare_task
 from p2pfleet.tasks.transcribe import Transcribe
 from tests.adapters.browser.gateway import loaded
 from tests.adapters.browser.scripted_tab import onnx_compute

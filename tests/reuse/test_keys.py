@@ -17,11 +17,12 @@ from p2pfleet.jobs.usage import KEY_ENTRY, WHOLE_UNIT, Usage, most_rows, packed
 from p2pfleet.publisher.reuse.terms import terms_hash, weaker_term
 from p2pfleet.publisher.reuse.usable import cause_text
 from p2pfleet.publisher.submit.submission import comparable, stop_of
-from p2pfleet.tasks import prepare_task, row_keys
+from p2pfleet.tasks import row_keys
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
 from p2pfleet.tasks.generate import Generate
 from p2pfleet.tasks.row_keys import ModelKey, Reuse
+from p2pfleet.tasks.task import prepare_task
 from p2pfleet.tasks.transcribe import Transcribe
 from tests.generation import tiny_model
 from tests.sound import tiny as sound

@@ -19,8 +19,8 @@ from p2pfleet.local.fork_server import ForkServer
 from p2pfleet.runtime.executor.comparison import verdict
 from p2pfleet.tables.inputs.evidence import stated_of
 from p2pfleet.tables.outputs.output_guard import sha256_of
-from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.classify import Classify
+from p2pfleet.tasks.task import prepare_task
 from p2pfleet.tasks.transcribe import Transcribe
 from tests.e2e import local
 from tests.e2e.tabs import gateway

@@ -20,9 +20,9 @@ import soxr
 from p2pfleet import P2pfleetError
 from p2pfleet.convert import Converter, find_model
 from p2pfleet.core.rules.comparison import TIED_CHOICES
-from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
+from p2pfleet.tasks.task import prepare_task
 from p2pfleet.tasks.transcribe import Transcribe
 from p2pfleet.tasks.transcribe.pauses import Detector, SpeechCutter
 from tests.sound import recordings

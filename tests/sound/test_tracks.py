@@ -7,12 +7,12 @@ import subprocess
 import numpy as np
 import pytest
 
-from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.embed import Embed
 from p2pfleet.tasks.listing import resolved
 from p2pfleet.tasks.medium import SOUNDS, TEXTS
 from p2pfleet.tasks.sound.findings import Findings, Remark
 from p2pfleet.tasks.sources import BadItem
+from p2pfleet.tasks.task import prepare_task
 from tests.sound.tiny import RATE, birds, computed, wav
 from tests.support.jobs.sound import chord, needs_ffmpeg, read
 

@@ -22,8 +22,8 @@ from p2pfleet.publisher.submit.fitting_bench import DEFAULT_NODE, FittingBench
 from p2pfleet.publisher.submit.limits import Usage, fitted
 from p2pfleet.publisher.submit.model.job_model import JobModel
 from p2pfleet.tables.outputs.output_guard import OutputGuard
-from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.sound.windows import NAME, RECORDING
+from p2pfleet.tasks.task import prepare_task
 from p2pfleet.tasks.transcribe import Transcribe, graph_format
 from p2pfleet.tasks.transcribe.features import FeatureEncoder
 from p2pfleet.tasks.transcribe.pauses import GAP_OF_FORMAT_1, Detector, SpeechCutter

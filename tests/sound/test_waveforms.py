@@ -12,9 +12,9 @@ import pytest
 
 from p2pfleet import P2pfleetError
 from p2pfleet.core.errors import for_caller
-from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
+from p2pfleet.tasks.task import prepare_task
 from tests.sound.tiny import birds, computed, wav
 from tests.support.models.waveforms import NAMES, RATE, SIZE, noise, plain
 from tests.tasks.tiny import text_model, write

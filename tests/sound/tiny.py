@@ -17,7 +17,7 @@ from p2pfleet.tables.inputs.bundle_file import read_bundles
 from p2pfleet.tables.inputs.row_index import read_row_index
 from p2pfleet.tables.outputs.joined import joined_table, write_joined
 from p2pfleet.tables.outputs.result_rows import JobInputs
-from p2pfleet.tasks import prepare_task, task_results
+from p2pfleet.tasks.task import prepare_task, task_results
 from tests.tasks.tiny import write
 
 RATE, MELS, WIDTH, WORDS = 16_000, 8, 16, 40

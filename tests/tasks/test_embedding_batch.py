@@ -15,9 +15,9 @@ from p2pfleet.models.local_model import LocalModel
 from p2pfleet.tables.inputs.row_index import read_row_index
 from p2pfleet.tables.outputs.joined import write_joined
 from p2pfleet.tables.outputs.result_rows import JobInputs
-from p2pfleet.tasks import task_results
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
+from p2pfleet.tasks.task import task_results
 from tests.support.jobs.task_inputs import batch_file
 from tests.tasks.tiny import run, text_model, tokens_of, unit
 

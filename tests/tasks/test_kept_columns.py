@@ -22,9 +22,9 @@ from p2pfleet.tables.outputs.cell_text import plain_text
 from p2pfleet.tables.outputs.joined import write_joined
 from p2pfleet.tables.outputs.periods import with_periods
 from p2pfleet.tables.outputs.result_rows import JobInputs
-from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.embed import Embed
 from p2pfleet.tasks.generate import Generate
+from p2pfleet.tasks.task import prepare_task
 from tests.generation.tiny_model import write_model
 from tests.sound import tiny
 from tests.support.generation.prompts import inputs

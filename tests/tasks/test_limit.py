@@ -10,8 +10,8 @@ import pytest
 from p2pfleet.client.task_request import TaskSource
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.tables.inputs.bundle_file import read_bundles
-from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.generate import Generate
+from p2pfleet.tasks.task import prepare_task
 from p2pfleet.tasks.task_input import TaskInput
 from tests.generation.tiny_model import write_model
 

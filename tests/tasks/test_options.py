@@ -12,8 +12,8 @@ from click.testing import CliRunner
 from p2pfleet import Client, P2pfleetError, TrioClient
 from p2pfleet.cli.main import cli
 from p2pfleet.core.errors import for_caller
-from p2pfleet.tasks import task_class
 from p2pfleet.tasks.medium import PICTURES, SOUNDS, TEXTS
+from p2pfleet.tasks.task import task_class
 from tests.support.jobs.task_inputs import tasks_of_the_package
 
 KINDS = sorted(tasks_of_the_package())

@@ -10,9 +10,9 @@ import pyarrow as pa
 import pytest
 
 from p2pfleet import P2pfleetError
-from p2pfleet.tasks import Task
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.rerank import Rerank
+from p2pfleet.tasks.task import Task
 from tests.support.jobs.task_inputs import close, modules
 from tests.tasks.tiny import (
     WORDS,

@@ -15,11 +15,11 @@ from p2pfleet.core.rules.terms import PART_BYTES, PART_UNITS, part_is_full
 from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.tables.inputs.bundle_file import read_bundles
 from p2pfleet.tables.inputs.row_index import read_row_index
-from p2pfleet.tasks import PreparedTask, prepare_task
-from p2pfleet.tasks.builder import Cuts
+from p2pfleet.tasks.builder import Cuts, PreparedTask
 from p2pfleet.tasks.embed import Embed
 from p2pfleet.tasks.generate import Generate, units
 from p2pfleet.tasks.medium import SOUNDS
+from p2pfleet.tasks.task import prepare_task
 from p2pfleet.tasks.task_input import TaskInput
 from p2pfleet.tasks.text.encoder import TextEncoder
 from tests.generation.tiny_model import write_model

@@ -19,9 +19,9 @@ from onnx import TensorProto
 from p2pfleet import P2pfleetError
 from p2pfleet.publisher.submit.fingerprint import Fingerprint
 from p2pfleet.tables.inputs.bundle_file import read_bundles
-from p2pfleet.tasks import Task, prepare_task, task_results
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
+from p2pfleet.tasks.task import Task, prepare_task, task_results
 from tests.support.jobs.task_inputs import PACKAGE, tasks_of_the_package
 from tests.tasks.tiny import TABLE, _save, info, node, picture_model, text_model, tokens_of
 
@@ -141,7 +141,7 @@ def own_parts(tree: ast.AST, kind: str) -> Iterator[ast.AST]:
 
 def test_results_are_read_by_kind_without_importing_what_prepares_a_job() -> None:
     program = (
-        "import sys; from p2pfleet.tasks import task_results as results\n"
+        "import sys; from p2pfleet.tasks.task import task_results as results\n"
         "assert results({'kind': 'embed'}).output == 'embedding'\n"
         "assert results({'kind': 'classify', 'labels': ['a', 'b']}).width == 2\n"
         "import p2pfleet.tasks.generate\n"

@@ -13,10 +13,10 @@ import pytest
 from PIL import Image
 
 from p2pfleet import P2pfleetError
-from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
 from p2pfleet.tasks.sources import BadItem, read_source
+from p2pfleet.tasks.task import prepare_task
 from tests.support.jobs.tables import book
 from tests.tasks.tiny import picture_model, run, text_model, tokens_of, unit
 

@@ -11,8 +11,8 @@ from openai.types.chat import ChatCompletion
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.tables.inputs.row_index import read_row_index
-from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.generate import Generate
+from p2pfleet.tasks.task import prepare_task
 from p2pfleet.tasks.text import chat_template
 from tests.generation.tiny_model import END, TEMPLATE, tokenizer, write_model
 from tests.support.generation.prompts import (  # noqa: F401

@@ -15,9 +15,10 @@ import pytest
 from p2pfleet.models.local_model import LocalModel
 from p2pfleet.tables.inputs import arrays_from_bundle
 from p2pfleet.tables.inputs.bundle_file import read_bundles
-from p2pfleet.tasks import PreparedTask, Task, prepare_task
+from p2pfleet.tasks.builder import PreparedTask
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
+from p2pfleet.tasks.task import Task, prepare_task
 from tests.support.models.echo import TEXTS, echo_model
 from tests.tasks.tiny import WORDS, pair_model, text_model, write
 

@@ -14,10 +14,11 @@ import pytest
 from p2pfleet.client.unfinished import EarlierTasks
 from p2pfleet.tables.inputs import arrays_from_bundle
 from p2pfleet.tables.inputs.bundle_file import read_bundles
-from p2pfleet.tasks import builder, prepare_task
+from p2pfleet.tasks import builder
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
 from p2pfleet.tasks.graph import Graph
+from p2pfleet.tasks.task import prepare_task
 from p2pfleet.tasks.text.encoder import TextEncoder
 from tests.compat.released import Release
 from tests.tasks.tiny import picture_model, run, text_model, tokens_of, unit

@@ -15,7 +15,8 @@ from p2pfleet.models.local_model import LocalModel
 from p2pfleet.tables.inputs import Array, arrays_from_bundle
 from p2pfleet.tables.inputs.bundle_file import read_bundles
 from p2pfleet.tables.inputs.row_index import read_row_index
-from p2pfleet.tasks import PreparedTask, Task, prepare_task
+from p2pfleet.tasks.builder import PreparedTask
+from p2pfleet.tasks.task import Task, prepare_task
 
 WORDS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "red", "green", "blue", "cat", "dog", "é"]
 TABLE = np.random.default_rng(1).normal(size=(len(WORDS), 4)).astype(np.float32)

@@ -9,9 +9,10 @@ from p2pfleet.cli.tasks.command import task_command
 from p2pfleet.core.errors import usage_error
 from p2pfleet.tables.inputs import Array
 from p2pfleet.tables.inputs.row_index import OutputRows, ResultColumns, TaskResults
-from p2pfleet.tasks import JobBuilder, Task, register
+from p2pfleet.tasks.builder import JobBuilder
 from p2pfleet.tasks.options import INPUT, RESULTS, Option, TaskOptions
 from p2pfleet.tasks.sources import BadItem
+from p2pfleet.tasks.task import Task, register
 from p2pfleet.tasks.text.encoder import TextEncoder
 
 

@@ -15,8 +15,8 @@ from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.wire.weights_range import TRAILER_BYTES, trailer, without_trailer
 from p2pfleet.ports.bulk import BlobNotFound
 from p2pfleet.runtime.executor.cached_weights import WEIGHTS_AT_ONCE, fetch_model, fetch_weights
-from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.embed import Embed
+from p2pfleet.tasks.task import prepare_task
 from tests.support.models.weights import large_text_model
 from tests.tasks.tiny import tokens_of, unit
 

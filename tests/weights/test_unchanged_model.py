@@ -16,9 +16,9 @@ from p2pfleet.core.model.ids import sha256
 from p2pfleet.local import cache
 from p2pfleet.models import skeleton
 from p2pfleet.models.protobuf import text
-from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.embed import Embed
 from p2pfleet.tasks.row_keys import ModelKey, Reuse
+from p2pfleet.tasks.task import prepare_task
 from tests.compat.released import command
 from tests.support.models.weights import large_text_model
 from tests.tasks.tiny import TABLE, tokens_of, unit

@@ -31,7 +31,7 @@ from p2pfleet.tasks.options import TaskOptions, check_count
 if TYPE_CHECKING:
     from p2pfleet.client.preparation import Preparation
     from p2pfleet.convert import Converter
-    from p2pfleet.tasks import PreparedTask
+    from p2pfleet.tasks.builder import PreparedTask
     from p2pfleet.tasks.input_state import InputState
 
 _EPILOG = (
@@ -148,7 +148,7 @@ def _run(
         from p2pfleet.client.task_request import TaskSource, start_task
         from p2pfleet.local.cache import row_folders
         from p2pfleet.local.nodes import wants_volunteers
-        from p2pfleet.tasks import task_class
+        from p2pfleet.tasks.task import task_class
 
         task = task_class(kind)(**own)
         make_folder(data_dir)

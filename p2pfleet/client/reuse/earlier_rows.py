@@ -18,7 +18,7 @@ from p2pfleet.jobs.part_messages import FIND_ROWS, STORE_ROWS
 from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.jobs.usage import Found, RowFolder
 from p2pfleet.publisher.reuse.usable import IN_UNITS, cause_text
-from p2pfleet.tasks import PreparedTask
+from p2pfleet.tasks.builder import PreparedTask
 
 if TYPE_CHECKING:
     from p2pfleet.client.reuse.copies import Copies

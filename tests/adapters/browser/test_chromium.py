@@ -14,8 +14,8 @@ from nacl import bindings
 from p2pfleet.adapters.browser import child as child_module
 from p2pfleet.core.model.job import Exact, Limits, RunOptions
 from p2pfleet.tables.inputs.bundle_file import read_bundles
-from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.embed import Embed
+from p2pfleet.tasks.task import prepare_task
 from tests.sandbox import models
 from tests.sandbox.guarded import guarded
 from tests.sandbox.models import NUMPY_TYPES, bundle

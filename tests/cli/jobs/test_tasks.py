@@ -20,7 +20,7 @@ from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.local.nodes import network_size
 from p2pfleet.models import ModelSource
 from p2pfleet.node.data_dir import join_network
-from p2pfleet.tasks import PreparedTask
+from p2pfleet.tasks.builder import PreparedTask
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
 from p2pfleet.tasks.generate import DEFAULT_ANSWER_TOKENS

@@ -26,11 +26,11 @@ from p2pfleet.evidence import file_evidence
 from p2pfleet.jobs.output_names import FORMATS
 from p2pfleet.tables.inputs.row_index import row_index_path
 from p2pfleet.tables.outputs import saved_cells
-from p2pfleet.tasks import prepare_task
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
 from p2pfleet.tasks.generate import Generate
 from p2pfleet.tasks.rerank import Rerank
+from p2pfleet.tasks.task import prepare_task
 from tests.cli.conftest import document
 from tests.evidence.stored_job import bundle, resuming, store_job
 from tests.generation.tiny_model import tokenizer, write_model
