@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from contextlib import aclosing
 
+import msgspec
 import numpy as np
 import psutil
 import pytest
@@ -53,10 +54,12 @@ def script(tmp_path, monkeypatch):
 @guarded()
 async def test_the_node_ends_only_a_child_that_exceeds_a_limit(script, remote, code, outcome):
     script(code)
+    # Filling the memory takes processor time too.
+    limits = msgspec.structs.replace(TIGHT, cpu_ms=60_000) if outcome == "memory" else TIGHT
     if remote:
-        job = await ModelReader(EAGER, REPORT).start_remote(b"m", TIGHT, PLAIN, RemoteModel(id, 1))
+        job = await ModelReader(EAGER, REPORT).start_remote(b"m", limits, PLAIN, RemoteModel(id, 1))
     else:
-        job = await UnconfinedSandbox(EAGER, REPORT).start(b"m", TIGHT)
+        job = await UnconfinedSandbox(EAGER, REPORT).start(b"m", limits)
     try:
         await job.load()
         job.freeze()
