@@ -67,7 +67,9 @@ class Selection:
     @pytest.hookimpl(wrapper=True)
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]):
         long = [item for item in items if item.get_closest_marker("long")]
-        items[:] = [one for one in long if one.nodeid.startswith(CHOSEN) or PREVIOUS in one.name]
+        chosen = [one for one in long if one.nodeid.startswith(CHOSEN) or PREVIOUS in one.name]
+        config.hook.pytest_deselected(items=list(set(items) - set(chosen)))
+        items[:] = chosen
         problems = list(missing_downloads())
         if not config.option.file_or_dir:
             ids = "\n".join(item.nodeid for item in items)
