@@ -9,11 +9,12 @@ import sys
 import tempfile
 import threading
 import traceback
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
 from p2pfleet.testnet.netns import obstacle
-from tests.e2e.hosted import hosted_internet
+from tests.e2e.hosted import NAME, hosted_internet
 from tests.rehearsal import materials
 from tests.rehearsal.checks import CHECKS
 from tests.rehearsal.computer import equal_priorities, say
@@ -53,9 +54,12 @@ def main() -> int:
     folder = Path(tempfile.mkdtemp(prefix=f"rehearsal-{options.seed}-"))
     folder.chmod(0o755)  # sandboxes and browsers run as another user
     say(f"the machines' transcripts and logs are in {folder}")
-    programs = materials.install(materials.ROOT, folder / "installed")
+    with ThreadPoolExecutor() as pool:
+        place = folder / "installed"
+        outdated = pool.submit(materials.install_outdated, place / "desktop", f"https://{NAME}")
+        programs = materials.install_next(place / "others")
     with hosted_internet(folder) as net, equal_priorities():
-        passed = rehearse(Project(net, programs, options.seed))
+        passed = rehearse(Project(net, programs, outdated.result(), options.seed))
         say(f"seed {options.seed} {'passed' if passed else 'FAILED'}")
         if options.hold and not passed:
             say(f"the machines still run; try: {folder}/desktop/enter p2pfleet status")

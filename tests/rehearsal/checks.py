@@ -10,11 +10,13 @@ import numpy as np
 import pandas as pd
 
 from p2pfleet.core.model.amounts import amounts_text
+from tests.rehearsal import inputs
 from tests.rehearsal.computer import say
 from tests.rehearsal.project import Project, Task
+from tests.rehearsal.search import search
 from tests.rehearsal.story import TRIAL_ROWS
 
-HONEST = ("desktop", "car", "browser", "veteran")
+HONEST = ("desktop", "car", "browser", "veteran", "worker")
 TOLERANCE = {
     "embedding": 1e-4,
     "probability_yes": 0.004,
@@ -126,8 +128,9 @@ def honest_volunteers_contributed_unharmed(project: Project, _: list[Task]) -> N
     for name in HONEST:
         record = project.record_of(name)
         assert (record["contradicted"], record["banned"]) == (0, False), record
+        assert record["agreed"], f"{name} has no accepted result"
         assert receipts(project, name).total(), f"{name} has no receipt"
-        project.volunteers[name].fleet("credit")
+        project.volunteers[name].fleet("credit", "--data-dir", project.volunteers[name].folder)
     records = project.laptop.ask("reputation")  # these include the visitor's key
     penalised = [one["peer"] for one in records if one["contradicted"] or one["fault"]]
     assert penalised == [project.volunteers["liar"].peer]
@@ -135,6 +138,25 @@ def honest_volunteers_contributed_unharmed(project: Project, _: list[Task]) -> N
     assert any(one["agreed"] for one in records if one["peer"] not in nodes), "the visitor has none"
     for one in (project.host, *project.volunteers.values()):
         assert not one.ask("peers", "--banned"), f"{one.name} has banned a peer"
+
+
+def no_input_remains(project: Project, _: list[Task]) -> None:
+    """Her laptop keeps all inputs, which shows that the search would notice each of them."""
+    forms = {form.__name__: form(project) for form in inputs.FORMS}
+    names = {piece: name for name, each in forms.items() for one in each for piece in one}
+    hers = set().union(*search(project.laptop.folder, names).values())
+    for name, each in forms.items():
+        missed = sum(not one & hers for one in each)
+        say(f"  the laptop has {len(each) - missed} of {len(each)} inputs as {name}")
+        assert not missed
+    others = (project.host, project.visitor, *project.volunteers.values())
+    left = [
+        f"{file}: {dict(Counter(names[piece] for piece in found))}"
+        for one in others
+        for file, found in search(one.home, names).items()
+    ]
+    say(f"  {len(left)} files on {len(others)} other machines have any of {len(names)} pieces")
+    assert not left, "\n".join(left)
 
 
 def no_log_has_a_traceback(project: Project, _: list[Task]) -> None:
@@ -145,7 +167,7 @@ def no_log_has_a_traceback(project: Project, _: list[Task]) -> None:
 
 
 CHECKS = (
-    the_liars_rows_were_computed_again, verify_accepts_the_tables, tables_agree_with_local_runs,
-    the_page_agrees_with_the_receipts, honest_volunteers_contributed_unharmed,
-    no_log_has_a_traceback,
+    the_liars_rows_were_computed_again, verify_accepts_the_tables, no_input_remains,
+    tables_agree_with_local_runs, the_page_agrees_with_the_receipts,
+    honest_volunteers_contributed_unharmed, no_log_has_a_traceback,
 )  # fmt: skip

@@ -16,6 +16,9 @@ import psutil
 
 from tests.adapters.browser.real_tab import ENGINE
 from tests.e2e.hosted import HostedInternet, Machine, write_program
+from tests.packaging.stranger import terminal
+from tests.rehearsal.materials import PACKAGES
+from tests.support.waiting import wait_until
 
 DISK = "size=16g"
 PUZZLE_BITS = 8
@@ -32,11 +35,7 @@ def say(text: str) -> None:
 
 def until(what: str, holds, patience_s: float = 600):
     """Wait until ``holds`` returns a true value. It is called seldom, since it runs commands."""
-    deadline = time.monotonic() + patience_s
-    while not (found := holds()):
-        assert time.monotonic() < deadline, f"not within {patience_s:.0f} s: {what}"
-        time.sleep(3)
-    return found
+    return wait_until(what, holds, patience_s, pause_s=3)
 
 
 class Computer(Machine):
@@ -50,8 +49,11 @@ class Computer(Machine):
         subprocess.run(["mount", "-t", "tmpfs", "-o", DISK, "disk", self._disk], check=True)
         self.folder = self._disk / "share" / "p2pfleet"
         shutil.copytree(ENGINE, self.home / ".cache" / "p2pfleet" / ENGINE.name)
-        self.environment = {
+        (self.home / "tmp").mkdir()
+        (self.home / "tmp").chmod(0o1777)
+        self.environment = PACKAGES | {
             "HOME": str(self.home),
+            "TMPDIR": str(self.home / "tmp"),
             "LANG": "C.UTF-8",
             "PATH": f"{self.home / 'bin'}:/usr/sbin:{os.defpath}",
             "SSL_CERT_FILE": str(net.roots),
@@ -88,6 +90,17 @@ class Computer(Machine):
         self.record(line, done.stderr + done.stdout)
         return done
 
+    def agree_to(self, question: str, *arguments: str) -> str:
+        """Run a command in a terminal, answer its question with yes, and return what it showed."""
+        command = super().command("p2pfleet", *arguments)
+        with terminal(subprocess.Popen, command, env=self.environment, cwd=self.home) as shown:
+            shown.expect(question)
+            shown.type("y\r")
+            code = shown.process.wait(1200)
+        self.record(shlex.join(["p2pfleet", *arguments]), shown.text)
+        assert code == 0, shown.text
+        return shown.text
+
     def ask(self, *arguments, check: bool = True):
         """Return a command's JSON document, without a line in the transcript."""
         line = shlex.join(["p2pfleet", *map(str, arguments), "--json"])
@@ -96,7 +109,9 @@ class Computer(Machine):
     def run(self) -> None:
         """Start the node, and wait until it answers."""
         self.node = self.spawn("p2pfleet", "run")
+        self._wait_for_node()
 
+    def _wait_for_node(self) -> None:
         def answers():
             assert self.node.poll() is None, self.log()
             return self.ask("status", check=False).get("peer")
@@ -137,6 +152,26 @@ class Computer(Machine):
 
     def _resize(self, size: str) -> None:
         subprocess.run(["mount", "-o", f"remount,{size}", self._disk], check=True)
+
+
+class Worker(Computer):
+    """An unattended machine, whose node has a numbered folder inside the data folder."""
+
+    def join(self, link: str) -> None:
+        """Join and start the node with one line."""
+        options = ("--agree", "--start", "--profile", "worker", "--name", self.name)
+        self.node = self.spawn("p2pfleet", "join", link, *options)
+
+        def listed():
+            assert self.node.poll() is None, self.log()
+            return Computer.ask(self, "status", check=False).get("workers")
+
+        (worker,) = until("`status` lists the worker", listed)
+        self.folder = Path(worker["folder"])
+        self._wait_for_node()
+
+    def ask(self, *arguments, check: bool = True):
+        return super().ask(*arguments, "--data-dir", self.folder, check=check)
 
 
 def signal_tree(process: subprocess.Popen, number: int) -> None:

@@ -5,18 +5,39 @@ from __future__ import annotations
 import re
 import signal
 import time
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
 
 import psutil
 
-from tests.e2e.hosted import stop
+from p2pfleet import __version__
+from tests.e2e.hosted import NAME, stop
 from tests.e2e.small_network import cpu_s
-from tests.rehearsal.computer import say, signal_tree, until
+from tests.rehearsal.computer import Computer, say, signal_tree, until
+from tests.rehearsal.materials import NEXT_VERSION
 from tests.rehearsal.project import Project
 
 WEEKEND_H = 62
+REASON = "Older releases have a security hole."
 TRUSTED_UNITS = 30
 """Of so many results of a trusted volunteer, some have no second vote and no audit."""
+
+
+@contextmanager
+def computing_nothing(one: Computer):
+    """Check that a volunteer finishes no unit during the block, and that its sandboxes rest."""
+
+    def used_s() -> dict[int, float]:
+        found = {}
+        for child in psutil.Process(one.node.pid).children(recursive=True):
+            with suppress(psutil.NoSuchProcess):
+                found[child.pid] = cpu_s(child)
+        return found
+
+    before, units = used_s(), one.executed()
+    yield
+    spent_s = sum(now - before.get(pid, 0) for pid, now in used_s().items())
+    say(f"  the {one.name} meanwhile: {one.executed() - units} units, {spent_s:.2f} s in sandboxes")
+    assert (one.executed(), spent_s < 0.1) == (units, True), f"the {one.name} computed"
 
 
 def the_laptop_sleeps_for_a_weekend(project: Project) -> None:
@@ -50,14 +71,6 @@ def the_host_restarts(project: Project) -> None:
 
 def the_car_drives_off(project: Project) -> None:
     car = project.volunteers["car"]
-
-    def used_s() -> dict[int, float]:
-        found = {}
-        for child in psutil.Process(car.node.pid).children(recursive=True):
-            with suppress(psutil.NoSuchProcess):
-                found[child.pid] = cpu_s(child)
-        return found
-
     project.computes("car")
     project.day.advance("07:30")
     assert not project.day.state["is_in_park"]
@@ -65,13 +78,11 @@ def the_car_drives_off(project: Project) -> None:
         "the car says that it drives", lambda: car.ask("status")["energy"]["code"] == "driving", 30
     )
     car.fleet("status")
-    before, units = used_s(), car.executed()
-    project.computes("desktop")  # so there was work that the car could have taken
-    with car.offline():
-        time.sleep(20)
-        spent_s = sum(now - before.get(pid, 0) for pid, now in used_s().items())
-        say(f"  while driving: {car.executed() - units} units, {spent_s:.2f} s in sandboxes")
-        assert (car.executed(), spent_s < 0.1) == (units, True), "the car computed while driving"
+    with ExitStack() as away:
+        with computing_nothing(car):
+            project.computes("desktop")  # so there was work that the car could have taken
+            away.enter_context(car.offline())
+            time.sleep(20)
         project.day.advance("20:30")
 
 
@@ -105,6 +116,29 @@ def she_bans_a_spammer(project: Project) -> None:
     project.laptop.fleet("project", "ban", "cheap-pills", "--reason", "advertising")
     project.work_until("it learns of its ban", lambda: "banned" in spammer.fleet("status").stdout)
     project.work_until("the host applies the ban", lambda: not counts_everyone(), 120)
+
+
+def she_requires_an_upgrade(project: Project) -> None:
+    desktop = project.volunteers["desktop"]
+    assert desktop.ask("status")["version"] == __version__
+    options = ("--release", NEXT_VERSION, "--reason", REASON)
+    counted = project.laptop.agree_to("Require p2pfleet", "project", "require", *options)
+    assert re.search(r"(?m)^ *1 +0 +stop\s*$", counted), "it should stop one machine and no tab"
+    until("the desktop logs her reason", lambda: REASON in desktop.log(), 60)
+    told = " ".join(desktop.fleet("status").stdout.split())
+    assert all(words in told for words in (NEXT_VERSION, REASON, "p2pfleet upgrade")), told
+    with computing_nothing(desktop):
+        for _ in range(2):  # the second unit began after the requirement
+            project.computes("worker")
+        project.look_around()
+
+    assert f"https://{NAME}/" in desktop.agree_to("Install it?", "upgrade")
+    status = desktop.ask("status")
+    assert (status["version"], status["peer"]) == (NEXT_VERSION, desktop.peer)
+    assert REASON not in desktop.fleet("status").stdout
+    project.computes("desktop")
+    project.has_a_result_accepted("desktop")
+    project.laptop.fleet("project", "require")
 
 
 def the_veteran_upgrades(project: Project) -> None:

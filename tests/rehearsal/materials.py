@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import os
 import random
 import subprocess
 import sys
@@ -11,25 +12,50 @@ from pathlib import Path
 
 import soundfile
 
+from p2pfleet import __version__
+from p2pfleet.core.rules.required import RELEASE
+from p2pfleet.ui.public.archive import ARCHIVE_FILE
 from tests.archives import extract
 from tests.compat.conftest import RELEASES
+from tests.packaging import wheels
+from tests.packaging.releases import release
 from tests.sound import recordings
 from tests.support.generation.reviews import reviews
 
 ROOT = Path(__file__).parents[2]
-CACHE = ROOT / ".cache" / "rehearsal"
+CACHE = (ROOT / ".cache" / "rehearsal").resolve()
 MODELS = {
     "HuggingFaceTB/SmolLM2-135M-Instruct": ("--precision", "int8"),
     "sentence-transformers/all-MiniLM-L6-v2": (),
     "openai/whisper-tiny": (),
 }
+_MAJOR, _MINOR, _PATCH = RELEASE.match(__version__).group(1, 2, 3)
+NEXT_VERSION = f"{_MAJOR}.{_MINOR}.{int(_PATCH) + 1}"
+"""The version that she requires. No release up to 0.5.0 obeys, so the checkout is the old one."""
+PACKAGES = {
+    "PIP_NO_INDEX": "1",
+    "UV_OFFLINE": "1",
+    **dict.fromkeys(("PIP_FIND_LINKS", "UV_FIND_LINKS"), str(wheels.folder())),
+}
+"""These variables replace the package index, which the namespaces do not reach."""
 
 
-def install(source: Path, prefix: Path) -> Path:
+def install(source: Path, prefix: Path, *options: str, **variables: str) -> Path:
     """Install a checkout as the README says, and return the folder of its programs."""
     command = [sys.executable, source / "install.py", "--prefix", prefix, "--keep-path"]
-    subprocess.run(command, check=True)
+    subprocess.run([*command, *options], env=os.environ | variables, check=True)
     return prefix / "lib" / "p2pfleet" / "bin"
+
+
+def install_next(prefix: Path) -> Path:
+    """Install the checkout's code as ``NEXT_VERSION``."""
+    with tempfile.TemporaryDirectory() as source:
+        return install(release(Path(source), NEXT_VERSION, quick=False), prefix, **PACKAGES)
+
+
+def install_outdated(prefix: Path, page: str) -> Path:
+    """Install the checkout with the option by which a page's command makes it the source."""
+    return install(ROOT, prefix, "--page", f"{page}/{ARCHIVE_FILE}", **PACKAGES)
 
 
 def released(version: str) -> Path:

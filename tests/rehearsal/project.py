@@ -13,7 +13,7 @@ from p2pfleet.testnet.netns import LinkConditions
 from tests.e2e.hosted import NAME, HostedInternet, Machine
 from tests.rehearsal import materials
 from tests.rehearsal.car import Day
-from tests.rehearsal.computer import Computer, say, until
+from tests.rehearsal.computer import Computer, Worker, say, until
 from tests.support.browser.pages import browser_of
 
 LAPTOP_LINE = LinkConditions(latency_ms=15, bandwidth_mbit=20)
@@ -34,8 +34,8 @@ class Task:
 class Project:
     """A laptop, a host and ``volunteers`` by name. ``command`` is the laptop's running task."""
 
-    def __init__(self, net: HostedInternet, programs: Path, seed: int) -> None:
-        self.net, self.programs, self.seed = net, programs, seed
+    def __init__(self, net: HostedInternet, programs: Path, outdated: Path, seed: int) -> None:
+        self.net, self.programs, self._outdated, self.seed = net, programs, outdated, seed
         (net.folder / "clock").write_bytes(bytes(8))
         self.laptop = self._at_home("laptop", programs, LAPTOP_LINE)
         self.host = Computer(net, net.internet.host(NAME), programs)
@@ -47,9 +47,9 @@ class Project:
             (self.laptop.home / model.name).symlink_to(model)
         self.task = self.command = None
 
-    def _at_home(self, name: str, programs: Path, line=HOME_LINE) -> Computer:
+    def _at_home(self, name: str, programs: Path, line=HOME_LINE, kind=Computer) -> Computer:
         router = self.net.internet.router(f"{name}-router", "symmetric")
-        return Computer(self.net, self.net.internet.host(name, line, behind=router), programs)
+        return kind(self.net, self.net.internet.host(name, line, behind=router), programs)
 
     def found(self) -> None:
         say("she starts the project and its host")
@@ -69,17 +69,21 @@ class Project:
         return one
 
     def recruit(self) -> None:
-        self.join("desktop")
+        self.join("desktop", programs=self._outdated)
         self.day = Day(self.join("car", "--profile", "vehicle"), self.net.stack)
         self.join("browser", "--browser")
         self.join("veteran", programs=materials.released("0.4.0"))
         self.join("liar").use(self.programs, Path(__file__).with_name("liar.py"))
         for one in self.volunteers.values():
             one.run()
+        say("the worker joins")
+        self.volunteers["worker"] = self._at_home("worker", self.programs, kind=Worker)
+        self.volunteers["worker"].join(self.link)
         say("a visitor opens the page")
         router = self.net.internet.router("visitor-router", "symmetric")
         host = self.net.internet.host("visitor", HOME_LINE, behind=router)
-        self.tab = browser_of(self.net, Machine(self.net, host))
+        self.visitor = Machine(self.net, host)
+        self.tab = browser_of(self.net, self.visitor)
         self.tab.goto(self.link)
         self.tab.click("#start")
 
@@ -145,6 +149,15 @@ class Project:
             self.work_until(
                 f"{name} computes", lambda n=name: self.volunteers[n].executed() > before[n]
             )
+
+    def has_a_result_accepted(self, name: str) -> None:
+        """Wait until the laptop counts another result of a volunteer as right."""
+
+        def agreed() -> int:  # unknown while the laptop has no node
+            return self.record_of(name).get("agreed") or 0
+
+        before = self.work_until(f"the results of the {name} are counted", agreed)
+        self.work_until(f"a result of the {name} is accepted", lambda: agreed() > before)
 
     def advance_clocks(self, hours: int) -> None:
         """Set every machine's clock to ``hours`` after the real time."""

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import random
 
-from tests.rehearsal import events
+from tests.rehearsal import events, inputs
 from tests.rehearsal.computer import say
 from tests.rehearsal.project import Project, Task
+from tests.rehearsal.search import search
 
 TRIAL_ROWS = 20
 LABEL = "generate SmolLM2-135M-Instruct reviews.csv --choices yes,no --prompt "
@@ -19,7 +20,23 @@ def schedule(seed: int) -> list[list]:
     draw = random.Random(seed)
     drawn = draw.sample(events.AT_ANY_TIME, len(events.AT_ANY_TIME))
     embedding = [*drawn[2:4], *events.WHILE_EMBEDDING]
-    return [drawn[:2], draw.sample(embedding, len(embedding)), drawn[4:]]
+    by_task = [drawn[:2], draw.sample(embedding, len(embedding)), drawn[4:]]
+    by_task[seed % 3].append(events.she_requires_an_upgrade)
+    return by_task
+
+
+def find_her_inputs(project: Project) -> None:
+    """Show that the search of the final check finds the running task's inputs on other machines."""
+    form = inputs.BY_COMMAND[project.task.line.split()[0]]
+    # Beside a host, volunteers store only a small job's inputs, and hold the others in memory.
+    names = () if form is inputs.recordings else ("desktop", "worker")
+    for one in (project.host, *(project.volunteers[name] for name in names)):
+        found = project.work_until(
+            f"the search finds her {form.__name__} on {one.name}",
+            lambda o=one: search(o.home, set().union(*form(project))),
+        )
+        count = len(set().union(*found.values()))
+        say(f"  {one.name} has {count} pieces of her {form.__name__}, in {len(found)} files")
 
 
 def live(project: Project) -> list[Task]:
@@ -29,9 +46,7 @@ def live(project: Project) -> list[Task]:
     table, recordings = project.table, project.recordings
     table.add(760)
     recordings.add(60)
-    label = Task(
-        LABEL + "'{headline}. Is this review positive?'", "labels.csv", lambda: table.add(200)
-    )
+    label = Task(f"{LABEL}'{{headline}}{inputs.QUESTION}'", "labels.csv", lambda: table.add(200))
     embed = Task(
         "embed all-MiniLM-L6-v2 reviews.csv --column text",
         "vectors.parquet",
@@ -50,6 +65,8 @@ def live(project: Project) -> list[Task]:
     tasks = [label, embed, transcribe]
     for task, happening in zip(tasks, schedule(project.seed), strict=True):
         project.begin(task)
+        project.computes("worker")
+        find_her_inputs(project)
         for event in happening:
             project.computes("desktop")
             say(event.__name__.replace("_", " "))
