@@ -15,7 +15,7 @@ from p2pfleet.core.effects import Execute
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.events import InputsKnown
 from p2pfleet.core.model.ids import Cid, Digest, JobId, PeerId, cid_from_sha256, cid_sha256, sha256
-from p2pfleet.core.model.job import BlobRef, PrivateTable, UnitTable
+from p2pfleet.core.model.job import BlobRef, PrivateTable, UnitTable, units_text
 from p2pfleet.core.rules.custody import SMALL_BYTES
 from p2pfleet.core.rules.shards import shard_of
 from p2pfleet.core.wire.inputs import ABSENT, InputsRequest
@@ -186,7 +186,8 @@ class Inputs:
             return found[number]
         if not await trio.to_thread.run_sync(self._packs.has, cid):
             raise KeyError(cid)
-        raise Malformed(f"the input of unit {number} does not match the unit table")
+        named = units_text(self.options.items_of(number))
+        raise Malformed(f"the input of {named} does not match the unit table")
 
     async def keep(self, number: int, sources: Sequence[PeerId]) -> None:
         """Download the pack with a unit's input to disk, and pin it for the job.
