@@ -11,7 +11,7 @@ import importlib
 import os
 import sys
 import traceback
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from copy import copy
 from pathlib import Path
 from typing import Any, NoReturn
@@ -114,6 +114,14 @@ _COMMON = {
 """The commands that ``--help`` lists."""
 _RENAMED = {"kept": "cache"}
 """Released names, which work but are not shown."""
+_MEANT = {
+    "start": ("run", "service start"),
+    "stop": ("pause", "service stop"),
+    "update": ("upgrade", "project update"),
+    "help": ("--help",),
+    "version": ("--version",),
+}
+"""Words whose likeliest meaning is not a subcommand of that name."""
 _SEE_ALL = "'p2pfleet --help-all' lists all commands"
 
 
@@ -134,6 +142,8 @@ class Commands(click.Group):
         module, name = _COMMANDS[cmd_name].split(":")
         command = getattr(importlib.import_module(f"p2pfleet.cli.{module}"), name)
         assert isinstance(command, click.Command)
+        for _, inner in _subcommands(command, name):  # click would cut the sentence to one line
+            inner.short_help = inner.get_short_help_str(sys.maxsize)
         return command
 
     def resolve_command(
@@ -143,11 +153,35 @@ class Commands(click.Group):
         name = args[0]
         if ctx.resilient_parsing or name.startswith("-") or self.get_command(ctx, name):
             return super().resolve_command(ctx, args)
+        meant = " or ".join(map(repr, self._meant(ctx, name.lower())))
+        guess = f"Did you mean {meant}? " if meant else ""
+        raise usage_error(f"no such command {name[:80]!r}.", f"{guess}{_SEE_ALL}.")
+
+    def _meant(self, ctx: click.Context, word: str) -> Sequence[str]:
         from difflib import get_close_matches
 
-        close = get_close_matches(name.lower(), _COMMANDS, n=1, cutoff=0.7)
-        guess = f"Did you mean '{close[0]}'? " if close else ""
-        raise usage_error(f"no such command {name[:80]!r}.", f"{guess}{_SEE_ALL}.")
+        if word in _COMMANDS:
+            return [word]
+        paths = (
+            path
+            for name in _COMMANDS
+            for path, _ in _subcommands(self.get_command(ctx, name), name)
+        )
+        return (
+            _MEANT.get(word)
+            or [path for path in paths if path.endswith(f" {word}")]
+            or get_close_matches(word, _COMMANDS, n=1, cutoff=0.7)
+        )
+
+    def _context_of(self, words: Sequence[str]) -> click.Context:
+        """Return a context for the command that the first of ``words`` name."""
+        context = click.Context(self, info_name="p2pfleet")
+        for word in words:
+            group = context.command
+            if not (isinstance(group, click.Group) and (inner := group.get_command(context, word))):
+                break
+            context = click.Context(inner, context, word)
+        return context
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         shown = _COMMANDS if HELP_ALL in ctx.meta else _COMMON
@@ -163,7 +197,7 @@ class Commands(click.Group):
             super().format_epilog(ctx, formatter)
         else:
             formatter.write_paragraph()
-            formatter.write_text(f"{_SEE_ALL}, such as run, leave and uninstall.")
+            formatter.write_text(f"{_SEE_ALL}, such as run, leave, uninstall, verify and cache.")
 
     def main(
         self,
@@ -190,8 +224,18 @@ class Commands(click.Group):
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
             code = ExitCode.FAILED
         except BaseException as error:
+            if isinstance(error, click.UsageError) and error.ctx is None:  # as from click's parser
+                error.ctx = self._context_of(given)
             code = _explain(error, output)
         sys.exit(int(code or 0))
+
+
+def _subcommands(command: click.Command | None, path: str) -> Iterator[tuple[str, click.Command]]:
+    """Yield the visible commands at any depth below the one at ``path``, with their paths."""
+    for name, inner in command.commands.items() if isinstance(command, click.Group) else ():
+        if not inner.hidden:
+            yield f"{path} {name}", inner
+            yield from _subcommands(inner, f"{path} {name}")
 
 
 def _explain(error: BaseException, output: Output) -> int:

@@ -27,6 +27,7 @@ UNASKED_BYTES = 2 * 10**9
 """Larger weights are downloaded and loaded for the check only if the user has agreed."""
 
 _QUANTISING = ("Quantize", "Integer", "QLinear", "QAttention", "QGemm", "NBits", "Bnb4")
+_GIVE_ORIGINAL = "To get a checked model, give the one that it was exported from, as hf:ORG/NAME"
 _BESIDE_ADAPTER = (
     "it may lack the adapter that lies beside it. To merge that, name the model without the file"
 )
@@ -58,7 +59,7 @@ class _Unchecked(Exception):
 
 def report_own_export(model: ModelSource, spec: str, converter: Converter) -> None:
     """Say that a file on this machine, which no checked conversion wrote, is used as it is."""
-    reason = "a faulty export would go unnoticed. For a checked model, name the original"
+    reason = f"a faulty export would go unnoticed. {_GIVE_ORIGINAL}"
     if model.file(ADAPTER_WEIGHTS):
         reason = _BESIDE_ADAPTER
     message = f"{spec} was not checked against its library: {reason}."
@@ -89,8 +90,7 @@ def is_usable(
             raise _Unchecked(_BESIDE_ADAPTER)
         if not has_safetensors(repository):
             raise _Unchecked(
-                "the repository has no safetensors weights to compare with. For a checked model, "
-                "name the original"
+                f"the repository has no safetensors weights to compare with. {_GIVE_ORIGINAL}"
             )
         if str(PurePosixPath(file).parent) not in (".", "onnx"):
             raise _Unchecked("its folder may hold another model than the repository's weights")

@@ -31,7 +31,10 @@ from p2pfleet.tables.outputs.row_digests import (
 
 NAMED_MAX = 20
 """How many rows a sentence names."""
-_AGAIN = "The publisher can write both files again: p2pfleet job results {} --output FILE"
+_AGAIN = (
+    "The publisher can write both files again: after --local, by running the same command again; "
+    "otherwise with: p2pfleet job results {} --output FILE"
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,6 +25,7 @@ from p2pfleet.core.model.ids import sha256
 from p2pfleet.durable_file import make_folder, os_errors_explained, replace_file
 from p2pfleet.jobs.usage import RowFolder
 from p2pfleet.node.project.folders import project_folders
+from p2pfleet.node.scratch import SCRATCH
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.system.files import cache_folder, is_own, locked, user_id
 
@@ -131,10 +132,16 @@ class KeptFolder:
         """When it may be deleted for its age."""
         return max((use.until_s for use in self.record.jobs.values()), default=0.0)
 
-    def size(self) -> int:
-        """Return the bytes of its files. Nodes share a model through hard links."""
+    def size(self, scratch: bool = True) -> int:
+        """Return the bytes of its files. Nodes share a model through hard links.
+
+        Args:
+            scratch: Count what a command deletes when it ends, such as its copy of the model.
+        """
         sizes = {}
-        for parent, _, names in os.walk(self.path):
+        for parent, folders, names in os.walk(self.path):
+            if not scratch and SCRATCH in folders and Path(parent) == self.publisher:
+                folders.remove(SCRATCH)
             for name in names:
                 with suppress(OSError):
                     status = os.lstat(os.path.join(parent, name))
@@ -158,7 +165,7 @@ class KeptFolder:
     def whereabouts(self) -> str:
         """Say where it is, how large, and how to delete it."""
         delete = f"p2pfleet cache remove {self.path.name}"
-        return f"{self.path} ({size_text(self.size())}); to delete: {delete}"
+        return f"{self.path} ({size_text(self.size(scratch=False))}); to delete: {delete}"
 
     def keep(self, job: str, saved: bool = False) -> None:
         """Record durably that this command uses ``job``.
@@ -211,7 +218,7 @@ class KeptFolder:
             others = [one for one in idle if one.is_saved and not one.has_node()]
             others.sort(key=lambda one: one.used_s)
             sizes = [one.size() for one in others]
-            excess = self.size() + sum(sizes) - SAVED_BYTES
+            excess = self.size(scratch=False) + sum(sizes) - SAVED_BYTES
             for other, size in zip(others, sizes, strict=True):
                 if excess <= 0 or (job and self.record.jobs[job].time_s < other.used_s):
                     break

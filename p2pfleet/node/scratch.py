@@ -15,11 +15,13 @@ from pathlib import Path
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.system.files import locked, make_private_folder
 
+SCRATCH = "client"
+
 
 @contextmanager
 def scratch_folder(data_dir: Path) -> Iterator[Path]:
     """Create an empty folder below the existing ``data_dir``, and delete it after the block."""
-    home = data_dir / "client"
+    home = data_dir / SCRATCH
     make_private_folder(home)
     with ExitStack() as stack:
         with os_errors_explained(home), locked(home):

@@ -125,12 +125,27 @@ def test_the_shell_completes_every_name_but_the_replaced_ones() -> None:
 
 @pytest.mark.parametrize(
     ("typed", "meant"),
-    [("stauts", ["status"]), ("unistall", ["uninstall"]), ("JOBS", ["job"]), ("keptt", [])],
-)
+    [
+        ("stauts", ["status"]), ("unistall", ["uninstall"]), ("JOBS", ["job"]), ("keptt", []),
+        ("start", ["run", "service start"]), ("stop", ["pause", "service stop"]), ("Run", ["run"]),
+        ("update", ["upgrade", "project update"]), ("invite", ["network invite"]),
+        ("host", ["project host"]), ("new", ["project new", "network new"]),
+    ],
+)  # fmt: skip
 def test_a_mistyped_command_gets_a_suggestion(invoke: Invoke, typed: str, meant: list[str]) -> None:
     advice = document(invoke(typed, "--json"))["error"]["advice"]
-    assert re.findall(r"Did you mean '(\w+)'", advice) == meant
+    assert re.findall(r"(?:Did you mean|or) '(.+?)'", advice) == meant
     assert "--help-all" in advice
+
+
+def test_no_group_cuts_the_summary_of_a_command(invoke: Invoke) -> None:
+    for group in sorted({path[:-1] for path in COMMANDS} - {()}):
+        assert "..." not in invoke(*group, "--help").stdout.split("Commands:")[1]
+
+
+@pytest.mark.parametrize("command", ["embed", "work", "network members list"])
+def test_an_option_without_its_value_points_to_its_command(invoke: Invoke, command: str) -> None:
+    assert f"'p2pfleet {command} --help'" in invoke(*command.split(), "--data-dir").stderr
 
 
 @pytest.mark.parametrize("path", COMMANDS, ids=" ".join)

@@ -189,7 +189,7 @@ def test_nothing_large_is_fetched_for_the_check_unless_agreed(setting, monkeypat
 @pytest.mark.parametrize(
     ("files", "spec", "words"),
     [
-        ({"model.safetensors": None}, "", "name the original"),
+        ({"model.safetensors": None}, "", "exported from"),
         ({"config.json": b'{"model_type": "home_made"}'}, "", "home_made"),
         ({f"large/{one}": one for one in ("model.onnx", "tokenizer.json")}, "/large", "another"),
     ],

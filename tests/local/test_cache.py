@@ -18,6 +18,7 @@ from p2pfleet.installation import removal
 from p2pfleet.local import cache
 from p2pfleet.local.cache import SAVED_DAYS, UNSAVED_DAYS, KeptFolder, Purpose, key_of
 from p2pfleet.local.cached_jobs import trim
+from p2pfleet.node.scratch import scratch_folder
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.tables.outputs import output_guard
 
@@ -158,3 +159,14 @@ def test_the_temporary_folder_replaces_an_unusable_cache(
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     with claim() as folder:
         assert folder.path.parent == tmp_path / f"p2pfleet-local-{os.getuid()}"
+
+
+def test_temporary_files_are_not_reported_as_cached_and_displace_nothing(monkeypatch) -> None:
+    monkeypatch.setattr(cache, "SAVED_BYTES", 3 * JOB_BYTES)
+    other, _ = run("other", "1"), run("m", "2")
+    with claim() as folder:
+        folder.publisher.mkdir()
+        with scratch_folder(folder.publisher) as scratch:
+            (scratch / "model.onnx").write_bytes(bytes(2**20))
+            folder.make_room()
+            assert (other.exists(), "(0.1 MiB)" in folder.whereabouts()) == (True, True)

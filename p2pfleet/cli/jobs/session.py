@@ -70,7 +70,7 @@ def check_used(place: DataDir) -> None:
             f"For the jobs of another network, add{named}"
             if others
             else "Give the --network or --data-dir that the job was published with. "
-            "For the results of --local, see: p2pfleet cache list",
+            "For the results of a --local job, run its command again.",
             ExitCode.NO_NODE,
         )
 

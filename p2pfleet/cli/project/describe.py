@@ -384,7 +384,9 @@ def update(
         output.note("That holds for this machine's page. A host's has: p2pfleet project host")
     if known is not None:
         servers.note_change(output, known, project, made, was_own)
-    note_spread(output, folder, project, running, known, fresh=made.peer if made else None)
+    project = note_spread(
+        output, folder, project, running, known, fresh=made.peer if made else None
+    )
     if plan.gone:  # after they were told, since a closed project then shuts them out
         servers.admit(folder, holder, None, plan.gone)
     setup, steps = servers.instructions(folder, project, made, visitors) if made else (None, [])

@@ -93,7 +93,7 @@ def add_recovery(
         folders.reload_network(folder)
     output.note(recovery_advice(file))
     output.note("It protects each member from the moment that the member has heard of it.")
-    note_spread(output, folder, project, running)
+    project = note_spread(output, folder, project, running)
     output.result(
         describe.document(folder, project) | {"recovery_file": str(file)},
         [f"recovery key  {file} (move it off this machine)"],
@@ -393,7 +393,7 @@ def _finish(
         running and project.changes[-1].change.kind == "replace"
     ):
         output.note("Members with release 0.3.0 or older must upgrade to reach the new key.")
-    note_spread(output, folder, project, running)
+    project = note_spread(output, folder, project, running)
     kept = {"kept_before_ms": kept_before(project.description.addresses) or None}
     go_on = f"p2pfleet {'status' if running else 'run'}{folder_option(folder)}"
     output.result(

@@ -12,7 +12,7 @@ from p2pfleet.cli.project.servers import deliver
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.node.data_dir import folder_option
-from p2pfleet.node.project.description import Project
+from p2pfleet.node.project.description import Project, read_project
 from p2pfleet.node.project.owner import hosting
 
 
@@ -45,8 +45,9 @@ def note_reach(output: Output, folder: Path, project: Project) -> None:
     with suppress(ValueError):
         host = ipaddress.ip_address(urlsplit(project.description.page).hostname or "")
         if at_home(f"/ip{host.version}/{host}"):
+            where = "this machine" if host.is_loopback else "this LAN"
             output.note(
-                "The link works only on this LAN. For others, give --add-host, or forward the "
+                f"The link works only on {where}. For others, give --add-host, or forward the "
                 "page's port and give --host, or put 'p2pfleet project export DIR"
                 f"{folder_option(folder)}' on a web host and run: {again} --page URL"
             )
@@ -65,13 +66,16 @@ def note_spread(
     running: bool,
     before: Project | None = None,
     fresh: PeerId | None = None,
-) -> None:
+) -> Project:
     """Pass a change to the hosts, and say how it reaches the members and the page.
 
     Args:
         running: Whether the folder's node runs.
         before: The project before the change. Hosts that it removes are told too.
         fresh: A host that is not set up yet.
+
+    Returns:
+        The project as it is now. The node that delivers it may have updated its own addresses.
     """
     from p2pfleet.ui.public.export import EXPORTED_FILE
 
@@ -90,6 +94,7 @@ def note_spread(
         output.note(f"Members get it once the node runs: {_run(folder)}")
     if (folder / EXPORTED_FILE).exists():
         output.note("The page's static copy is now out of date; export it again.")
+    return read_project(folder) or project
 
 
 def _run(folder: Path) -> str:

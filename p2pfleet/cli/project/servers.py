@@ -23,7 +23,7 @@ from p2pfleet.core.rules.hosts import Host
 from p2pfleet.core.rules.subnets import parse_host
 from p2pfleet.durable_file import os_errors_explained, replace_file
 from p2pfleet.node.data_dir import folder_option
-from p2pfleet.node.project.description import Project
+from p2pfleet.node.project.description import Project, read_project
 from p2pfleet.node.project.description.source import named_source
 from p2pfleet.node.project.owner import description, hosts
 from p2pfleet.node.project.owner.entry_points import FIRST_PORT
@@ -210,9 +210,9 @@ def deliver(
 
     async def confirm(host: Host) -> None:
         while True:
-            if project.verified in [
-                one.verified for one in await fetch_offers(host.page, anywhere)
-            ]:
+            shown = [one.verified for one in await fetch_offers(host.page, anywhere)]
+            # The node signs again if its own addresses have changed.
+            if any(one and one.verified in shown for one in (project, read_project(folder))):
                 return waiting.remove(host)
             await trio.sleep(1)
 
@@ -242,3 +242,8 @@ def deliver(
             )
         elif host in project.hosts:
             output.note(f"{host.page} does not show the change yet. {later}")
+        else:
+            output.note(
+                f"The removed host {host.page} was not reached, or does not show the change. "
+                "Members that reach no other node of the project must join again by its link."
+            )

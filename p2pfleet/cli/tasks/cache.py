@@ -31,7 +31,8 @@ from p2pfleet.local.cache import (
     They include copies of the model and of your input, with all its columns. Saved results stay
     for {SAVED_DAYS} days after their last use and up to {SAVED_BYTES >> 30} GiB, and unsaved work
     for {UNSAVED_DAYS} days. They are in the cache folder, or in {HOME_VARIABLE}. Downloaded and
-    converted models are stored separately, and this command leaves them alone.
+    converted models are stored separately, and this command leaves them alone. It also leaves
+    the cache folder's 'written', which has a hash of each output file and the paths of its inputs.
     """
 )
 def cache() -> None:

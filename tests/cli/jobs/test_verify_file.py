@@ -324,7 +324,8 @@ def test_the_text_says_what_is_not_covered(verify, invoke):
 
 def test_missing_or_foreign_evidence_gives_the_remedy(verify):
     Path("embed.csv").rename("renamed.csv")
-    assert "--evidence FILE" in verify("renamed.csv", code=ExitCode.USAGE)["error"]["advice"]
+    advice = verify("renamed.csv", code=ExitCode.USAGE)["error"]["advice"]
+    assert all(one in advice for one in ("--evidence FILE", "--local", "job results"))
     assert "does not exist" in verify("embed.csv", code=ExitCode.USAGE)["error"]["message"]
     assert "verify embed.csv" in verify("embed.csv.evidence", code=2)["error"]["advice"]
     verify("renamed.csv", "--evidence", "embed.csv.evidence")

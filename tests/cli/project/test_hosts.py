@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import os
 import shlex
+import time
 import zipfile
 from pathlib import Path
 
@@ -14,8 +15,8 @@ from click.testing import CliRunner
 from p2pfleet.cli.main import cli
 from p2pfleet.cli.node import service
 from p2pfleet.cli.node.systemd_unit import unit_text
+from p2pfleet.cli.project import describe, keys, servers
 from p2pfleet.cli.project import host as host_command
-from p2pfleet.cli.project import keys
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.ids import parse_peer, peer_text
@@ -249,6 +250,24 @@ def test_hosts_are_added_replaced_and_removed(invoke, home, made, delivered):
     last = document(invoke(*UPDATE, "--remove-host", OTHER, "--host", "me.example.org"))
     assert (last["hosts"], last["page"]) == ([], f"http://me.example.org:{config(home).page.port}")
     assert [one.split("/")[2] for one in last["addresses"]] == ["me.example.org"]
+
+
+def test_removing_an_absent_last_host_reports_what_holds_afterwards(
+    invoke, home, made, monkeypatch
+):
+    def node_that_reaches_nobody(*_):
+        known, signer = read_project(home), folder_key(home, existing=True)
+        here = (f"/ip4/127.0.0.1/tcp/4999/p2p/{peer_text(signer.peer)}",)
+        describe.sign_project(
+            home, known.parameters, signer, time.time_ns() // 10**6, addresses=here
+        )
+
+    monkeypatch.setattr("p2pfleet.cli.project.reach.deliver", servers.deliver)
+    monkeypatch.setattr("p2pfleet.cli.embedded.supervise", node_that_reaches_nobody)
+    removed = invoke(*UPDATE, "--remove-host", NAME, "--page", "http://127.0.0.1:8742")
+    assert [one.split("/")[4] for one in document(removed)["addresses"]] == ["4999"]
+    assert f"{PAGE} was not reached" in removed.stderr
+    assert "only on this machine" in removed.stderr
 
 
 def test_a_server_takes_its_new_key_and_then_refuses_the_old_command(invoke, made):
