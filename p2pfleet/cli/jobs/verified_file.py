@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfleet.core.model.bound_words import worded
 from p2pfleet.core.model.ids import peer_text
-from p2pfleet.evidence.row_text import counted, one_signature_text
+from p2pfleet.evidence.row_text import ROW, counted, one_signature_text
 
 if TYPE_CHECKING:
+    from p2pfleet.evidence.file_evidence import SignedFile
     from p2pfleet.evidence.verify_file import CheckedFile
 
 
@@ -88,8 +89,21 @@ def _grounds(file: CheckedFile) -> list[tuple[str, str]]:
     )
     if file.signed.units != job.settled:
         return [*facts, ("error bound", "none for this file, which has only some of the results")]
+    noun = _noun(file.signed, job.basis)
     if job.one_signature:
-        facts.append(("votes", one_signature_text(job.one_signature)))
+        facts.append(("votes", one_signature_text(job.one_signature, noun)))
     if job.basis is not None and job.settled:
-        facts.append(("error bound", worded(job.basis, "row", own=False)))
+        facts.append(("error bound", worded(job.basis, noun, own=False)))
     return facts
+
+
+def _noun(signed: SignedFile, basis: dict[str, Any] | None) -> str:
+    """Name what the audits count, which is not always a row of the file.
+
+    Evidence does not name the task, but tasks on sound give each row its times.
+    """
+    if {"start", "end"} <= {one.name for one in signed.columns if one.type == "float64"}:
+        return "audio window"
+    if basis and (rows := basis["rows"]) and signed.columns:
+        return ROW if signed.rows - signed.failed <= rows["settled"] <= signed.rows else "input"
+    return ROW

@@ -7,8 +7,10 @@ import json
 import shutil
 import warnings
 import zipfile
+from dataclasses import replace
 from pathlib import Path
 
+import msgspec
 import numpy as np
 import pandas as pd
 import pyarrow as pa
@@ -18,23 +20,28 @@ from PIL import Image
 from safetensors.numpy import load_file, save_file
 
 from p2pfleet import Job
+from p2pfleet.cli.jobs.verified_file import file_lines
 from p2pfleet.core.errors import ExitCode
+from p2pfleet.core.model.audit import AuditTally, RowTally
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.job import PLAIN, RunOptions
 from p2pfleet.evidence import file_evidence
+from p2pfleet.evidence.verify_file import check_file
 from p2pfleet.jobs.output_names import FORMATS
+from p2pfleet.runtime.basis import basis_view
 from p2pfleet.tables.inputs.row_index import row_index_path
 from p2pfleet.tables.outputs import saved_cells
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
 from p2pfleet.tasks.generate import Generate
 from p2pfleet.tasks.rerank import Rerank
+from p2pfleet.tasks.sound.windows import END, START
 from p2pfleet.tasks.task import prepare_task
 from tests.cli.conftest import document
 from tests.evidence.stored_job import bundle, resuming, store_job
 from tests.generation.tiny_model import tokenizer, write_model
-from tests.spec.folders import PUBLISHER
+from tests.spec.folders import PUBLISHER, Folder
 from tests.support.jobs.results import doubler
 from tests.tasks.tiny import pair_model, picture_model, text_model
 
@@ -388,3 +395,25 @@ def test_results_are_kept_if_their_evidence_cannot_be_written(tmp_path, monkeypa
             job.save(tmp_path / "y.csv")
     assert len(pd.read_csv(tmp_path / "y.csv")) == 6
     assert not list(tmp_path.glob(".*"))
+
+
+@pytest.mark.parametrize(
+    ("name", "timed", "counted", "noun"),
+    [
+        ("chunks", False, 6, "row"),
+        ("rerank", False, 7, "row"),
+        ("embeddings-batch", False, 18, "input"),
+        ("classify", True, 6, "audio window"),
+    ],
+)
+def test_the_bound_says_rows_only_of_the_rows_of_the_file(saved, name, timed, counted, noun):
+    file = check_file(saved / f"{name}.jsonl", saved / f"{name}.jsonl.evidence")
+    tally = AuditTally(executed=3, covered=3, rows=RowTally(counted, 6, counted, 3, counted - 3))
+    basis = basis_view(Folder(audit_ppm=500_000).manifest, tally, 6)
+    times = tuple(file_evidence.SignedColumn(one, "float64", "") for one in (START, END))
+    signed = msgspec.structs.replace(file.signed, columns=times) if timed else file.signed
+    job = msgspec.structs.replace(file.job, basis=basis, one_signature=2)
+    file = replace(file, signed=signed, job=job)
+    shown = "\n".join(file_lines(file, [], None))
+    assert f"3 of {counted} {noun}s re-executed" in shown
+    assert f"2 {noun}s rest on" in shown
