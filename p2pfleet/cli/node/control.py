@@ -55,6 +55,10 @@ def status(output: Output, place: DataDir) -> None:
         state = energy["sentence"] if energy["code"] != "free" else "computing"
     if found["paused"] and found["resumes_ms"] is not None:
         state += f" (in {duration(found['resumes_ms'] / 1000)})"
+    notices = found.get("project_notices", [])
+    if any(one["kind"] == "required" for one in notices):  # it has the advice to upgrade
+        notices = [one for one in notices if one["kind"] != "release"]
+        state = state.replace("; run 'p2pfleet upgrade'", "")
     jobs = ", ".join(f"{count} {name}" for name, count in sorted(found["jobs"].items())) or "none"
     network = found["network"]
     rows = {
@@ -122,7 +126,7 @@ def status(output: Output, place: DataDir) -> None:
         for one in found.get("host_places", [])
     ]
     labels = {"release": "upgrade", "name": "name", "host": "host", "places": "host"}
-    for notice in found.get("project_notices", []):
+    for notice in notices:
         label = "stopped" if notice["kind"] == "required" else labels.get(notice["kind"], "page")
         lines.insert(2, f"{label:<10}{notice['text']} {notice['remedy']}")
     if found["upgrade"]:

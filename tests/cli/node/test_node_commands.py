@@ -13,6 +13,7 @@ import pytest
 
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.errors import ExitCode
+from p2pfleet.ports.replies.node import UPGRADE
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import (
     ACCOUNT,
@@ -319,3 +320,14 @@ def test_a_node_that_refuses_is_quoted(invoke: Invoke, node: FakeNode) -> None:
     result = invoke("job", "show", "abababab", "--json")
     assert result.exit_code == ExitCode.USAGE
     assert "not known" in document(result)["error"]["message"]
+
+
+@pytest.mark.parametrize("kinds", [("release", "required"), ("required",), ("release",)])
+def test_status_advises_an_upgrade_once(invoke: Invoke, node: FakeNode, kinds) -> None:
+    notices = [{"kind": k, "project": "p", "text": f"<{k}>", "remedy": UPGRADE} for k in kinds]
+    reason = "too old; run 'p2pfleet upgrade'" if "required" in kinds else ""
+    told = {**node.status(), "reason": reason, "project_notices": notices}
+    node.answers["status"] = lambda _: told
+    shown = invoke("status").stdout
+    assert shown.count("p2pfleet upgrade") == 1
+    assert f"<{kinds[-1]}> {UPGRADE}" in shown
