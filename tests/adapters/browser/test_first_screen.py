@@ -11,6 +11,7 @@ import pytest
 from onnx import TensorProto, helper
 
 from p2pfleet.adapters.browser import VISITORS_SOCKET
+from p2pfleet.ports.tabs import TabFigures
 from p2pfleet.ui.public.content import Figures, Tabs
 from p2pfleet.ui.public.render import render
 from tests.cli import fake_node
@@ -183,3 +184,18 @@ async def test_more_cores_give_the_same_bytes_under_the_same_key(tmp_path, threa
         else:
             await browser.shows(page, "cores-note", "uses one")
             assert await browser.call(page.input_value, "#cores") == "1"
+
+
+@guarded(300)
+async def test_a_tab_still_shows_what_it_computed_under_earlier_keys() -> None:
+    async with gateway(engine_folder=ENGINE) as there, threaded_browser() as browser:
+        page = await browser.start_tab(there.url)
+        tab, shown = await there.tabs.receive(), []
+        for key, did in enumerate(["9 texts", "8 prompts", "7 texts", "6 texts", "5 texts"]):
+            tab.remember(f"key{key}")
+            tab.show_figures(TabFigures("about 1 item", "", 0))
+            tab.show_figures(TabFigures(did, "", 0))
+            await browser.shows(page, "did", did)
+            shown.append(await browser.call(page.inner_text, "#did"))
+    assert shown[:2] == ["9 texts", "9 texts, then 8 prompts"]
+    assert shown[-1] == "8 prompts, then 7 texts, then 6 texts, then 5 texts, and more before that"

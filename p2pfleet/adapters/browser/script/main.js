@@ -111,6 +111,7 @@ class Session {
         break;
       case "remember":
         remember(order.secret);
+        view.newKey();
         break;
       case "show":
         this.#shown = order;

@@ -14,6 +14,9 @@ export function useOneCore() {
 
 let items = 0;
 let seconds = 0;
+/** The node's account of the work under each key that this tab has had. */
+const accounts = [""];
+const ACCOUNTS_SHOWN = 4;
 
 /** Set a text unless it is there, since screen readers announce each change. */
 function write(/** @type {string} */ id, /** @type {string} */ text) {
@@ -43,11 +46,19 @@ export function running(on) {
 export const problem = (/** @type {string} */ text) => write("problem", text);
 export const gpuNote = (/** @type {string} */ text) => write("gpu-note", text);
 
+/** Keep the last account. The node counts from 0 under a new key, as after its restart. */
+export function newKey() {
+  accounts.push("");
+}
+
 /**
  * Show the node's account of this tab's work, in place of the count of items.
  * @param {{did: string, progress: string, percent: number}} told
  */
 export function figures({ did, progress, percent }) {
+  accounts[accounts.length - 1] = did;
+  const known = accounts.filter(Boolean);
+  did = known.slice(-ACCOUNTS_SHOWN).join(", then ") + (known.length > ACCOUNTS_SHOWN ? ", and more before that" : "");
   write("did", did);
   write("progress", progress);
   /** @type {HTMLProgressElement} */ (part("share")).value = percent;
