@@ -82,7 +82,7 @@ def job_view(node: Node, job: Job, now: Millis, custody: CustodyView) -> JobView
         **cast("JobView", ended_view(ended)),
         "rows": _rows_view(ended.audits.rows, waiting_rows),
         "running": job.settlement.running(now),
-        "volunteers": job.volunteers - _departed_tabs(node, job, now),
+        "volunteers": _volunteers(node, job, now),
         "auditing": _auditing(job),
         "reason": job.reason or _stranded_reason(job) or reason,
         "waiting": waiting,
@@ -96,17 +96,22 @@ def job_view(node: Node, job: Job, now: Millis, custody: CustodyView) -> JobView
     }
 
 
-def _departed_tabs(node: Node, job: Job, now: Millis) -> int:
-    """Count the visitors of an own job that neither hold a claim nor are still on offer."""
-    seen, leases = job.settlement.gateways, job.settlement.leases
+def _volunteers(node: Node, job: Job, now: Millis) -> int:
+    """Count the nodes and visitors that are not excluded.
+
+    A visitor of an own job counts only while it holds a claim or is still on offer.
+    """
+    excluded = {*job.settlement.excluded, *job.participants.unserved}
+    nodes = job.participants.volunteers(without=excluded)
+    seen, leases = job.settlement.gateways.keys() - excluded, job.settlement.leases
     if not (job.own and seen):
-        return 0
+        return nodes + len(seen)
     claiming = sum(
         any(peer in leases.claimants(unit, now) for unit in leases.holding.get(peer, ()))
         for peer in seen
     )
     offered = sum(offer.tabs for _, offer in tab_offers(node, now))
-    return max(0, len(seen) - max(claiming, offered))
+    return nodes + min(len(seen), max(claiming, offered))
 
 
 def stalled_view(job: JobView, trouble: str) -> JobView:

@@ -101,7 +101,7 @@ def task_view(
         "counted": all(view["counted"] for view in views),
         "done": None if None in done else sum(filter(None, done)),
         "auditing": any(view["auditing"] for view in views),
-        "volunteers": max(view["volunteers"] for view in views),
+        "volunteers": max(view["volunteers"] for view in active or views),
         "seconds": max(
             view["seconds"] and view["seconds"] + delay_s
             for view, delay_s in zip(views, delays_s, strict=True)
@@ -133,11 +133,12 @@ def retried_view(view: JobView, retries: Sequence[Member], again: Sequence[JobVi
     """Add to a job's ``view`` what holds for it and its ``retries``, whose views are ``again``."""
     views: list[Any] = [view, *again]
     rows, last = [one["rows"] for one in views], views[-1]
+    active = [one for one in views if one["state"] == "active"]
     joint: Any = {
         **{name: sum(one[name] for one in views) for name in _RETRY_SUMS},
         **{name: last[name] for name in _RETRY_LAST},
         **{one: last[one] for one in _RETRY_ACTIVE if one in last},
-        "volunteers": max(one["volunteers"] for one in views),
+        "volunteers": max(one["volunteers"] for one in active or views),
         "failures": _failures(retries[-1:], [last]),
         "basis": joint_basis([one["basis"] for one in views]),
         "rows": None if None in rows else merged_fields(rows, total=max),

@@ -11,8 +11,9 @@ import pytest
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.model.ids import peer_text, sha256
 from p2pfleet.core.model.network import NetworkParameters
-from p2pfleet.jobs.group import Member
-from p2pfleet.publisher.parts.view import retried_view
+from p2pfleet.jobs.group import JobGroup, Member
+from p2pfleet.jobs.task_record import Part, Record
+from p2pfleet.publisher.parts.view import retried_view, task_view
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import JOB, SUBMITTED, FakeNode, job
 from tests.spec.folders import PUBLISHER, Folder, sign
@@ -169,3 +170,13 @@ def test_units_that_were_certified_but_never_settled_are_missing(invoke, node):
     shown = invoke("job", "watch", JOB)
     assert (shown.exit_code, "7 of 10 units done" in shown.stdout) == (ExitCode.FAILED, True)
     assert "retry again" in shown.stdout
+
+
+@pytest.mark.parametrize(("state", "volunteers"), [("active", 2), ("completed", 3)])
+def test_a_running_task_counts_only_the_volunteers_of_its_open_jobs(state, volunteers) -> None:
+    first, last = job(state="completed", volunteers=3), job(state=state, volunteers=2)
+    group = JobGroup.of([(JOB, 10), (OTHER_JOB, 10)])
+    record = Record("task", "", (Part(JOB, 10), Part(OTHER_JOB, 10)), prepared=True, task=JOB)
+    parts = task_view(record, group, [first, last], [0, 0])
+    retried = retried_view(first, group.parts[1:], [last])["with_retries"]
+    assert parts["volunteers"] == retried["volunteers"] == volunteers

@@ -42,9 +42,9 @@ class Participants(msgspec.Struct):
     shared_with: tuple[PeerId, ...] | None = None
     shared: int = 0
 
-    def volunteers(self) -> int:
+    def volunteers(self, without: Collection[PeerId] = ()) -> int:
         """Count the participants that have slots, other than the publisher and banned ones."""
-        return len(self.peers.keys() - self.slotless - self.banned - {self.publisher})
+        return len(self.peers.keys() - self.slotless - self.banned - {self.publisher, *without})
 
     def deserted(self, settlement: Settlement, visiting: Collection[PeerId]) -> bool:
         """Whether volunteers or visitors take part and all of them are excluded.

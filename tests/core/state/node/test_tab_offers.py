@@ -168,3 +168,17 @@ def test_tabs_that_have_left_do_not_count_as_volunteers_of_an_open_job():
     assert view(bench, job)["volunteers"] == nodes + 1
     offered(bench, tabs=2)
     assert view(bench, job)["volunteers"] == nodes + 2
+
+
+def test_excluded_nodes_and_tabs_do_not_count_as_volunteers_of_an_open_job():
+    bench, job = laptop()
+    state, others = bench.node.jobs[job], view(bench, job)["volunteers"]
+    honest, liar, earlier_liar, tab = (bytes([n]) * 32 for n in range(200, 204))
+    for one in (honest, liar, earlier_liar):
+        state.participants.join(one)
+    state.settlement.gateways[tab] = HOST
+    offered(bench, tabs=1)
+    assert view(bench, job)["volunteers"] == others + 4
+    state.settlement.excluded.update({liar: True, tab: True})
+    state.participants.unserved[earlier_liar] = True
+    assert view(bench, job)["volunteers"] == others + 1
