@@ -65,6 +65,15 @@ def client_context(ca_file: str | None = None) -> ssl.SSLContext:
     return context
 
 
+def client_context_for(url: str) -> ssl.SSLContext:
+    """Return the context for one request without redirects.
+
+    Reading the roots takes longer than a plain HTTP request, which gets a context that has none.
+    """
+    is_plain = url.startswith("http://")
+    return ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT) if is_plain else client_context()
+
+
 def distrust(
     error: BaseException, operator: str, setting: str = "SSL_CERT_FILE"
 ) -> Distrust | None:

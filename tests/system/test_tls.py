@@ -278,6 +278,14 @@ def test_another_way_to_a_tls_client_is_recognised(source: str) -> None:
     assert other_clients(source)
 
 
+@pytest.mark.parametrize(("url", "has_roots"), [("http://a.test", False), ("https://a.test", True)])
+def test_only_https_reads_the_roots_and_no_context_trusts_blindly(url, has_roots, monkeypatch):
+    monkeypatch.setenv("SSL_CERT_DIR", "none")  # OpenSSL's verifier on every system
+    context = tls.client_context_for(url)
+    assert bool(context.get_ca_certs()) == has_roots
+    assert (context.verify_mode, context.check_hostname) == (ssl.CERT_REQUIRED, True)
+
+
 def test_no_module_makes_a_tls_client_in_another_way() -> None:
     package = Path(p2pfleet.__file__).parent
     hint = re.compile(r"ssl|tls_set|http|urllib|requests|truststore")

@@ -8,13 +8,13 @@ import subprocess
 import sys
 import threading
 import zlib
+from importlib.metadata import distribution
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 from PIL import Image
-from sklearn.datasets import load_sample_image
 
 from p2pfleet import P2pfleetError
 from p2pfleet.models import ModelSource
@@ -27,6 +27,14 @@ from p2pfleet.tasks.pictures.reader import MAX_FILE_BYTES, load
 from p2pfleet.tasks.sources import BadItem
 from tests.support.jobs.task_inputs import saved
 from tests.tasks.tiny import STEPS, picture_model, run, softmax, write
+
+
+def sample_photo():
+    """Return scikit-learn's photo without importing that package, which takes seconds."""
+    path = distribution("scikit-learn").locate_file("sklearn/datasets/images/china.jpg")
+    with Image.open(path) as photo:
+        return Image.fromarray(np.asarray(photo))
+
 
 ORANGE = (200, 100, 50)
 
@@ -83,7 +91,7 @@ def test_exif_orientation_is_applied() -> None:
 def test_unreadable_pictures_are_named_and_do_not_end_the_task(tmp_path: Path) -> None:
     folder = tmp_path / "photos"
     folder.mkdir()
-    good = saved(Image.fromarray(load_sample_image("china.jpg")), "JPEG")
+    good = saved(sample_photo(), "JPEG")
     files = {"a.jpg": good[:9000], "b.jpg": good, "c.png": b"", "d.jpg": b"%!PS-Adobe-3.0 EPSF"}
     for name, content in files.items():
         (folder / name).write_bytes(content)
@@ -193,7 +201,7 @@ def test_unstated_values_are_the_processors_own_and_an_unknown_one_is_named(tmp_
 
 
 def test_the_centre_is_what_scaling_and_then_cropping_gives() -> None:
-    photo = Image.fromarray(load_sample_image("china.jpg"))
+    photo = sample_photo()
     expected = photo.resize((383, 256), Image.Resampling.BICUBIC).crop((79, 16, 303, 240))
     found = fit(photo, PictureConfig(256, (224, 224), 3, 1, (0,), (1,)))
     assert np.abs(np.asarray(found, int) - np.asarray(expected)).max() <= 1
@@ -217,7 +225,7 @@ def test_unusable_preprocessing_is_refused(tmp_path: Path, steps: Any, words: st
 
 
 def test_a_large_photo_is_decoded_at_a_reduced_size_only_on_request(tmp_path: Path) -> None:
-    photo = saved(Image.fromarray(load_sample_image("china.jpg")), "JPEG")
+    photo = saved(sample_photo(), "JPEG")
     assert decode(photo, least_side=100).size == (160, 107)
     model = picture_model(tmp_path / "m")
 

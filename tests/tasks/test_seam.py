@@ -126,7 +126,7 @@ def test_only_its_module_its_command_and_its_client_methods_name_a_task() -> Non
 
 
 def own_parts(tree: ast.AST, kind: str) -> Iterator[ast.AST]:
-    """Yield imports, the method or command called ``kind``, and the command table's keys."""
+    """Yield imports, the method or command called ``kind``, and its entries in the help."""
     for one in ast.walk(tree):
         match one:
             case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name) if name == kind:
@@ -135,6 +135,8 @@ def own_parts(tree: ast.AST, kind: str) -> Iterator[ast.AST]:
                 yield from ast.walk(one)
             case ast.Assign(targets=[ast.Name(id="_GROUPS")], value=ast.Dict(values=groups)):
                 yield from (key for group in groups for key in group.keys)
+            case ast.Assign(targets=[ast.Name(id="_COMMON")], value=ast.Set(elts=listed)):
+                yield from listed
             case ast.ImportFrom():
                 yield one
 

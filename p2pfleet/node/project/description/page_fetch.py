@@ -79,20 +79,21 @@ async def fetch(url: str, allowed: Allowed | None = None) -> tuple[bytes, bool]:
     """
     import httpx
 
-    from p2pfleet.system.tls import client_context
+    from p2pfleet.system.tls import client_context_for
 
     headers = {
         "Accept-Encoding": "identity",
         "Cache-Control": "no-cache",
         "User-Agent": f"p2pfleet/{__version__}",
     }
-    protected, trusted = True, await trio.to_thread.run_sync(client_context)  # it reads files
+    protected = True
     with trio.fail_after(FETCH_S):
         for _ in range(REDIRECTS_MAX + 1):
             if allowed is not None and not await allowed(url):
                 raise Malformed(f"{url[:120]} may not be requested")
             parts = urlsplit(url)
             protected &= parts.scheme == "https" or is_local(parts)
+            trusted = await trio.to_thread.run_sync(client_context_for, url)  # it reads files
             # A proxy must not answer for this machine.
             client = httpx.AsyncClient(verify=trusted, timeout=None, trust_env=not is_local(parts))  # noqa: S113
             async with client, client.stream("GET", url, headers=headers) as answer:

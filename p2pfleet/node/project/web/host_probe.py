@@ -22,7 +22,7 @@ from p2pfleet.ports.network import PageRoute
 from p2pfleet.system.proxy import configured_proxy
 from p2pfleet.system.routes import LOOPBACK, main_host
 from p2pfleet.system.sockets import causes
-from p2pfleet.system.tls import client_context
+from p2pfleet.system.tls import client_context_for
 
 ANSWER_S: Final = 10.0
 _BODY_BYTES: Final = 4096
@@ -67,7 +67,7 @@ async def _get(url: str) -> tuple[int, bytes]:
     import httpx
 
     headers = {"Accept-Encoding": "identity", "User-Agent": f"p2pfleet/{__version__}"}
-    trusted, body = await trio.to_thread.run_sync(client_context), b""
+    trusted, body = await trio.to_thread.run_sync(client_context_for, url), b""
     client = httpx.AsyncClient(verify=trusted, timeout=None, trust_env=not is_local(urlsplit(url)))  # noqa: S113
     with trio.fail_after(ANSWER_S):
         async with client, client.stream("GET", url, headers=headers) as answer:
