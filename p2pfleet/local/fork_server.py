@@ -30,6 +30,7 @@ import msgspec
 from setproctitle import getproctitle, setproctitle
 
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.installation.build import build_id
 from p2pfleet.system import HAS_NAMESPACES, OTHER_NODES
 from p2pfleet.system.processes import DETACHED
 
@@ -297,6 +298,7 @@ def main() -> None:
     for name in (*MODULES, *sys.argv[2:]):
         with postponed(*AUTOTLS_IMPORTS):
             importlib.import_module(name)
+    build_id()  # of the code that was just imported; the nodes inherit it
     gc.freeze()  # the collector would write into every page that is shared
     gc.enable()
     order = _serve(socket.socket(fileno=int(sys.argv[1])))

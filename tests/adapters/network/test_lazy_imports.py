@@ -32,7 +32,7 @@ def test_libp2p_comes_without_its_http_clients_until_they_are_used() -> None:
 
 FORK_SERVER = """
 import socket, sys
-from p2pfleet.testnet import fork_server
+from p2pfleet.local import fork_server
 ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 ours.close()  # the server returns when it has loaded its modules
 sys.argv[1:] = [str(theirs.detach())]
