@@ -35,7 +35,9 @@ def opened(spec):
     return Checkpoint(open_repository(spec))
 
 
-def test_the_base_is_a_revision_on_the_hub_or_a_folder(hub, tmp_path):  # noqa: F811
+def test_the_base_is_a_revision_on_the_hub_or_a_folder(hub, tmp_path, monkeypatch):  # noqa: F811
+    (elsewhere := tmp_path / "some" / "where").mkdir(parents=True)
+    monkeypatch.chdir(elsewhere)  # a relative name is looked up here too
     publish(hub, LLAMA | WEIGHTS)
     folder = write(tmp_path / "tuned", naming("org/name", revision="v2"))
     assert (opened(folder).adapter.base.spec, hub.revisions) == ("hf:org/name@v2", ["v2"])
