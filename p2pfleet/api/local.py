@@ -130,7 +130,7 @@ def _kept(key: str, interruptions: Interruptions) -> Iterator[KeptFolder]:
 def _kept_network(interruptions: Interruptions) -> Iterator[tuple[KeptFolder, LocalNetwork]]:
     """Yield a kept folder, and a network for its publisher that is not started yet."""
     with _kept(key_of(TITLE), interruptions) as kept:
-        network = LocalNetwork(kept.path / "network", log.info)
+        network = LocalNetwork(kept.client_network, log.info)
 
         def clear() -> None:
             network.down(interruptions)

@@ -3,6 +3,8 @@
 from collections.abc import Mapping, Sequence
 from typing import TypedDict
 
+from p2pfleet.api.errors import UnitFailed  # noqa: F401 - pickles of 0.1.0 and 0.2.0 look here
+
 
 class Terms(TypedDict, total=False):
     """Keyword options for a job. All are optional.

@@ -94,11 +94,13 @@ class KeptFolder:
 
     Attributes:
         publisher: The publisher's data folder.
+        client_network: The folder of the volunteers of ``Client.local``.
         displaced: The folder that suited ``purpose`` best was in use.
     """
 
     def __init__(self, path: Path, purpose: Purpose | None = None) -> None:
         self.path, self.publisher, self.displaced = path, path / "node-0", False
+        self.client_network = path / "network"
         self.purpose = purpose or Purpose("", "")
         self.record = _read(path)
 
@@ -136,17 +138,24 @@ class KeptFolder:
         """Return the bytes of its files. Nodes share a model through hard links.
 
         Args:
-            scratch: Count what a command deletes when it ends, such as its copy of the model.
+            scratch: Count what a command deletes when it ends: its copy of the model, and the
+                volunteers' folders unless a job needs them to resume.
         """
+        temporary = {self.publisher / SCRATCH, self.client_network}
+        if self.is_latest_saved:
+            temporary |= self.volunteers()
         sizes = {}
         for parent, folders, names in os.walk(self.path):
-            if not scratch and SCRATCH in folders and Path(parent) == self.publisher:
-                folders.remove(SCRATCH)
+            folders[:] = [one for one in folders if scratch or Path(parent, one) not in temporary]
             for name in names:
                 with suppress(OSError):
                     status = os.lstat(os.path.join(parent, name))
                     sizes[status.st_ino or (parent, name)] = status.st_size
         return sum(sizes.values())
+
+    def volunteers(self) -> set[Path]:
+        """Return the data folders of a command's volunteers."""
+        return set(self.path.glob("node-*")) - {self.publisher}
 
     def has_node(self) -> bool:
         """Return whether a node runs here, as for ``job results``, which locks no kept folder."""

@@ -45,6 +45,7 @@ def test_every_old_path_leads_to_a_module() -> None:
     "path",
     [
         "api.generation.Completion",
+        "api.terms.UnitFailed",
         "jobs.results.error_bound.ErrorBound",
         "jobs.tasks.sound.recordings.Recording",
     ],

@@ -170,3 +170,16 @@ def test_temporary_files_are_not_reported_as_cached_and_displace_nothing(monkeyp
             (scratch / "model.onnx").write_bytes(bytes(2**20))
             folder.make_room()
             assert (other.exists(), "(0.1 MiB)" in folder.whereabouts()) == (True, True)
+
+
+@pytest.mark.parametrize(
+    ("name", "saved", "kept"),
+    [("node-1", True, False), ("node-1", False, True), ("network", False, False)],
+)
+def test_volunteers_count_as_cached_only_if_they_outlive_the_command(name, saved, kept) -> None:
+    with claim() as folder:
+        folder.keep("job", saved)
+        (folder.path / name).mkdir()
+        (folder.path / name / "node.sqlite").write_bytes(bytes(2**20))
+        assert f"({kept:.1f} MiB)" in folder.whereabouts()
+        assert folder.size() > 2**20

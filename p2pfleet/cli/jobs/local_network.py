@@ -170,7 +170,7 @@ def local_run(
                 with _running(network, interruptions, nodes, slots, limits) as wait:
                     yield LocalRun(place, folder, wait, False, is_task)
                 if is_task and folder.is_latest_saved:  # the publisher has all results
-                    for volunteer in set(folder.path.glob("node-*")) - {folder.publisher}:
+                    for volunteer in folder.volunteers():
                         shutil.rmtree(volunteer, ignore_errors=True)
                     folder.forget_volunteers()
             else:
