@@ -297,7 +297,8 @@ class Admission:
         ):
             return "this node uses another host"
         if identity not in self._swarm.connections and peer not in self._adding:
-            here = len(self._swarm.connections) + len(self._adding)
+            # The swarm lists a connection before ``add_conn`` returns.
+            here = len({*self._swarm.connections, *map(library_id, self._adding)})
             if here >= self.capacity and not self.essential(peer):
                 calls = trio.lowlevel.current_task() in self._sites
                 return None if calls and self.shares.gives_way(peer) else _FULL

@@ -115,6 +115,24 @@ async def test_a_prefix_that_fills_a_host_gives_way_and_cannot_return(tmp_path, 
 
 
 @trio_test(60)
+async def test_a_peer_whose_connection_is_being_added_takes_one_place(tmp_path, place):
+    async with host_in(tmp_path, replace(ONCE.for_host(2), spare_peers=0)) as host:
+        admission, added = parts(host).admission, trio.Event()
+        add = admission._add_conn
+
+        async def slowly(*arguments):
+            connection = await add(*arguments)
+            await added.wait()
+            return connection
+
+        admission._add_conn = slowly
+        async with room(place, CLIENT, [1]), room(place, "2a00:1:2:3::1", [2]) as (last,):
+            assert last.refusals() == {}
+            assert admission.refusal(library_id(identity(3)[0])) is not None
+            added.set()
+
+
+@trio_test(60)
 async def test_an_ordinary_node_of_an_open_network_tells_the_ninth_why(tmp_path, place):
     async with host_in(tmp_path, ONCE) as host, room(place, CLIENT, range(1, 10)) as nodes:
         (ninth,) = (one for one in nodes if not one.peers())
