@@ -120,5 +120,5 @@ def test_only_the_rows_that_a_release_has_rounded_are_computed_again(old, axis, 
     assert is_right() == bool(reused)
     done = run(line)
     assert (done["reused"], is_right()) == (reused, True)
-    assert ("results are not reused" in str(done)) != bool(reused)
+    assert ("up to 0.5.0 are not reused" in str(done)) != bool(reused)
     assert run(line)["reused"] == len(TEXTS)
