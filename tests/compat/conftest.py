@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import pytest
 
 from tests.archives import extract
 from tests.compat.releases import RELEASES
+from tests.foreground import sitecustomize
 
 
 def with_version(*versions: str) -> pytest.MarkDecorator:
@@ -26,4 +28,6 @@ def old(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
         ["git", "archive", commit], cwd=Path(__file__).parents[2], capture_output=True, check=True
     )
     extract(archive.stdout, folder)
+    # Tests replace PYTHONPATH with this folder, and its nodes must not starve either.
+    shutil.copy(sitecustomize.__file__, folder)
     return folder
