@@ -108,11 +108,20 @@ def test_quoted_cells_come_back_unchanged(
     tmp_path_factory: pytest.TempPathFactory, rows: list[tuple[str, str]], delimiter: str
 ) -> None:
     out = io.StringIO()
-    csv.writer(out, delimiter=delimiter, quoting=csv.QUOTE_ALL).writerows([("a", "b"), *rows])
+    header = "title", "text"  # a row that the others repeat would be taken for data
+    csv.writer(out, delimiter=delimiter, quoting=csv.QUOTE_ALL).writerows([header, *rows])
 
     found, errors, _ = read(save(tmp_path_factory.mktemp("csv"), out.getvalue()))
 
-    assert (list(zip(found["a"], found["b"], strict=True)), errors) == (rows, {})
+    assert (list(zip(*map(found.get, header), strict=True)), errors) == (rows, {})
+
+
+def test_a_first_row_that_resembles_the_others_is_kept_with_a_warning(tmp_path: Path) -> None:
+    found, errors, _ = read(file := save(tmp_path, '"a","b"\n";","b"\n";","b"\n'))
+
+    assert (list(found.values()), errors) == ([["a", ";", ";"], ["b"] * 3], {})
+    with open_table(file) as table:
+        assert "seems to have no header" in table.warnings[0]
 
 
 def test_a_late_windows_1252_byte_is_read_with_a_note(tmp_path: Path) -> None:
