@@ -127,7 +127,8 @@ SIMULATED := $(addprefix tests/,sim conformance properties core/test_chaos.py co
 WAITING := $(addprefix tests/,e2e reuse windows adapters/network interop adapters/store/test_store_crash.py \
     cli/dev/test_testnet.py cli/jobs/test_interrupt_prompt.py node/test_in_browser.py \
     node/tabs/test_browser_on_demand.py cli/node/test_containers.py)
-PYTEST = $(BIN)/python -m pytest -m 'not long and not soak'
+# In each process that imports numpy, OpenBLAS's idle threads would spin on the others' cores.
+PYTEST = env OPENBLAS_NUM_THREADS=1 $(BIN)/python -m pytest -m 'not long and not soak'
 # File by file, so that a file's network starts once. tests/conftest.py puts the slowest first.
 BY_FILE := --dist loadfile --no-loadscope-reorder
 ignoring = $(addprefix --ignore=,$(1))

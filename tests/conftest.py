@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import os
 import secrets
@@ -98,15 +99,29 @@ def latency(request: pytest.FixtureRequest) -> Callable[[float, float], None]:
     return check
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(
+    collector: pytest.Collector,
+) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    """Let each parallel worker begin elsewhere, so that only one of them compiles a test file."""
+    report = yield
+    worker = getattr(collector.config, "workerinput", None)
+    if worker and all(isinstance(one, pytest.File | pytest.Directory) for one in report.result):
+        found, workers = report.result, worker["workercount"]
+        first = len(found) * (int(worker["workerid"].removeprefix("gw")) % workers) // workers
+        report.result = found[first:] + found[:first]
+    return report
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if config.getoption("--latency"):
         items[:] = [item for item in items if "latency" in getattr(item, "fixturenames", ())]
     if hasattr(config, "workerinput"):
         # Parallel workers begin with the slowest files, so that they end together.
         slow = slow_files()
-        items.sort(key=lambda item: (-slow.get(item.path, 0), -_rank(item)))
+        items.sort(key=lambda item: (-slow.get(item.path, 0), -_rank(item.path), item.path.parts))
     else:
-        items.sort(key=_rank)
+        items.sort(key=lambda item: _rank(item.path))
 
 
 def pytest_collection_finish() -> None:
@@ -148,8 +163,9 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
             local.STARTER.end()
 
 
-def _rank(item: pytest.Item) -> int:
-    folder = item.path.relative_to(TESTS).parts[0] if item.path.is_relative_to(TESTS) else ""
+@functools.cache
+def _rank(file: Path) -> int:
+    folder = file.relative_to(TESTS).parts[0] if file.is_relative_to(TESTS) else ""
     if folder in QUICK:
         return QUICK.index(folder)
     return len(QUICK) + (1 + SLOW.index(folder) if folder in SLOW else 0)

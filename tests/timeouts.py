@@ -12,8 +12,8 @@ import math
 import os
 import signal
 import threading
-import time
 from collections.abc import Generator
+from time import monotonic, sleep, time  # tests patch the module
 
 import psutil
 import pytest
@@ -36,21 +36,17 @@ def _limit_s(item: pytest.Item) -> float:
 
 
 class _Watchdog(threading.Thread):
-    """Interrupts the thread that made it after ``limit_s``, unless ``done`` is set first."""
+    """Interrupts the thread that made it, until ``done`` is set. It is started when it is due."""
 
     def __init__(self, limit_s: float) -> None:
         super().__init__(name="test-timeout", daemon=True)
         self.done = threading.Event()
-        self.fired = False
-        self._limit_s = limit_s
+        self.due = monotonic() + limit_s
         self._test_thread = threading.get_ident()
-        self._began = time.time()
+        self._began = time()
         self._processes: list[psutil.Process] = []
 
     def run(self) -> None:
-        if self.done.wait(self._limit_s):
-            return
-        self.fired = True
         faulthandler.dump_traceback(2)
         for _ in range(INTERRUPTS):
             self._note_processes()  # before the interrupt, which may orphan some
@@ -78,17 +74,38 @@ class _Watchdog(threading.Thread):
                     process.kill()
 
 
+_armed: set[_Watchdog] = set()
+_arming = threading.Lock()
+
+
+def _start_due_watchdogs() -> None:
+    """Poll, because a thread for each phase would cost more than most tests do."""
+    while True:
+        sleep(SHORTEST_S / 2)
+        with _arming:
+            for watchdog in [one for one in _armed if one.due <= monotonic()]:
+                _armed.remove(watchdog)
+                watchdog.start()
+
+
+def pytest_sessionstart() -> None:
+    threading.Thread(target=_start_due_watchdogs, name="test-timeout", daemon=True).start()
+
+
 def _limited(item: pytest.Item, deadline: float = math.inf) -> Generator[None, object, object]:
     """Limit one phase of a test: its set-up, its call or its teardown."""
-    limit_s, left_s = _limit_s(item), max(deadline - time.monotonic(), SHORTEST_S)
+    limit_s, left_s = _limit_s(item), max(deadline - monotonic(), SHORTEST_S)
     watchdog = _Watchdog(min(limit_s, left_s))
-    watchdog.start()
+    with _arming:
+        _armed.add(watchdog)
     try:
         return (yield)
     finally:
-        watchdog.done.set()
-        watchdog.join()
-        if watchdog.fired:
+        with _arming:
+            _armed.discard(watchdog)
+        if watchdog.ident is not None:
+            watchdog.done.set()
+            watchdog.join()
             watchdog.kill_processes()
             if left_s < limit_s:
                 pytest.skip("interrupted, because the run's time is up")

@@ -62,14 +62,16 @@ class LoneJob:
         self.reasons: dict[int, str] = {}
         self.failed_items: set[int] = set()
         self.batching = Batching.of(options_of(draft.table), draft.manifest)
+        self._letters = [LETTERS["open"]] * self.batching.items
 
     @property
     def letters(self) -> str:
-        return "".join(
-            "f" if item in self.failed_items else LETTERS[self.states.get(unit, "open")]
-            for unit in range(self.draft.manifest.units)
-            for item in self.batching.span(unit)
-        )
+        return "".join(self._letters)
+
+    def end(self, unit: int, state: str) -> None:
+        self.states[unit] = state
+        for item in self.batching.span(unit):
+            self._letters[item] = "f" if item in self.failed_items else LETTERS[state]
 
 
 class LoneComputer:
@@ -176,11 +178,14 @@ class LoneComputer:
                 else:
                     async with lend() as child:
                         outputs = (await child.execute(inputs)).outputs
-                self._packs.pin(b"everything", [cid_of(outputs)])
-                self._packs.add(outputs)
-                job.digests[unit], job.states[unit] = cid_sha256(cid_of(outputs)), "settled"
+                if (digest := cid_sha256(cid_of(outputs))) not in job.digests.values():
+                    self._packs.pin(b"everything", [cid_of(outputs)])
+                    self._packs.add(outputs)
+                job.digests[unit] = digest
+                job.end(unit, "settled")
             except ExecutionFault as fault:
-                job.reasons[unit], job.states[unit] = fault.reason, "failed"
+                job.reasons[unit] = fault.reason
+                job.end(unit, "failed")
             if unit == manifest.units - 1:
                 job.state = "completed"
             await self._tell()
@@ -193,9 +198,10 @@ class LoneComputer:
 
     def _view(self, job: str) -> dict[str, Any]:
         found = self.jobs[job]
-        counts = {state: found.letters.count(letter) for state, letter in LETTERS.items()}
+        letters = found.letters
+        counts = {state: letters.count(letter) for state, letter in LETTERS.items()}
         return {
-            **DONE, "id": job, "state": found.state, "units": len(found.letters), **counts,
+            **DONE, "id": job, "state": found.state, "units": len(letters), **counts,
             "volunteers": self.volunteers, "seconds": 1.0, "reason": "", "failures": [],
             "basis": basis_view(
                 found.draft.manifest, self.tally(counts["settled"]), counts["settled"],
