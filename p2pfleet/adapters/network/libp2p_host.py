@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from libp2p import new_host
@@ -64,6 +65,11 @@ def library_host(
     swarm: Any = host.get_network()
     peerstore.keep = lambda identity: identity in swarm.connections
     muxer.use_own_muxer(swarm)
+    # The library's fixed 30 s would cut a longer timeout short.
+    longest_s = max(config.handshake_s, config.dial_s)
+    security = swarm.upgrader.security_multistream._selector
+    replace(security, "select", partial(security.select, negotiate_timeout=longest_s))
+    replace(swarm.upgrader.muxer_multistream, "negotiate_timeout", longest_s)
     make_quick(host)
     replace(swarm, "retry_config", RetryConfig(max_retries=0))
     # The resource manager never releases what ends abnormally. Admission control and the stream

@@ -19,6 +19,9 @@ REPLACED = (
     ("libp2p.transport.upgrader:TransportUpgrader", "upgrade_connection"),
     # Connect timeout, name resolution and the swarm key. Test: guard/test_closed.py
     ("libp2p.transport.tcp.tcp:TCP", "dial"),
+    # Our timeouts cover the whole handshake. Test: test_patches.py
+    ("libp2p.protocol_muxer.generic_selector:GenericMultistreamSelector", "select"),
+    ("libp2p.stream_muxer.muxer_multistream:MuxerMultistream", "negotiate_timeout"),
     # Only our dial queue decides whom to dial, and when to retry. Test: test_patches.py
     ("libp2p.network.auto_connector:AutoConnector", "maybe_connect", "run_background_task"),
     ("libp2p.network.swarm:Swarm", "retry_config"),
@@ -105,6 +108,7 @@ USED = (
     ("libp2p.pubsub.pubsub:Pubsub", "_schedule_peer_stream_retry"),
     ("libp2p.security.noise.patterns:PatternXX", "_get_pubkey_from_noise_keypair"),
     ("libp2p.security.secure_session:SecureSession", "_drain"),
+    ("libp2p.security.security_multistream:SecurityMultistream", "_selector"),
     ("libp2p.stream_muxer.muxer_multistream:MuxerMultistream", "_annotate_connection", "_selector"),
 )
 

@@ -273,3 +273,18 @@ async def test_gossip_is_cached_by_content_and_numbered_in_nanoseconds() -> None
         message = router.mcache.get(hashlib.sha256(b"news").digest())
         assert int.from_bytes(message.seqno, "big") > before_ns
         assert router.equivocation_detection == {}, "libp2p would keep every message there"
+
+
+@trio_test(60)
+async def test_stretched_timeouts_cover_both_negotiations_of_a_handshake(monkeypatch) -> None:
+    client = resolve_name("libp2p.protocol_muxer.multiselect_client:MultiselectClient")
+    select, given, config = client.select_one_of, {}, QUICK.patient(100)
+
+    async def noting(self, protocols, communicator, timeout):
+        given[protocols[0]] = timeout
+        return await select(self, protocols, communicator, timeout)
+
+    monkeypatch.setattr(client, "select_one_of", noting)
+    async with node(1) as first, node(2, first.addresses, config=config) as second:
+        await meet(first, second)
+    assert min(given["/noise"], given["/yamux/1.0.0"]) >= config.dial_s > 30
