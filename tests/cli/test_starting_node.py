@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -14,17 +15,35 @@ from p2pfleet.cli.doctor.network import peers
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.system.shared_folders import machine_name
 from p2pfleet.ui.pages import status_of
+from tests.support.cli.projects import NEW
 
 
 @pytest.mark.parametrize(
     "command",
-    ["status", "pause", "energy", "machines", "devices list", "job list", "agreement withdraw"],
+    [
+        "status",
+        "pause",
+        "energy",
+        "machines remove a",
+        "devices remove a",
+        "job list",
+        "agreement withdraw",
+    ],
 )
 def test_commands_say_that_the_node_is_starting(invoke, home, command):
     with lock_data_dir(home):
         result = invoke(*command.split())
     assert (result.exit_code, "is starting" in result.stderr) == (ExitCode.NO_NODE, True)
     assert "No node is running" in invoke("status").stderr
+
+
+@pytest.mark.parametrize("command", ["machines", "devices list", "project volunteers"])
+def test_a_list_of_stored_entries_needs_no_answer(invoke, home, command):
+    Path("about.md").write_text("Birds")
+    invoke(*NEW, "--closed", "--host", "127.0.0.1")
+    with lock_data_dir(home):
+        result = invoke(*command.split())
+    assert (result.exit_code, "No node answers" in result.stderr) == (0, True), result.stderr
 
 
 def test_doctor_and_the_dashboard_do_not_offer_to_start_a_second_node(home):

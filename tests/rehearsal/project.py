@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from p2pfleet.core.errors import ExitCode
 from p2pfleet.testnet.netns import LinkConditions
 from tests.e2e.hosted import NAME, HostedInternet, Machine
 from tests.rehearsal import materials
@@ -127,7 +128,10 @@ class Project:
 
     def record_of(self, name: str) -> dict:
         """Return the laptop's counts of a volunteer's results; empty if it has none."""
-        known = self.laptop.ask("project", "volunteers")
+        known = self.laptop.ask("project", "volunteers", check=False)
+        if "error" in known:  # the task has just ended, and its node with it
+            assert known["error"]["code"] == ExitCode.NO_NODE, known
+            return {}
         if name == "visitor":
             return next(iter(known["blocks"]), {})
         peer = self.volunteers[name].peer

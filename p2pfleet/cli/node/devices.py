@@ -33,7 +33,7 @@ def devices() -> None:
 def list_(output: Output, place: DataDir) -> None:
     """List the paired devices, with their state and the units that they have computed."""
     client = ControlClient(place.folder)
-    running = client.alive(certain=True)
+    running = client.alive()
     if running:
         found: PairedView = DEVICES.call_sync(client)
     else:
@@ -41,7 +41,7 @@ def list_(output: Output, place: DataDir) -> None:
 
         stored = devices_file(home_of(place.folder)).load().devices
         found = {"paired": [one.view() for one in stored], "url": None, "problem": None}
-        output.note("No node is running here, so no device computes.")
+        output.note("No node answers here, so no device computes.")
     rows = [(one["id"], one["name"], one["units"], device_text(one)) for one in found["paired"]]
     lines = table(("id", "device", "units", "state"), rows)
     if not rows:

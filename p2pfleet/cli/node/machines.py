@@ -45,14 +45,14 @@ def list_(output: Output, place: DataDir) -> None:
     If no node is running here, their last stored reports are shown.
     """
     client = client_of(place)
-    if client.alive(certain=True):
+    if client.alive():
         found = MACHINES.call_sync(client)
     else:
         from p2pfleet.adapters.store import MachineFile
         from p2pfleet.node.own_machines import machine_view
 
         found = [machine_view(one, "unasked") for one in MachineFile(place.folder).load()]
-        output.note("No node is running here; showing the last stored reports.")
+        output.note("No node answers here; showing the last stored reports.")
     totals = _totals(found)
     output.result({"machines": found, "totals": totals}, _lines(found, totals))
 

@@ -46,7 +46,7 @@ def volunteers(output: Output, folder: Path) -> None:
     running, found = _listing(folder)
     if not running:
         output.note(
-            "No node is running here, so only the volunteers with a name are listed. For their "
+            "No node answers here, so only the volunteers with a name are listed. For their "
             f"results, see: p2pfleet reputation{folder_option(folder)}"
         )
     people = [
@@ -197,7 +197,7 @@ def _listing(folder: Path) -> tuple[bool, VolunteersView]:
     from p2pfleet.node.project.owner.bans import bans_file
 
     client = ControlClient(folder)
-    if client.alive(certain=True):
+    if client.alive():
         return True, VOLUNTEERS.call_sync(client)
     saved = bans_file(folder).load() or ()
     out = {one.who for one in saved}
