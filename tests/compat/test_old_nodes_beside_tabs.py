@@ -108,11 +108,12 @@ def test_visitors_compute_for_a_publisher_of_another_release(
             "--data-dir", project.colleague.data_dir, "--output", tmp_path / "results",
             "--network", project.network.network_file,
         )  # fmt: skip
-        if released == "colleague":  # it sends no statement, and the page says so
+        if released == "colleague":
+            counted = version in since("0.5.0")  # earlier ones send no statement
             listed = [project.colleague.client.call("ping")["peer"]]
             shown = project.gateway.client.call("public", publishers=listed)
-            assert [(job["items"], job["counted"]) for job in shown["jobs"]] == [(24, False)]
-            assert shown["work"]["amounts"] == {}
+            assert [(job["items"], job["counted"]) for job in shown["jobs"]] == [(24, counted)]
+            assert counted or shown["work"]["amounts"] == {}
     publisher = read_manifest(tmp_path / "results").manifest.publisher
     verified = local.document("verify", tmp_path / "results", "--publisher", peer_text(publisher))
     assert (verified["settled"], sum(tab.items for tab in tabs) >= 24) == (24, True)
