@@ -143,10 +143,10 @@ def test_a_node_that_ignores_sigterm_is_killed(
 def test_an_interrupted_up_leaves_no_process(net: Path, number: signal.Signals) -> None:
     code = (
         "import sys\n"
-        "from p2pfleet import local_network\n"
+        "from p2pfleet.local import cluster\n"
         "from p2pfleet.cli.main import cli\n"
-        f"local_network.PROGRAM = {FAKE_PROGRAM!r}\n"
-        "local_network.PEERS_WANTED = 99\n"  # fake nodes see 4 peers, so it waits for ever
+        f"cluster.PROGRAM = {FAKE_PROGRAM!r}\n"
+        "cluster.PEERS_WANTED = 99\n"  # fake nodes see 4 peers, so it waits for ever
         f"cli.main(['testnet', 'up', '--nodes', '120', '--dir', {str(net)!r}])\n"
     )
     process = subprocess.Popen([sys.executable, "-c", code], stderr=subprocess.PIPE, text=True)
