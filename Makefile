@@ -92,7 +92,7 @@ fetch: $(VENV)/.stamp
 
 # ---- install ---------------------------------------------------------------------------------
 
-export PREFIX ?= $(HOME)/.local
+install uninstall: export PREFIX ?= $(HOME)/.local
 
 install:
 	@$(call installer,--prefix "$$PREFIX" --keep-path)

@@ -212,3 +212,20 @@ def test_a_machine_without_a_python_is_told_what_to_install(tmp_path: Path) -> N
     assert "No Python was found" in done.stderr
     assert "make PYTHON=" in done.stderr
     assert not (tmp_path / ".venv").exists()
+
+
+@pytest.mark.skipif(shutil.which("make") is None, reason="needs make")
+def test_only_an_installation_gets_the_prefix(tmp_path: Path, monkeypatch) -> None:
+    """A test that inherited it would install into the developer's own home folder."""
+    for name in ("PREFIX", "MAKEFLAGS"):
+        monkeypatch.delenv(name, raising=False)
+    (tmp_path / "install.py").write_text("import sys; print(sys.argv[2])")
+    (tmp_path / "Makefile").write_text(f"include {CHECKOUT}/Makefile\nother: ; @echo $$PREFIX\n")
+
+    def prefix(*words: str, **variables: str) -> str:
+        make = "make", "-s", f"PYTHON={sys.executable}"
+        return _run(tmp_path, *make, *words, HOME="/ana", **variables).stdout
+
+    assert prefix("install") == prefix("uninstall") == "/ana/.local\n"
+    assert prefix("install", "PREFIX=/a b") == prefix("install", PREFIX="/a b") == "/a b\n"
+    assert prefix("other") == "\n"

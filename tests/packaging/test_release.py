@@ -78,7 +78,7 @@ def _run(
 @pytest.fixture(scope="module")
 def online(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     root = tmp_path_factory.mktemp("fresh")
-    hidden = ("PYTHONPATH", "PYTHONHOME", "VIRTUAL_ENV", "PIP_NO_CACHE_DIR", "MAKEFLAGS")
+    hidden = ("PYTHONPATH", "PYTHONHOME", "VIRTUAL_ENV", "PIP_NO_CACHE_DIR", "MAKEFLAGS", "PREFIX")
     return {name: value for name, value in os.environ.items() if name not in hidden} | {
         "CC": "false",
         "CXX": "false",
