@@ -199,7 +199,9 @@ async def test_native_groups_end_for_a_decoder_and_fewer_begin(packs):
         await until(lambda: slot.wanted_bytes)
         assert (there.pool.contended, gpu.started) == (True, [])
         there.there.act(Withdraw(JOB, tuple(range(4)), kill=True))
-        await until(lambda: gpu.groups and sum(not one.dead for one in there.native.started) == 2)
+        await until(lambda: gpu.groups)
+        await there.order(4)  # its group may have taken all the others
+        await until(lambda: sum(not one.dead for one in there.native.started) == 2)
         assert not there.pool.contended
 
 
