@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -100,20 +101,29 @@ def test_visitors_compute_for_a_publisher_of_another_release(
 
     monkeypatch.setattr(local.NodeProcess, "start", start_in_its_release)
     monkeypatch.setattr(control, "STABLE_METHODS", (*control.STABLE_METHODS, "public"))
-    with gateway.project(tmp_path) as project, gateway.scripted_tabs(project, [HONEST] * 3) as tabs:
+    with ThreadPoolExecutor(1) as pool, gateway.project(tmp_path) as project:
         assert getattr(project, released).client.call("ping")["version"].startswith(version)
         model, files = local.affine_model(tmp_path / "m.onnx"), local.inputs(tmp_path / "in", 24)
-        run(
-            old if released == "colleague" else CHECKOUT, "submit", model, *files,
+        listed = [project.colleague.client.call("ping")["peer"]]
+
+        def shown() -> tuple[list, list[int]]:
+            page = project.gateway.client.call("public", publishers=listed)
+            jobs = [(job["items"], job["counted"]) for job in page["jobs"]]
+            return jobs, list(page["work"]["amounts"].values())
+
+        done = pool.submit(
+            run, old if released == "colleague" else CHECKOUT, "submit", model, *files,
             "--data-dir", project.colleague.data_dir, "--output", tmp_path / "results",
-            "--network", project.network.network_file,
+            "--network", project.network.network_file, "--wait-for-peers",
         )  # fmt: skip
+        if released == "colleague":  # without a statement it needs the table, which goes at the end
+            wait_until("the page lists the open job", lambda: done.done() or shown()[0])
+        with gateway.scripted_tabs(project, [HONEST] * 3) as tabs:
+            done.result()
         if released == "colleague":
             counted = version in since("0.5.0")  # earlier ones send no statement
-            listed = [project.colleague.client.call("ping")["peer"]]
-            shown = project.gateway.client.call("public", publishers=listed)
-            assert [(job["items"], job["counted"]) for job in shown["jobs"]] == [(24, counted)]
-            assert counted or shown["work"]["amounts"] == {}
+            wanted = [(24, counted)], [24] if counted else []
+            wait_until(f"the page shows {wanted}", lambda: shown() == wanted)
     publisher = read_manifest(tmp_path / "results").manifest.publisher
     verified = local.document("verify", tmp_path / "results", "--publisher", peer_text(publisher))
     assert (verified["settled"], sum(tab.items for tab in tabs) >= 24) == (24, True)
