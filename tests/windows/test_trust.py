@@ -45,7 +45,7 @@ def test_only_a_trusted_key_generates(tmp_path: Path, home: Path, name: str) -> 
             words = (
                 "generate", *model, tmp_path / "in.csv", "--max-tokens", "12", "--quorum", "1",
                 "--own-cores", "0", "--output", publisher.data_dir.with_suffix(".jsonl"),
-                "--data-dir", publisher.data_dir,
+                "--data-dir", publisher.data_dir, "--wait-for-peers",
             )  # fmt: skip
             command = local.NodeProcess(publisher.data_dir, *words)
             stack.callback(command.stop)
