@@ -66,6 +66,14 @@ def test_a_node_counts_as_starting_before_its_slow_steps(invoke, home, monkeypat
     assert "No node is running" in invoke("status").stderr
 
 
+@pytest.mark.parametrize("command", ["status", "energy"])
+def test_the_advice_allows_for_a_node_that_has_no_lock_yet(invoke, home, command):
+    invoke("init", "--profile", "publisher")
+    for advice in (invoke(command).stderr, str(peers(CheckContext(home)).advice)):
+        assert "If you have just started a node, try again" in advice
+        assert "Otherwise start one with: " in advice
+
+
 def test_only_one_node_takes_over_an_early_lock(home):
     with lock_early(home), lock_data_dir(home), pytest.raises(FolderInUse), lock_data_dir(home):
         pass

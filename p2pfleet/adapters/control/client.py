@@ -56,6 +56,13 @@ RESTART = (
     "Restart the node with this installation: stop 'p2pfleet run' and start it again, or restart "
     "its service."
 )
+JUST_STARTED = "If you have just started a node, try again in a few seconds."
+"""A node leaves no trace in its folder until Python has loaded the program."""
+
+
+def start_advice(options: str = "") -> Advice:
+    """Return the advice for a folder without a node. ``options`` are appended to ``run``."""
+    return suggest(f"{JUST_STARTED} Otherwise start one with: {{}}", f"run{options}")
 
 
 class NoAnswer(P2pfleetError):
@@ -131,7 +138,7 @@ class ControlClient:
                 ) from error
             raise NoNode(
                 f"No node is running in {self._data_dir}.",
-                suggest("Start one with: {}", f"run --data-dir {quote(self._data_dir)}"),
+                start_advice(f" --data-dir {quote(self._data_dir)}"),
                 ExitCode.NO_NODE,
             ) from error
         except (TimeoutError, BlockingIOError) as error:  # the second: its backlog is full

@@ -9,6 +9,7 @@ from functools import partial
 import msgspec
 import trio
 
+from p2pfleet.adapters.control.client import start_advice
 from p2pfleet.cli.doctor.finding import CheckContext, Finding
 from p2pfleet.cli.doctor.proxy import check_proxy
 from p2pfleet.config.addresses import on_loopback
@@ -194,7 +195,7 @@ def peers(context: CheckContext) -> Finding:
     if context.status is None:
         if live_holder(context.folder):
             return Finding("peers", "unknown", "the node does not answer; it may be starting")
-        begin = suggest("Start one: {}", f"run{folder_option(home_of(context.folder))}")
+        begin = start_advice(folder_option(home_of(context.folder)))
         return Finding("peers", "unknown", "no node is running", begin)
     if not context.status["peers"] and context.status["clock"]["warning"]:
         return Finding("peers", "warning", "none until the clocks agree", "See the 'clock' check.")

@@ -11,7 +11,7 @@ from typing import Literal
 
 import click
 
-from p2pfleet.adapters.control.client import NoNode
+from p2pfleet.adapters.control.client import NoNode, start_advice
 from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes, table
@@ -65,7 +65,7 @@ def read_energy(place: DataDir, days: int, job: str | None) -> LedgerView:
     if not (folder / "node.sqlite").is_file():
         raise NoNode(
             f"No node is running in {folder}, and no energy was ever metered there.",
-            suggest("Start one with: {}", "run"),
+            start_advice(),
             ExitCode.NO_NODE,
         )
     from p2pfleet.adapters.store import SqliteStore, lock_data_dir

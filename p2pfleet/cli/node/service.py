@@ -13,7 +13,7 @@ from typing import Any, Final
 import click
 import platformdirs
 
-from p2pfleet.adapters.control.client import ControlClient, NoNode
+from p2pfleet.adapters.control.client import JUST_STARTED, ControlClient, NoNode
 from p2pfleet.cli.node.agreement import settle_agreement
 from p2pfleet.cli.node.init import agree_option
 from p2pfleet.cli.node.login_service import LoginService, login_service
@@ -135,7 +135,8 @@ def correct_start_advice(error: P2pfleetError, place: DataDir) -> None:
             if place.network is None and _has_left(home):
                 error.suggestion = "This machine has left its last project. " + NO_PROJECT
             elif words := start_command(home):
-                error.suggestion = suggest(f"Start its service with: p2pfleet {' '.join(words)}")
+                start = f"Otherwise start its service with: p2pfleet {' '.join(words)}"
+                error.suggestion = suggest(f"{JUST_STARTED} {start}")
 
 
 def _has_left(home: Path) -> bool:
