@@ -90,7 +90,7 @@ def test_the_page_says_what_is_estimated_and_what_is_not_counted(tmp_path):
     html = render(describe(tmp_path), Figures(0, jobs, Work()), 0, live=True).decode()
     assert re.findall(r'"state">([^<]*)', html) == ["about 25 %", "about 50 %", *["✓ Finished"] * 2]
     assert re.findall(r'(?s)"state">.*?"note">([^<]*)', html) == [
-        "Results for 0.5 of about 2 hours of speech",
+        "Results for 0.5 of about 2 hours of recordings",
         "Results for about 150 of 300 texts · its publisher is not connected now",
         "Results for 300 pictures",
         "14 items · not in the totals, because its publisher has not reported it",
@@ -167,8 +167,9 @@ def test_visits_do_not_reach_the_node(tmp_path, monkeypatch):
         pages = {client.get("/", params={"n": number}).text for number in range(5)}
     assert len(node.of("public")) == len(pages) == 1
     html = pages.pop()
-    assert re.findall(r'"number">([^<]*)', html) == ["3", "4", "1.5 hours of speech", "300 texts"]
-    assert re.search(r"Cy</bdi>.*<div>1.5 minutes of speech</div><div>12 texts</div>", html)
+    numbers = re.findall(r'"number">([^<]*)', html)
+    assert numbers == ["3", "4", "1.5 hours of recordings", "300 texts"]
+    assert re.search(r"Cy</bdi>.*<div>1.5 minutes of recordings</div><div>12 texts</div>", html)
 
 
 # ---- limits ----

@@ -1,4 +1,4 @@
-"""Amounts of work as people count them: texts, pictures or hours of speech.
+"""Amounts of work as people count them: texts, pictures or hours of recordings.
 
 An amount is a number of rows or, for sound, of milliseconds. Different kinds do not add up.
 """
@@ -37,7 +37,7 @@ def count_text(count: int) -> str:
 
 
 def amount_text(kind: str, amount: int, exact: bool = True) -> str:
-    """Write an amount, never rounded up: ``300 texts``, ``about 1.5 hours of speech``."""
+    """Write an amount, never rounded up: ``300 texts``, ``about 1.5 hours of recordings``."""
     number, noun = _number(kind, amount, amount)
     return f"{'' if exact else 'about '}{number} {noun}"
 
@@ -60,4 +60,5 @@ def _number(kind: str, amount: int, whole: int) -> tuple[str, str]:
     unit, size = next((one for one in _TIMES if whole >= one[1]), _TIMES[-1])
     tenths = 10 * amount // size
     number = count_text(tenths // 10) if whole >= 100 * size else f"{tenths / 10:g}"
-    return number, f"{unit}{'' if number == '1' else 's'} of {kind}"
+    noun = "recordings" if kind == SPEECH else kind  # the amount includes their pauses
+    return number, f"{unit}{'' if number == '1' else 's'} of {noun}"

@@ -138,7 +138,7 @@ class JobCredit(CreditSum):
 
 
 def did_text(jobs: Iterable[JobCredit]) -> str:
-    """Sum what was done in ``jobs``: ``300 texts, 2 hours of speech, 14 units``."""
+    """Sum what was done in ``jobs``: ``300 texts, 2 hours of recordings, 14 units``."""
     amounts, estimated, units = Counter[str](), set(), 0
     for job in jobs:
         if did := job.get("did"):

@@ -166,10 +166,10 @@ def test_the_first_page_is_short_and_breaks_only_long_words(desk, page, width):
     def with_receipts(route):
         view = route.fetch().json()
         latest = [
-            {"name": name, "publisher": view["status"]["peer"], "text": "1,234 hours of speech"}
+            {"name": name, "publisher": view["status"]["peer"], "text": "1,234 hours of recordings"}
             for name in ("digits", "0123456789abcdef" * 4)
         ]
-        view["done"] = {"jobs": 2, "all": "2,468 hours of speech, 300 texts", "latest": latest}
+        view["done"] = {"jobs": 2, "all": "2,468 hours of recordings, 300 texts", "latest": latest}
         view["status"]["state"]["kind"] = "computing"
         progress = {"done": 120, "total": 300, "text": "120 of 300 texts"}
         view["works_on"] = [latest[0] | {"purpose": "", "progress": progress}]

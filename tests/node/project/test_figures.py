@@ -208,8 +208,8 @@ def test_amounts_are_never_rounded_up():
         "999,999", "1 million", "999 million", "6.49 trillion", "2,000 sextillion",
     ]  # fmt: skip
     assert [amount_text("speech", ms) for ms in (59_999, 60_000, 7_199_999, 4 * 10**9)] == [
-        "59.9 seconds of speech", "1 minute of speech", "1.9 hours of speech",
-        "1,111 hours of speech",
+        "59.9 seconds of recordings", "1 minute of recordings", "1.9 hours of recordings",
+        "1,111 hours of recordings",
     ]  # fmt: skip
     assert (amount_text("pictures", 1), amount_text("novel", 2)) == ("1 picture", "2 items")
     assert progress_text("texts", 1, 3000, "about") == "1 of about 3,000 texts"
