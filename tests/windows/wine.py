@@ -49,6 +49,13 @@ LEFT_OUT = ("ast-serialize", "grimp", "import-linter", "mypy", "playwright", "ru
 # Raise this when a change here must rebuild the cached Python and prefix.
 RECIPE = 3
 LINGER_S = 20
+_OVERRIDES = (
+    "ucrtbase=n,b",  # Microsoft's C library from conda-forge
+    "winedbg.exe,winemenubuilder.exe=d;mscoree,mshtml=",  # no debugger, menu entries or dialogs
+    # Every stat would ask this service for the volume's number, which takes most of a node's start.
+    # Without it, st_dev is 0 and drives cannot be listed.
+    "mountmgr.sys=d",
+)
 # ONNX Runtime starts Wine's desktop, which on a terminal holds the pipes of its parent for ever.
 NO_DESKTOP = ";explorer.exe=d"
 _CURL = "import sys, urllib.request as r; sys.stdout.buffer.write(r.urlopen(sys.argv[-1]).read())"
@@ -191,8 +198,7 @@ def _environment(place: Path) -> dict[str, str]:
         "WINEPREFIX": str(place),
         "P2PFLEET_LOCAL_DIR": rf"C:\kept\{Path(os.environ.get('P2PFLEET_LOCAL_DIR', '')).name}",
         "WINEDEBUG": os.environ.get("WINEDEBUG", "-all"),
-        # Microsoft's C library from conda-forge; no debugger, menu entries or installer dialogs.
-        "WINEDLLOVERRIDES": "ucrtbase=n,b;winedbg.exe,winemenubuilder.exe=d;mscoree,mshtml=",
+        "WINEDLLOVERRIDES": ";".join(_OVERRIDES),
         "WINEPATH": f"{path(python().parent)};{path(python().parent / 'Library' / 'bin')}",
         "LC_ALL": "C.UTF-8",  # for file names; Windows programs get code page 1252
         "ORT_DISABLE_TELEMETRY": "1",
