@@ -6,6 +6,8 @@ namespace, or by another command. ``tests.e2e.local.real_priority`` turns it off
 
 In the same way, the records of written outputs are kept out of the user's cache, and
 ``P2PFLEET_TEST_WIRED`` makes a node report a wired network whatever the machine's routes are.
+
+Commands and nodes find no pandas, as in a user's installation. pyarrow would import it in each.
 """
 
 import os
@@ -45,11 +47,18 @@ _PATCHES = {
 }
 
 
+_IS_PROGRAM = not {"p2pfleet.cli.main", "p2pfleet.local.fork_server"}.isdisjoint(
+    getattr(sys, "orig_argv", ())  # the installer also runs on Pythons that lack it
+)
+
+
 class _Finder:
     """Patches a module when it is imported; importing it here would slow every process."""
 
     @staticmethod
     def find_spec(name, path=None, target=None):
+        if name == "pandas" and _IS_PROGRAM:
+            raise ModuleNotFoundError(f"No module named {name!r}", name=name)
         if name not in _PATCHES or (spec := PathFinder.find_spec(name, path)) is None:
             return None
         load = spec.loader.exec_module
