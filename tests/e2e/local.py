@@ -42,6 +42,13 @@ STARTER = SharedForkServer(
 )
 
 
+def local_network(directory: Path) -> LocalNetwork:
+    """Return a network whose nodes come from ``STARTER``, which saves importing them again."""
+    network = LocalNetwork(directory, note=lambda _: None)
+    network._starter = STARTER
+    return network
+
+
 def real_priority() -> contextlib.AbstractContextManager[Any]:
     """Leave the sandboxes of nodes that start in the block at the priority that the program sets.
 
@@ -190,9 +197,7 @@ def running_testnet(
         up = p2pfleet("testnet", "up", *counts, *trusted, "--dir", directory, fresh=True)
         assert up.returncode == 0, up.stderr
     else:
-        network = LocalNetwork(directory, note=lambda _: None)
-        network._starter = STARTER
-        network.up(nodes, liars, Interruptions())
+        local_network(directory).up(nodes, liars, Interruptions())
     try:
         yield Testnet(directory)
     finally:

@@ -16,13 +16,13 @@ import zxingcpp
 from PIL import Image
 from playwright.sync_api import expect
 
-from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.node.project.description import read_project
 from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.testnet.project import make_project
 from tests import debian
 from tests.e2e import local
+from tests.e2e.local import local_network
 from tests.ports import free_port
 from tests.support.browser.public_page import self_signed
 from tests.support.waiting import PATIENCE_S, wait_until
@@ -43,7 +43,7 @@ def page_processes(node: local.NodeProcess) -> list[psutil.Process]:
 
 def open_project(tmp_path_factory):
     folder, port, interruptions = tmp_path_factory.mktemp("page"), free_port(), Interruptions()
-    network, url = LocalNetwork(folder / "net", print), f"http://127.0.0.1:{port}"
+    network, url = local_network(folder / "net"), f"http://127.0.0.1:{port}"
     for name in ("colleague", "net/node-2"):
         (folder / name).mkdir(mode=0o700, parents=True)
     listed = [folder_key(folder / name).peer for name in ("colleague", "net/node-2")]

@@ -10,7 +10,6 @@ import httpx
 import pytest
 from playwright.sync_api import expect
 
-from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.testnet.project import make_project
 from p2pfleet.ui.fleet import Fleet
@@ -19,7 +18,7 @@ from tests.adapters.browser.real_tab import CACHE, ENGINE, start_tab
 from tests.adapters.browser.scripted_tab import onnx_compute
 from tests.e2e import local
 from tests.e2e.dashboard.conftest import MARKUP, press
-from tests.e2e.local import document
+from tests.e2e.local import document, local_network
 from tests.e2e.tabs.gateway import GATEWAY, scripted_tabs, submit_digits, wrong_digits
 from tests.ports import free_port
 from tests.support.browser.dashboard import check_layout, visit
@@ -37,7 +36,7 @@ pytestmark = [
 def project(tmp_path_factory):
     """An owner that serves visitors, and the volunteers ``MARKUP`` (0) and Bodhi (1)."""
     port = free_port()
-    network = LocalNetwork(tmp_path_factory.mktemp("bans") / "net", lambda _: None)
+    network = local_network(tmp_path_factory.mktemp("bans") / "net")
     url, interruptions = f"http://127.0.0.1:{port}", Interruptions()
     home = make_project(network, [MARKUP, "Bodhi"], name="Birds", page=url)
     (home / "node.toml").write_text(GATEWAY.format(port=port) + "page_proxies = []\n")

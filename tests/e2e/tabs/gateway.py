@@ -13,13 +13,13 @@ import numpy as np
 import onnxruntime
 import trio
 
-from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.testnet.project import make_project
 from tests.adapters.browser.real_tab import CACHE
 from tests.adapters.browser.scripted_tab import ScriptedTab
 from tests.e2e import local
+from tests.e2e.local import local_network
 from tests.ports import free_port
 from tests.support.waiting import wait_until
 
@@ -37,7 +37,7 @@ visitors = true
 def project(folder: Path, volunteers: int = 1):
     """The ``gateway``, a ``colleague`` who publishes too, and native volunteers that are paused."""
     port = free_port()
-    network, interruptions = LocalNetwork(folder / "net", lambda _: None), Interruptions()
+    network, interruptions = local_network(folder / "net"), Interruptions()
     homes = folder / "colleague", network.folder(volunteers)
     for home in homes:
         home.mkdir(mode=0o700, parents=True)
