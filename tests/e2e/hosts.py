@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from p2pfleet.testnet.netns import Host, obstacle
-from tests.e2e.local import NodeProcess
+from tests.e2e.local import STARTER, NodeProcess
 
 PORT = 4001
 
@@ -54,10 +54,12 @@ class Tag:
         found = []
         for process in psutil.process_iter():
             with contextlib.suppress(psutil.Error):
-                tagged = process.environ().get("P2PFLEET_TEST") == self._value
+                environment = STARTER.environments.get(process) or process.environ()
+                tagged = environment.get("P2PFLEET_TEST") == self._value
                 if tagged and process.status() != psutil.STATUS_ZOMBIE:
                     found.append(process)
-        return [one for one in found if one.pid != os.getpid()]
+        spared = os.getpid(), STARTER.pid  # the fork server outlives the test that started it
+        return [one for one in found if one.pid not in spared]
 
     def in_hosts(self) -> list[psutil.Process]:
         """Those of them that run in a host."""

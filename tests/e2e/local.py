@@ -7,6 +7,7 @@ import json
 import os
 import signal
 import subprocess
+import sys
 import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -22,13 +23,57 @@ from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.local.fork_server import PROGRAM, ForkedProcess, ForkServer
 from p2pfleet.node.signals import Interruptions
+from p2pfleet.testnet.netns import enter
 from tests.support.waiting import PATIENCE_S, wait_until
 
 COMMAND = list(PROGRAM)
+FORKED = ("tests.generation.volunteer",)
+"""Programs whose patches work although p2pfleet is imported already, as it is in a fork."""
+
+
+def _as_wrapped(command: Sequence[str]) -> list[str] | None:
+    """Rewrite a command for ``forked_commands.py``, if that can run it."""
+    words, variables, namespace = list(command), {}, None
+    if words[3:4] == [enter.__file__]:
+        namespace, variables[enter.MARK], *words = words[4:]
+    if words[0] == "env":
+        del words[0]
+        while "=" in words[0]:
+            name, _, variables[name] = words.pop(0).partition("=")
+    if any(name.startswith(("PYTHON", "LD_")) for name in variables):
+        return None  # they take effect when an interpreter starts
+    if words[:2] == [sys.executable, "-m"] and words[2] in FORKED:
+        module, arguments = words[2], words[3:]
+    elif variables and words[: len(COMMAND)] == COMMAND:
+        module, arguments = None, words[len(COMMAND) :]
+    else:
+        return None
+    settings = {"variables": variables, "namespace": namespace, "module": module}
+    return [*COMMAND, "--wrapped", json.dumps(settings), *arguments]
 
 
 class SharedForkServer(ForkServer):
-    """Outlives the networks that use it; ``tests/conftest.py`` ends it."""
+    """Outlives the networks that use it; ``tests/conftest.py`` ends it.
+
+    It also forks commands that ``Host.command`` or ``env`` wraps, and the programs in ``FORKED``.
+    """
+
+    def __init__(self, modules: Sequence[str]) -> None:
+        super().__init__([*modules, "tests.e2e.forked_commands"])
+        self.environments: dict[psutil.Process, dict[str, str]] = {}
+        """Those of the wrapped commands. ``/proc`` does not show a fork's environment."""
+
+    @property
+    def pid(self) -> int | None:
+        return self._process and self._process.pid
+
+    def start(self, command: Sequence[str], output: int, **options: Any) -> Any:
+        if (wrapped := _as_wrapped(command)) is None:
+            return super().start(command, output, **options)
+        process = super().start(wrapped, output, **options)
+        with contextlib.suppress(psutil.NoSuchProcess):
+            self.environments[psutil.Process(process.pid)] = dict(os.environ)
+        return process
 
     def close(self) -> None:
         pass
@@ -70,6 +115,13 @@ def p2pfleet(
         return subprocess.run(
             command, cwd=cwd, capture_output=True, text=True, timeout=timeout_s, check=False
         )
+    return run(command, cwd, timeout_s)
+
+
+def run(
+    command: list[str], cwd: Path | None = None, timeout_s: float = 180
+) -> subprocess.CompletedProcess[str]:
+    """Run a whole command line to its end, in a fork if possible."""
     with tempfile.TemporaryFile("w+") as output, tempfile.TemporaryFile("w+") as errors:
         process = STARTER.start(
             command, output.fileno(), errors=errors.fileno(), folder=str(cwd or ".")

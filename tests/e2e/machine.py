@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfleet.testnet.netns import Host
-from tests.e2e.local import COMMAND, NodeProcess
+from tests.e2e.local import COMMAND, NodeProcess, run
 from tests.support.waiting import wait_until
 
 
@@ -30,10 +30,7 @@ class Machine:
 
     def enter(self, *arguments: str | Path) -> str:
         """Run a command that has to succeed, and return its standard output."""
-        done = subprocess.run(
-            self._command(*arguments),
-            stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=300, check=False,
-        )  # fmt: skip
+        done = run(self._command(*arguments), timeout_s=300)
         assert done.returncode == 0, f"{arguments}\n{done.stdout}\n{done.stderr}"
         return done.stdout
 

@@ -23,8 +23,9 @@ CHECKOUT = Path(__file__).parents[2]
 
 def volunteer(net, role="honest", package=None, **keys):
     """Start ``volunteer.py``; ``package`` is a folder with another onnxruntime."""
-    ordinary, paths = small._node, ":".join(str(path) for path in (package, CHECKOUT) if path)
-    program = ["env", f"PYTHONPATH={paths}", sys.executable, "-m", "tests.generation.volunteer"]
+    ordinary, program = small._node, [sys.executable, "-m", "tests.generation.volunteer"]
+    if package:
+        program = ["env", f"PYTHONPATH={package}:{CHECKOUT}", *program]
 
     def node(*arguments, **more):
         process = ordinary(*arguments, **more)

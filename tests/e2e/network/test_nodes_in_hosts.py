@@ -71,7 +71,9 @@ class Place:
 def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Place]:
     tag = Tag(monkeypatch)
     with Internet(seed=5) as internet, contextlib.ExitStack() as stack:
-        yield Place(tmp_path / "place", internet, stack)
+        place = Place(tmp_path / "place", internet, stack)
+        assert place.owner.process.pid in {one.pid for one in tag.in_hosts()}
+        yield place
     assert not tag.processes()
 
 
