@@ -137,11 +137,12 @@ class Challenges(msgspec.Struct):
         if settlement.judge:
             digests = [d for d in (*table.inputs, *table.outputs) if d in table.claimed]
         else:
+            units = settlement.units  # a host lists a reveal before its unit is known
             voted = [
                 digest
                 for digest, numbers in table.outputs.items()
                 if digest in table.claimed
-                and any(self.me in settlement.units[number].votes for number in numbers)
+                and any(n in units and self.me in units[n].votes for n in numbers)
                 and self.me in table.voters(settlement, digest)
             ]
             digests = [*{*(d for d in copies.mine if d not in copies.unsure), *voted}]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 from msgspec.structs import replace
 
@@ -12,6 +14,7 @@ from p2pfleet.core.model.ids import cid_from_sha256
 from p2pfleet.core.model.job import Tolerance
 from p2pfleet.core.rules.custody import COPIES
 from p2pfleet.core.rules.hosts import HOSTS_MAX, Host, hosts_in
+from p2pfleet.core.state.replication.challenges import CHALLENGE_MS
 from p2pfleet.core.state.replication.host_copies import HEAD_START_MS
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.runtime.views import idle_reason
@@ -123,6 +126,33 @@ def test_a_host_fetches_an_output_when_its_voter_returns_also_after_a_restart():
     opened(again)
     again.wait(2_000)
     assert GOOD in wanted(again.effects)
+
+
+def test_a_host_takes_an_output_whose_commitment_arrives_long_after_its_reveal():
+    bench, _, poll = hosting()
+    commit, reveal = poll.closed({ALICE: {0: GOOD}})
+    bench.hear(reveal, poll[BOB].says(ms.Keep((GOOD,))))
+    assert wanted(bench.wait(2 * CHALLENGE_MS)) == []
+    bench.hear(commit)
+    assert wanted(bench.wait(2_000)) == [GOOD]
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_a_host_survives_any_part_of_the_frames_and_keeps_the_results_once_it_has_all(seed):
+    draw = random.Random(seed)
+    bench, job, poll = hosting(units=4)
+    outputs, frames = [digest(str(unit)) for unit in range(4)], []
+    for unit, output in enumerate(outputs):
+        frames += poll.closed({ALICE: {unit: output}, BOB: {unit: output}})
+        keeper = poll[draw.choice([ALICE, BOB])]
+        frames += [keeper.says(kind((output,))) for kind in (ms.Keep, ms.Drop)]
+    if seed % 2:
+        bench.tell(ev.PeerDisconnected(PAULA))
+    for frame in draw.sample(frames, len(frames)):
+        arrive(bench, job, bench.hear(frame) + bench.wait(draw.choice([0, 0, CHALLENGE_MS])))
+    for _ in range(2):
+        arrive(bench, job, bench.wait(HEAD_START_MS + 2_000))
+    assert set(outputs) <= set(kept(bench.effects))
 
 
 def test_a_full_host_refuses_inputs_and_single_votes_but_takes_results():
