@@ -69,6 +69,15 @@ def log_to_file(path: Path, level: str) -> None:
     _log_to(_file_handler(path), level)
 
 
+def log_bug(error: BaseException) -> str | None:
+    """Log an internal error's traceback, and say where it is; ``None`` if no log is set up."""
+    for handler in logging.getLogger().handlers:
+        if isinstance(handler, _Lossy):
+            logging.getLogger(__name__).critical("internal error", exc_info=error)
+            return f"in {handler.baseFilename}" if isinstance(handler, LogFile) else "above"
+    return None
+
+
 class _Redirection:
     """Redirects our loggers while embedded nodes run, and restores them after the last."""
 

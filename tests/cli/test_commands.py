@@ -17,7 +17,7 @@ from click.shell_completion import ShellComplete
 from p2pfleet.cli.main import cli
 from p2pfleet.cli.output import duration, table
 from p2pfleet.core.errors import ExitCode
-from p2pfleet.node.logs import clean, logged_aside
+from p2pfleet.node.logs import clean, log_to_file, log_to_stderr, logged_aside
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import JOB, FakeNode
 
@@ -221,6 +221,7 @@ def test_no_command_at_all_shows_what_there_is(invoke: Invoke) -> None:
 def test_a_bug_is_one_line_that_asks_for_a_report(
     invoke: Invoke, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(logging.getLogger(), "handlers", [])
     monkeypatch.setattr("p2pfleet.cli.node.control.works_on_text", lambda _: {}["a bug"])
     result = invoke("status", "--json")
     assert result.exit_code == ExitCode.FAILED
@@ -233,6 +234,24 @@ def test_a_bug_is_one_line_that_asks_for_a_report(
     shown = invoke("status", "--debug")
     assert shown.exit_code == ExitCode.FAILED
     assert "Traceback" in shown.stderr
+
+
+@pytest.mark.parametrize("in_file", [False, True])
+def test_a_nodes_log_gets_the_traceback_of_a_bug(invoke, node, monkeypatch, tmp_path, in_file):
+    def fails_later(_):
+        log_to_file(log, "error") if in_file else log_to_stderr("error")
+        return {}["a bug"]
+
+    log = tmp_path / "node.log"
+    monkeypatch.setattr(logging.getLogger(), "handlers", [])
+    monkeypatch.setattr("p2pfleet.node.logs._set_levels", lambda _: None)
+    monkeypatch.setattr("p2pfleet.cli.node.control.works_on_text", fails_later)
+    result = invoke("status", "--json")
+    logging.getLogger().handlers[0].close()
+    assert "in fails_later" in (log.read_text() if in_file else result.stderr)
+    assert ("Traceback" in result.stderr) != in_file
+    place = f"in {log}" if in_file else "above"
+    assert f"traceback {place}." in document(result)["error"]["advice"]
 
 
 def test_the_node_s_own_errors_keep_their_code(invoke: Invoke, node: FakeNode) -> None:

@@ -117,6 +117,7 @@ class Project:
         """Wait while a task runs. If it ends too early, she gets more data and repeats it."""
 
         def while_working():
+            assert self.host.node.poll() is None, f"the host has ended:\n{self.host.log()[-3000:]}"
             if self.command.poll() is not None:
                 self.finish()
                 self.task.grow()
