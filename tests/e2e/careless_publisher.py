@@ -1,4 +1,6 @@
-"""A publisher that does not look at what it publishes: ``careless_publisher.py DATA_DIR NETWORK``.
+"""A publisher that does not look at what it publishes.
+
+    python -m tests.e2e.careless_publisher DATA_DIR NETWORK
 
 A node like any other, but that ``submit`` takes the model and the inputs (canonical bundles, one a
 file) as they are, where the real one would refuse them. So strangers' volunteers get to see them.

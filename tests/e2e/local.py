@@ -27,7 +27,7 @@ from p2pfleet.testnet.netns import enter
 from tests.support.waiting import PATIENCE_S, wait_until
 
 COMMAND = list(PROGRAM)
-FORKED = ("tests.generation.volunteer",)
+FORKED = ("tests.e2e.careless_publisher", "tests.generation.volunteer")
 """Programs whose patches work although p2pfleet is imported already, as it is in a fork."""
 
 

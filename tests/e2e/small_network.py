@@ -127,9 +127,9 @@ def careless(data_dir: Path) -> NodeProcess:
     """A publisher that publishes anything; its inputs are files of canonical bundles."""
     data_dir.mkdir(mode=0o700)
     process = NodeProcess(data_dir)
-    script = Path(__file__).with_name("careless_publisher.py")
     network = data_dir.parent / "network.toml"
-    process._arguments = [sys.executable, *map(str, (script, data_dir, network))]
+    program = sys.executable, "-m", "tests.e2e.careless_publisher"
+    process._arguments = [*program, str(data_dir), str(network)]
     return process
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from functools import lru_cache
 
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
@@ -47,4 +48,12 @@ def chat(*messages):
 
 def expected(folder, prompt, max_tokens, ends=(END,)):
     """Return the tokens that plain onnxruntime answers to the text ``prompt``."""
-    return Plain(folder / "model.onnx").greedy(chat(f"user {prompt}"), max_tokens, ends)
+    return list(_answer((folder / "model.onnx").read_bytes(), prompt, max_tokens, tuple(ends)))
+
+
+_plain = lru_cache(maxsize=2)(Plain)
+
+
+@lru_cache(maxsize=1024)
+def _answer(model, prompt, max_tokens, ends):
+    return _plain(model).greedy(chat(f"user {prompt}"), max_tokens, ends)
