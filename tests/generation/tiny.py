@@ -7,6 +7,7 @@ The layouts compute the same function: ``optimum`` with standard operators and `
 from __future__ import annotations
 
 import struct
+from functools import lru_cache
 from pathlib import Path
 from tempfile import NamedTemporaryFile
 
@@ -222,6 +223,11 @@ def prepared(model):
         return store_decoder(Path(file.name), None)[0]
 
 
+@lru_cache(maxsize=4)
+def _session(model):
+    return ort.InferenceSession(model, session_options())
+
+
 class Plain:
     """Plain onnxruntime on any decoder, written independently of the child's loop.
 
@@ -229,7 +235,10 @@ class Plain:
     """
 
     def __init__(self, model, options=None, head_size=HEAD):
-        self.session = ort.InferenceSession(model, options or session_options())
+        if options is None and isinstance(model, bytes) and len(model) < 2**20:
+            self.session = _session(model)  # opening takes longer than a short answer
+        else:
+            self.session = ort.InferenceSession(model, options or session_options())
         self.inputs = self.session.get_inputs()
         self.head_size = head_size
         self.past = [one for one in self.inputs if one.name.startswith("past")]

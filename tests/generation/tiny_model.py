@@ -51,9 +51,6 @@ def expected(folder, prompt, max_tokens, ends=(END,)):
     return list(_answer((folder / "model.onnx").read_bytes(), prompt, max_tokens, tuple(ends)))
 
 
-_plain = lru_cache(maxsize=2)(Plain)
-
-
 @lru_cache(maxsize=1024)
 def _answer(model, prompt, max_tokens, ends):
-    return _plain(model).greedy(chat(f"user {prompt}"), max_tokens, ends)
+    return Plain(model).greedy(chat(f"user {prompt}"), max_tokens, ends)

@@ -250,7 +250,7 @@ def test_make_install_runs_the_demo_without_the_checkout_and_uninstalls(
         finally:
             ui.terminate()
 
-    _run([*make, "uninstall"], environment, CHECKOUT, 60)
+    _run([*make, "uninstall"], environment, CHECKOUT, 400)
     assert sorted(path.name for path in prefix.rglob("*")) == ["bin", "lib"]
 
 

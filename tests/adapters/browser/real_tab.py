@@ -55,6 +55,9 @@ def needs_tabs() -> None:
         pytest.skip(MISSING)
     if not (ENGINE / engine.VERSION).is_dir():
         pytest.skip("the engine for tabs is missing: run `make fetch`")
+    # Every gateway in this process would unpack and hash the files again.
+    attempts = engine._attempts.setdefault(ENGINE, engine._Attempts())
+    attempts.unstored = attempts.unstored or engine.cached_engine(ENGINE)
 
 
 @contextmanager
