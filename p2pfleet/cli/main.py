@@ -302,19 +302,16 @@ def _usage_error(error: click.ClickException) -> P2pfleetError:
 
 
 def _report_bug(leaf: BaseException, error: BaseException, output: Output) -> int:
-    advice = "Run again with --debug and report it."
+    advice = f"Run again with --debug and report it. {WHERE_TO_REPORT}"
     logs = sys.modules.get("p2pfleet.node.logs")  # not imported here: that may be what failed
     if output.debug:
         traceback.print_exception(error)
-        advice = "Report it with the traceback above."
+        advice = f"Report it with the traceback above. {WHERE_TO_REPORT}"
     elif logs and (place := logs.log_bug(error)):  # a node's fault may not happen a second time
-        advice = f"Report it with the traceback {place}."
+        advice = f"Report it with the traceback {place}. {WHERE_TO_REPORT}"
     output.debug = False  # what follows is no error of its own
     output.error(
-        P2pfleetError(
-            f"Internal error: {type(leaf).__name__}: {str(leaf)[:300]}.",
-            f"{advice} {WHERE_TO_REPORT}",
-        )
+        P2pfleetError(f"Internal error: {type(leaf).__name__}: {str(leaf)[:300]}.", advice)
     )
     return ExitCode.FAILED
 
