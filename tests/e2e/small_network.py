@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -153,6 +154,12 @@ def _toml(value: Any) -> str:
     return repr(value).replace("'", '"')
 
 
+def _show_logs(folder: Path) -> None:
+    """Write the end of each node's log to standard error, which pytest shows after a failure."""
+    for log in sorted(folder.glob("*.log")):
+        print(f"--- {log.name}\n{log.read_text(errors='replace')[-2000:]}", file=sys.stderr)
+
+
 @contextlib.contextmanager
 def small_network(
     folder: Path, checked: bool = True, network: NetworkFile = NETWORK
@@ -166,6 +173,8 @@ def small_network(
     with contextlib.ExitStack() as stack:
         data_dir = folder / "owner"
         owner = _node(data_dir, "publisher", {}) if checked else careless(data_dir)
+        if "PYTEST_CURRENT_TEST" in os.environ:  # not in benchmarks
+            stack.callback(_show_logs, folder)
         owner.start()
         stack.callback(owner.stop)
         yield SmallNetwork(folder, owner, stack)

@@ -64,10 +64,13 @@ def test_children_have_the_lowest_priority_there_is(tmp_path: Path) -> None:
     with real_priority(), small_network(tmp_path / "net", checked=False) as net:
         volunteer = net.volunteer()
         net.submit(*long_unit(tmp_path))
-        # A child is in lockdown before it computes, and this much takes it beyond its start.
         child = wait_until("a child computes", volunteer.computing, 300)
 
-        assert (child.nice(), os.sched_getscheduler(child.pid)) == (19, os.SCHED_IDLE)
+        # It lowers its priority during its start, whose CPU time depends on the machine.
+        wait_until(
+            "it has the lowest priority",
+            lambda: (child.nice(), os.sched_getscheduler(child.pid)) == (19, os.SCHED_IDLE),
+        )
         assert child.num_threads() == 1
         assert os.sched_getscheduler(volunteer.process.pid) == os.SCHED_OTHER
 
@@ -154,24 +157,22 @@ def run_s(process: psutil.Process) -> float:
 
 
 @contextmanager
-def starving(volunteer: Volunteer) -> Iterator[list[int]]:
-    """Keep the volunteer's children from the processor in the midst of their units, as a busy
-    machine does; yields those that were hit. To load takes them a fraction of that time."""
-    starved: list[int] = []
+def starving(volunteer: Volunteer) -> Iterator[None]:
+    """Stop each of the volunteer's children as soon as it runs, as a busy machine does."""
+    before = {child.pid: run_s(child) for child in volunteer.children()}
     done = threading.Event()
 
     def starve() -> None:
         while not done.wait(0.02):
             for child in volunteer.children():
                 with suppress(OSError, psutil.NoSuchProcess):
-                    if child.pid not in starved and run_s(child) > 0.12:
+                    if run_s(child) > before.get(child.pid, 0) + 0.01:
                         os.kill(child.pid, signal.SIGSTOP)
-                        starved.append(child.pid)
 
     thread = threading.Thread(target=starve)
     thread.start()
     try:
-        yield starved
+        yield
     finally:
         done.set()
         thread.join()
@@ -182,16 +183,21 @@ def test_a_wall_limit_on_a_busy_machine_leaves_the_unit_to_others_and_is_no_faul
 ) -> None:
     busy, idle = net.volunteer(), net.volunteer()
     model, files = long_unit(tmp_path, layers=60)  # 0.3 to 0.8 s, far below the limit
+    terms = {"cpu_s": 3, "lease_s": 10}
+    idle.client.call("pause")
+    # Loading has a longer wall limit than the unit, so an earlier job loads the model.
+    row = tmp_path / "row.bundle"
+    row.write_bytes(bundle_of({"x": np.ones((1, 512), np.float32)}))
+    assert finished(net.owner.client, net.submit(model, [row], **terms))["settled"] == 1
+    (warm,) = busy.children()
     before = net.records()
     executed = idle.status()["executed"]
-    document("pause", "--data-dir", idle.node.data_dir)
-    with starving(busy) as starved:
-        job = net.submit(model, files, cpu_s=3, lease_s=10)
-        wait_until("the wall limit", lambda: "wall: it took" in busy.node.log(), PATIENCE_S)
-        assert starved
-        view = net.owner.client.call("job", job=job)
-        assert (view["state"], view["failed"]) == ("active", 0)
-        document("resume", "--data-dir", idle.node.data_dir)
+
+    with starving(busy):
+        job = net.submit(model, files, **terms)
+        wait_until("the wall limit", lambda: "wall: it took longer than 35000" in busy.node.log())
+        idle.client.call("resume")
+        assert ended(warm)
         view = finished(net.owner.client, job)
 
     assert (view["settled"], view["failed"], view["failures"]) == (1, 0, [])
