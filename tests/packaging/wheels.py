@@ -1,4 +1,7 @@
-"""A folder of the pinned packages, from which the tests of the release install without an index."""
+"""A folder of the pinned packages, from which the tests of the release install without an index.
+
+It also has those of the previous release, which the tests install and then upgrade.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +12,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.compat.releases import PREVIOUS, RELEASES
 from tests.debian import NoProgram
 
 CHECKOUT = Path(__file__).parents[2]
@@ -21,7 +25,18 @@ RELEASE, BUILD, DEV = (
 def folder() -> Path:
     """Return the folder for these pins and this Python."""
     pins = b"".join(path.read_bytes() for path in (RELEASE, BUILD, DEV, Path(__file__)))
-    return CACHE / hashlib.sha256(pins + sys.version.encode()).hexdigest()[:16]
+    return CACHE / hashlib.sha256(pins + (PREVIOUS + sys.version).encode()).hexdigest()[:16]
+
+
+def _replaced_pins() -> str:
+    """Return the previous release's pins that have changed since; none in a shallow clone."""
+    files = (f"{RELEASES[PREVIOUS]}:requirements/{path.name}" for path in (RELEASE, BUILD))
+    shown = subprocess.run(
+        ["git", "show", *files], cwd=CHECKOUT, capture_output=True, text=True, check=False
+    )
+    current = RELEASE.read_text() + BUILD.read_text()
+    pins = re.findall(r"(?m)^\w.*\n(?: +--hash.*\n)+", shown.stdout)
+    return "".join(pin for pin in pins if pin.splitlines()[0] not in current.splitlines())
 
 
 def fetch() -> None:
@@ -34,8 +49,12 @@ def fetch() -> None:
     # A hash in a constraint would make pip demand one for each requirement.
     versions = CACHE / "versions.txt"
     versions.write_text("\n".join(re.findall(r"(?m)^\w[^\\\n]*", DEV.read_text())))
+    replaced = CACHE / "replaced.txt"
+    replaced.write_text(_replaced_pins())
+    exactly = ["--no-deps", "--require-hashes", "--no-build-isolation"]
     for wanted in (
-        ["--no-deps", "--require-hashes", "--no-build-isolation", "-r", RELEASE, "-r", BUILD],
+        [*exactly, "-r", RELEASE, "-r", BUILD],
+        [*exactly, "-r", replaced],
         # pip builds the two source packages with setuptools and wheel.
         ["-c", versions, "scikit-learn", "skl2onnx", "wheel"],
     ):
