@@ -19,7 +19,17 @@ from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.core.model.memory import Family, stating_packed
 from p2pfleet.jobs.request import VOLUNTEER_CPU_S, VOLUNTEER_MEMORY_MB, SubmitRequest
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, Sandbox, SandboxJob
-from p2pfleet.publisher.submit.limits import BY_FAULT, CPU, MEMORY, MIB, OUTPUT, Resource, Usage
+from p2pfleet.publisher.submit.limits import (
+    BY_FAULT,
+    CPU,
+    MEMORY,
+    MIB,
+    OUTPUT,
+    Resource,
+    Usage,
+    smaller_units,
+    trial_cpu_ms,
+)
 from p2pfleet.publisher.submit.ringers import Bench
 from p2pfleet.publisher.submit.submission import LEAST_LIMITS, limits_of
 from p2pfleet.runtime.executor.worker_pool import WarmChild
@@ -66,6 +76,7 @@ class FittingBench(Bench):
         most: The limits per unit in this node's configuration.
 
     Attributes:
+        request: The request that is tried.
         limits: The limits for the next child.
         options: The run options for the next child.
         usage: The peak resource use so far.
@@ -82,7 +93,7 @@ class FittingBench(Bench):
     ) -> None:
         self.options = options
         self._model = model
-        self._request = request
+        self.request = request
         self._sandbox = sandbox
         most = msgspec.structs.replace(most, memory_bytes=own_memory(most.memory_bytes, options))
         self._most = most
@@ -99,6 +110,7 @@ class FittingBench(Bench):
             weights_bytes=weights_bytes, cpu_factor=DECODING_FACTOR if model.decodes else 1
         )
         self.exceeded: list[Resource] = []
+        self.allow_time(trial_cpu_ms(model.size + options.weights_bytes))
         if not OUTPUT.given(request) and request.unit_seconds is not None:
             self._raise(OUTPUT)
         if not CPU.given(request) and request.unit_seconds is not None:
@@ -113,8 +125,8 @@ class FittingBench(Bench):
     @property
     def most_memory(self) -> int:
         """The highest memory limit that the job can get, in bytes."""
-        if MEMORY.given(self._request):
-            return limits_of(self._request).memory_bytes
+        if MEMORY.given(self.request):
+            return limits_of(self.request).memory_bytes
         return max(self._ceiling, self.limits.memory_bytes)
 
     async def start(self, spare: SpareBench | None = None) -> None:
@@ -162,13 +174,13 @@ class FittingBench(Bench):
             super().kill()
 
     def _loaded_with(self) -> tuple[object, ...]:
-        request = self._request
+        request = self.request
         given = request.memory_mb, request.output_mb, request.unit_seconds
         return given, self.limits.cpu_ms, self.options, self._model.read()
 
     def allow_time(self, cpu_ms: int) -> None:
         """Give the following units this much CPU time, unless the request limits it."""
-        if not CPU.given(self._request) and cpu_ms > self.limits.cpu_ms:
+        if not CPU.given(self.request) and cpu_ms > self.limits.cpu_ms:
             self.limits = msgspec.structs.replace(self.limits, cpu_ms=cpu_ms)
 
     async def count(self, inputs: bytes) -> int:
@@ -237,7 +249,7 @@ class FittingBench(Bench):
             return None
         reached = min(one.of(self.limits), one.of(self._most))
         problem = f"it needs more than {one.text(reached)} of {one.noun}"
-        if one.given(self._request) and (limit := one.of(limits_of(self._request))) < reached:
+        if one.given(self.request) and (limit := one.of(limits_of(self.request))) < reached:
             problem += f"; the limit is {one.text(limit)}"
         key = "unit_cpu_s" if one is CPU else "memory_mb"
         if reached == one.of(self._most):
@@ -248,7 +260,7 @@ class FittingBench(Bench):
             remedy = f"close other programs, or set {option(one.term)}"
         else:
             remedy = f"set a higher {option(one.term)}"
-        return problem, f"Make smaller units with {option('split', 'AXIS:SIZE')}, or {remedy}."
+        return problem, f"Make {smaller_units(self.request)}, or {remedy}."
 
     async def _loaded(self) -> SandboxJob:
         model, self._earlier_bytes = await trio.to_thread.run_sync(self._model.read), None
@@ -279,12 +291,12 @@ class FittingBench(Bench):
         elif one is OUTPUT:
             higher = self._ceiling // 4  # the trial holds several outputs at once
         else:
-            given = one.of(limits_of(self._request))
+            given = one.of(limits_of(self.request))
             higher = min(CPU_OVERRUN * given, round(LEAST_LIMITS["cpu_s"] * 1000))
         if higher <= now:
             return False
         self.limits = msgspec.structs.replace(self.limits, **{one.field: higher})
-        if one.given(self._request) and one not in self.exceeded:
+        if one.given(self.request) and one not in self.exceeded:
             self.exceeded.append(one)
         return True
 

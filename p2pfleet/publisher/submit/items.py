@@ -22,6 +22,7 @@ from p2pfleet.jobs.request import SubmitRequest, refused_by_strict
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.sandbox import ModelSignature
 from p2pfleet.publisher.submit.fingerprint import Fingerprint
+from p2pfleet.publisher.submit.limits import smaller_units
 from p2pfleet.publisher.submit.packing import Keep, pack, read_input
 from p2pfleet.runtime.crypto.private_jobs import JobCipher, encrypted_length
 from p2pfleet.sandbox.inside.bundle import BadBundle, BundleReader, Entry
@@ -157,7 +158,7 @@ class Items:
         source: Each item's name and input.
         samples: Sees every item.
         most_bytes: The largest input that is accepted.
-        private: Whether inputs will be encrypted.
+        request: The job's terms.
 
     Attributes:
         names: The names of the items read so far.
@@ -165,12 +166,14 @@ class Items:
         largest_bytes: The size of the largest.
     """
 
-    def __init__(self, source: Named, samples: Samples, most_bytes: int, private: bool) -> None:
+    def __init__(
+        self, source: Named, samples: Samples, most_bytes: int, request: SubmitRequest
+    ) -> None:
         self.names = UnitNames()
         self._samples = samples
         self.total_bytes = self.largest_bytes = 0
         self._source = source
-        self._unread = self._read(most_bytes, private)
+        self._unread = self._read(most_bytes, request)
         self._ahead: deque[tuple[bytes, list[int]]] = deque()
         self._has_more = False
 
@@ -208,14 +211,12 @@ class Items:
         """Stop reading, which deletes a partial row index."""
         self._source.close()
 
-    def _read(self, most_bytes: int, private: bool) -> Iterator[bytes]:
+    def _read(self, most_bytes: int, request: SubmitRequest) -> Iterator[bytes]:
         for number, (name, bundle) in enumerate(self._source):
             assert number < MAX_UNITS
             if len(bundle) > self.largest_bytes:
                 self.largest_bytes = len(bundle)
-                _check_size(
-                    name, encrypted_length(len(bundle)) if private else len(bundle), most_bytes
-                )
+                _check_size(name, len(bundle), most_bytes, request)
             self.total_bytes += len(bundle)
             self._samples.add(Sample(number, name, bundle))
             self.names.append(name)
@@ -264,11 +265,11 @@ def _batches(items: Iterable[bytes], size: int) -> Iterator[bytes]:
     yield encode_batch(batch)
 
 
-def _check_size(name: str, size: int, most_bytes: int) -> None:
+def _check_size(name: str, size: int, most_bytes: int, request: SubmitRequest) -> None:
+    size = encrypted_length(size) if request.private else size
     if size > most_bytes:
         raise usage_error(
             f"The input {name} is {size / 2**20:.0f} MiB; the memory limit per unit is "
             f"{most_bytes // 2**20} MiB.",
-            f"Make smaller units with {option('split', 'AXIS:SIZE')}, or raise "
-            f"{option('memory_mb')}.",
+            f"Make {smaller_units(request)}, or raise {option('memory_mb')}.",
         )

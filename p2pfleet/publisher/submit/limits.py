@@ -17,7 +17,7 @@ from p2pfleet.core.errors import option
 from p2pfleet.core.model.job import Limits
 from p2pfleet.core.state.voting.leases import HOLD_LEASES
 from p2pfleet.jobs.request import VOLUNTEER_CPU_S, VOLUNTEER_MEMORY_MB, SubmitRequest
-from p2pfleet.publisher.submit.submission import LEAST_LIMITS
+from p2pfleet.publisher.submit.submission import LEAST_LIMITS, limits_of
 
 MIB: Final = 2**20
 _SIZES_MB: Final = tuple(step << power for power in range(5, 19) for step in (2, 3))
@@ -124,7 +124,18 @@ def fitted(request: SubmitRequest, usage: Usage, left_ms: int | None = None) -> 
     return msgspec.structs.replace(request, **{one.term: limit for one, limit in chosen.items()})
 
 
-def shortfall(exceeded: Iterable[Resource], limits: Limits, usage: Usage) -> tuple[str, str]:
+def smaller_units(request: SubmitRequest) -> str:
+    """Return the words after "make" in the advice to need less. A task has no ``split``."""
+    if request.decoding is not None:
+        return "the token limit lower"
+    if request.rows is not None:
+        return "the inputs shorter or the model smaller"
+    return f"smaller units with {option('split', 'AXIS:SIZE')}"
+
+
+def shortfall(
+    exceeded: Iterable[Resource], request: SubmitRequest, usage: Usage
+) -> tuple[str, str]:
     """Say by how much a unit exceeds limits that were given.
 
     Returns:
@@ -132,7 +143,7 @@ def shortfall(exceeded: Iterable[Resource], limits: Limits, usage: Usage) -> tup
     """
     problems, options = [], []
     for one in exceeded:
-        limit = one.of(limits)
+        limit = one.of(limits_of(request))
         # A unit close to its limit may fail once and then be measured just below it.
         need = max(one.of(usage), limit + 1)
         problems.append(
@@ -141,6 +152,6 @@ def shortfall(exceeded: Iterable[Resource], limits: Limits, usage: Usage) -> tup
         options.append(option(one.term, one.fit(need)))
     return (
         ", and ".join(problems),
-        f"Use {' and '.join(options)}, leave the limit out to have it fitted, or make smaller "
-        f"units with {option('split', 'AXIS:SIZE')}.",
+        f"Use {' and '.join(options)}, leave the limit out to have it fitted, or make "
+        f"{smaller_units(request)}.",
     )

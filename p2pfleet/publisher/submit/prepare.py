@@ -72,7 +72,7 @@ from p2pfleet.publisher.submit.items import (
     pack_items,
     stored_items,
 )
-from p2pfleet.publisher.submit.limits import MEMORY, OUTPUT, fitted, trial_cpu_ms
+from p2pfleet.publisher.submit.limits import CPU, MEMORY, OUTPUT, fitted
 from p2pfleet.publisher.submit.model.job_model import JobModel, Pin, keep_blob, read_job_model
 from p2pfleet.publisher.submit.model.warm_trials import WarmTrials, with_trial_time
 from p2pfleet.publisher.submit.packing import Keep, parted
@@ -476,7 +476,6 @@ async def _load(
         decoding = replace(request.decoding, max_tokens=TRIAL_TOKENS, end_tokens=())
         options = RunOptions(decoding=decoding, weights=model.weights)
     bench = FittingBench(model, request, job.node.sandbox, job.publisher.unit_limits, options)
-    bench.allow_time(trial_cpu_ms(options.weights_bytes))
     if stored is not None:
         bench.allow_time(max(RETRY_CPU_MS, stored.retried.manifest.limits.cpu_ms))
     packs, warm = job.node.packs, job.node.warm
@@ -525,7 +524,7 @@ async def _try_and_pack(
             bench, request, loaded.quantised, loaded.own_class, loaded.findings, layout
         )
         samples = trial.prompts
-    items = Items(source, samples, bench.most_memory, request.private)
+    items = Items(source, samples, bench.most_memory, request)
     cleanup.callback(items.close)
     await trio.to_thread.run_sync(items.read_ahead)
     await trial.begin(samples)
@@ -652,7 +651,8 @@ async def read_signature(
         data, weights, notes = store_model(Path(model), keep)
         return JobModel(as_written(data), weights, notes)
 
-    request = SubmitRequest(model, cpu_s=limits.cpu_ms / 1000)
+    cpu_s = limits.cpu_ms / CPU.scale
+    request = SubmitRequest(model, cpu_s=None if cpu_s == LEAST_LIMITS[CPU.term] else cpu_s)
     for one in (MEMORY, OUTPUT):
         if (value := one.of(limits) // one.scale) != LEAST_LIMITS[one.term]:
             request = replace(request, **{one.term: value})

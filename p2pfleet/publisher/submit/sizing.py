@@ -18,7 +18,7 @@ from p2pfleet.jobs.input_files import input_files
 from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.ports.sandbox import ExecutionFault, ModelSignature
 from p2pfleet.publisher.submit.ringers import Bench
-from p2pfleet.publisher.submit.trial import cannot_run, explained, split_axis
+from p2pfleet.publisher.submit.trial import cannot_run, reported, split_axis
 from p2pfleet.tables.inputs import Split, units_from_files
 
 GROWTH = 8
@@ -98,7 +98,7 @@ async def sized(request: SubmitRequest, bench: Bench, signature: ModelSignature)
             size = rows
         except ExecutionFault as fault:
             if fault.kind == "killed" or not size:
-                raise cannot_run(largest.stem, *explained(fault, None)) from fault
+                raise cannot_run(largest.stem, *reported(fault, request)) from fault
             refused, why = rows, f"a larger unit exceeds a limit of the job ({fault.kind})"
         following = next_size(size, took_ms, wanted_ms, refused)
     await bench.renew()

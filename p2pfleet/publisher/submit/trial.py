@@ -30,7 +30,7 @@ from p2pfleet.ports.sandbox import (
 from p2pfleet.publisher.submit.conditioning import Conditioning, examine
 from p2pfleet.publisher.submit.fitting_bench import FittingBench
 from p2pfleet.publisher.submit.items import Samples
-from p2pfleet.publisher.submit.limits import BY_FAULT, Usage, shortfall
+from p2pfleet.publisher.submit.limits import BY_FAULT, Usage, shortfall, smaller_units
 from p2pfleet.publisher.submit.pinning import EXACT, QUANTISED, SENSITIVE
 from p2pfleet.publisher.submit.ringers import TIME_LIMIT_MS, Ringers, compute, how_many
 from p2pfleet.publisher.submit.rows.dependence import batch_dependence
@@ -85,9 +85,9 @@ class Trial:
         )
         floats = any(spec.dtype in FLOATS for spec in signature.outputs)
         self._floats_exact = floats and isinstance(self.comparison, Exact)
-        first = (sample.name, self._found, self._floats_exact, request.strict)
-        self.notes = _rounding_notes(*first)
-        self.warnings = (*misplaced, *_instability(*first))
+        first = (sample.name, self._found, self._floats_exact)
+        self.notes = _rounding_notes(*first, request)
+        self.warnings = (*misplaced, *_instability(*first, request.strict))
         self.first_us = min(self.first.cpu_us, self._found.warm_us or self.first.cpu_us)
         self.slowest_us = self.first_us
         self._ran = [(sample, self.first)]
@@ -119,7 +119,7 @@ class Trial:
             self.failed = True
 
     def _shortfall(self) -> tuple[str, str]:
-        return shortfall(self._bench.exceeded, limits_of(self._request), self._bench.usage)
+        return shortfall(self._bench.exceeded, self._request, self._bench.usage)
 
     async def check_rows(self, quantised: bool) -> None:
         """Test whether a row's result depends on the other rows of its item."""
@@ -220,7 +220,7 @@ class Trial:
         except ExecutionFault as fault:
             raise P2pfleetError(
                 f"The ringers cannot be computed: {_plain(fault.reason)}",
-                _advice(fault, f"Try again, or disable them with {option('ringers', 0)}."),
+                _advice(fault, request, f"Try again, or disable them with {option('ringers', 0)}."),
             ) from fault
         warnings = tuple(
             f"the unit {unit} ({names[unit]}) cannot be run: {_plain(reason)}. It will probably "
@@ -241,9 +241,9 @@ def split_axis(request: SubmitRequest) -> int:
     return 0 if request.split is None else parse_split(request.split).axis
 
 
-def _advice(fault: ExecutionFault, otherwise: str) -> str:
+def _advice(fault: ExecutionFault, request: SubmitRequest, otherwise: str) -> str:
     """Return the remedy for a limit that was reached, or ``otherwise``."""
-    smaller = f"make smaller units with {option('split', 'AXIS:SIZE')}."
+    smaller = f"make {smaller_units(request)}."
     own = "(If that limit is this node's own, it is {} in its node.toml.)"
     return {
         "cpu": f"Raise {option('cpu_s')}, or {smaller} {own.format('unit_cpu_s')}",
@@ -257,7 +257,8 @@ def _advice(fault: ExecutionFault, otherwise: str) -> str:
 def cannot_load(path: str, fault: ExecutionFault, bench: FittingBench) -> P2pfleetError:
     """Return the error for a model that the sandbox refused, as a volunteer's would."""
     problem = _plain(fault.reason).rstrip(".")
-    advice = _advice(fault, "Volunteers would refuse it too; protocol/volunteers.md has the rules.")
+    refused = "Volunteers would refuse it too; protocol/volunteers.md has the rules."
+    advice = _advice(fault, bench.request, refused)
     if fault.kind == "memory":
         problem, _ = explained(fault, bench)
         advice = f"Use a smaller model, or raise {option('memory_mb')}, and memory_mb in node.toml."
@@ -293,21 +294,26 @@ def cannot_run(name: str, problem: str, remedy: str) -> P2pfleetError:
     return P2pfleetError(f"The first unit ({name}) cannot be run: {problem}.", remedy)
 
 
-def explained(fault: ExecutionFault, bench: FittingBench | None) -> tuple[str, str]:
-    found = None if bench is None else bench.explain(fault)
+def explained(fault: ExecutionFault, bench: FittingBench) -> tuple[str, str]:
+    """Return the problem and the remedy for a unit that ``bench`` could not run."""
+    return bench.explain(fault) or reported(fault, bench.request)
+
+
+def reported(fault: ExecutionFault, request: SubmitRequest) -> tuple[str, str]:
+    """Return the problem as the sandbox states it, and the remedy."""
     advice = "Volunteers would fail in the same way: correct the model or the input."
-    return found or (_plain(fault.reason).rstrip("."), _advice(fault, advice))
+    return _plain(fault.reason).rstrip("."), _advice(fault, request, advice)
 
 
 def _rounding_notes(
-    name: str, found: Conditioning, floats_exact: bool, strict: bool
+    name: str, found: Conditioning, floats_exact: bool, request: SubmitRequest
 ) -> tuple[str, ...]:
     """Return the notes from running the first unit again. If ``strict``, it must be testable."""
-    where = f"first unit ({name}): "
+    where, strict = f"first unit ({name}): ", request.strict
     if found.verdict == "too long" and strict:
         raise P2pfleetError(
             f"The job was not published; {where}{found.sentence}.",
-            f"Make smaller units with {option('split', 'AXIS:SIZE')}, or omit {option('strict')}.",
+            f"Make {smaller_units(request)}, or omit {option('strict')}.",
         )
     if found.verdict in ("too long", "untested") and floats_exact:
         what = f"{found.sentence}; its floating-point outputs are"

@@ -7,12 +7,13 @@ import tracemalloc
 
 import pytest
 
+from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.publisher.submit import items
 
 
 def items_of(bundles) -> items.Items:
     named = ((str(number), bundle) for number, bundle in enumerate(bundles))
-    return items.Items(named, items.Samples(), 2**30, private=False)
+    return items.Items(named, items.Samples(), 2**30, SubmitRequest("m.onnx"))
 
 
 @pytest.mark.parametrize("ahead_bytes", [1, 250, 10_000])

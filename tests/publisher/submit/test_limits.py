@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import numpy as np
 import pytest
 
-from p2pfleet.publisher.submit.items import Sample, Samples
+from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.model.decoding import Decoding
+from p2pfleet.ports.sandbox import ExecutionFault
+from p2pfleet.publisher.submit.fitting_bench import FittingBench
+from p2pfleet.publisher.submit.items import Items, Sample, Samples
 from p2pfleet.publisher.submit.limits import (
     CPU,
     LEASE,
@@ -15,8 +21,11 @@ from p2pfleet.publisher.submit.limits import (
     Resource,
     Usage,
     fitted,
+    shortfall,
 )
+from p2pfleet.publisher.submit.prepare import DEFAULT_NODE
 from p2pfleet.publisher.submit.submission import SubmitRequest
+from p2pfleet.publisher.submit.trial import explained
 from tests.sandbox.models import bundle
 
 
@@ -41,6 +50,39 @@ def test_given_limits_stay_and_open_ones_are_fitted() -> None:
     request = fitted(asked, Usage(1_310 * MIB, 40_000, 10))
     limits = (request.memory_mb, request.cpu_s, request.output_mb, request.lease_s)
     assert limits == (2_048, 100.0, 64, 120)
+
+
+def bench_for(request: SubmitRequest, file_mb: int = 1) -> FittingBench:
+    model = Mock(size=file_mb * MIB, decodes=False, packed_bytes=lambda _: 0)
+    return FittingBench(model, request, None, DEFAULT_NODE)
+
+
+@pytest.mark.parametrize(
+    ("file_mb", "given", "seconds"), [(90, None, 60), (1_554, None, 420), (1_554, 30.0, 30)]
+)
+def test_weights_inside_the_file_lengthen_the_trial_too(file_mb, given, seconds) -> None:
+    bench = bench_for(SubmitRequest("m.onnx", cpu_s=given), file_mb)
+    assert bench.limits.cpu_ms == seconds * 1000
+
+
+@pytest.mark.parametrize(
+    ("terms", "advised"),
+    [
+        ({}, "--split"),
+        ({"rows": "index"}, "inputs shorter"),
+        ({"rows": "index", "decoding": Decoding(8)}, "token limit"),
+    ],
+)
+def test_a_task_is_not_advised_to_split_which_it_cannot(terms, advised) -> None:
+    request = SubmitRequest("m.onnx", **terms)
+    bench = bench_for(request)
+    remedies = [explained(ExecutionFault(kind, "x"), bench)[1] for kind in ("cpu", "wall")]
+    remedies.append(shortfall([CPU], request, Usage())[1])
+    with pytest.raises(P2pfleetError) as caught:
+        Items(iter([("large", bytes(9))]), Samples(), 8, request).read_ahead()
+    for remedy in (*remedies, caught.value.advice):
+        assert advised in remedy
+        assert ("--split" in remedy) == (not terms)
 
 
 def chosen(*shapes: tuple[int, int], leading: int = 1) -> list[int]:

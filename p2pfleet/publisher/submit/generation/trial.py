@@ -310,16 +310,14 @@ class GenerationTrial(Trial):
         bench.usage |= Usage(0, cpu_ms, output_bytes)
         late = CPU.given(self._request) and bench.usage.cpu_ms > limits.cpu_ms
         if bench.exceeded or late:
-            raise self._error(*shortfall(bench.exceeded or [CPU], limits, bench.usage))
+            raise self._error(*shortfall(bench.exceeded or [CPU], bench.request, bench.usage))
 
     def _error(self, problem: str, remedy: str) -> P2pfleetError:
         prompts = self.prompts
         return P2pfleetError(
             f"The prompt {prompts.name} ({len(prompts.tokens):,} tokens, {prompts.longest_text:,} "
             f"with its answer) cannot be run: {problem}.",
-            remedy.replace(
-                f"smaller units with {option('split', 'AXIS:SIZE')}", "the token limit lower"
-            ),
+            remedy,
         )
 
     async def _cannot_check(self, inputs: bytes, output: bytes) -> str:
