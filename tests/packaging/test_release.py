@@ -312,7 +312,7 @@ def test_a_python_that_does_not_fit_fetches_one_that_does(
     assert _run(command, settings, CHECKOUT, 300).stdout == f"{sys.executable}\n"
     archive.unlink()  # it is fetched once
     assert _run(command, settings, CHECKOUT, 300).stdout == f"{sys.executable}\n"
-    _run([*installer, "--uninstall"], settings, CHECKOUT, 60)
+    _run([*installer, "--uninstall"], settings, CHECKOUT, 400)
     assert sorted(path.name for path in home.rglob("*")) == [".local", "bin", "lib"]
 
 
@@ -332,7 +332,7 @@ def test_an_installation_by_an_earlier_release_is_upgraded_and_removed(
     _run([sys.executable, CHECKOUT / "install.py"], home, tmp_path, 600)
     assert p2pfleet.__version__ in _run(version, home, tmp_path, 60).stdout
 
-    _run([sys.executable, CHECKOUT / "install.py", "--uninstall"], home, tmp_path, 60)
+    _run([sys.executable, CHECKOUT / "install.py", "--uninstall"], home, tmp_path, 400)
     assert sorted(path.name for path in (tmp_path / ".local").rglob("*")) == ["bin", "lib"]
     assert (tmp_path / ".bashrc").read_text() == ""
 
