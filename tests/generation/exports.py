@@ -45,6 +45,7 @@ COMMANDS = {
 
 def call(*command: str | Path) -> None:
     environment = {**os.environ, "ORT_DISABLE_TELEMETRY": "1"}
+    environment.pop("PYTHONPATH", None)  # a test's copy of onnxruntime would hide the tools' own
     subprocess.run(command, cwd=FOLDER, env=environment, check=True, timeout=3000)
 
 
