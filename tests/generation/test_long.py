@@ -42,6 +42,8 @@ def test_two_classes_accept_10000_tokens_of_smollm2_from_each_other(older_cpu, t
         command = [sys.executable, "-m", classes.__name__, step, str(half), tmp_path]
         return json.loads(subprocess.check_output(command, env=environment))
 
+    for kind, _ in classes.GROUPS:
+        exported(kind)  # in the child, the exporter would print into the JSON
     for half, (first, second) in enumerate([(older_cpu, CHECKOUT), (CHECKOUT, older_cpu)]):
         generated, checked = run(first, "generate", half), run(second, "check", half)
         print(f"{classes.DECODINGS[half]}: sketch differs by {checked['largest']:.1e} at most")
