@@ -59,7 +59,7 @@ def test_killing_the_gpu_process_during_a_unit_loses_nothing(net):
         (process,) = gpu_processes(net.browser.process)
         process.kill()
         task.check()
-    assert "the GPU was lost" in log()
+    assert f"the GPU gives back units of job {task.job[:8]}: unsuited" in log()
     assert browser_of(net.browser)["units"] == units + len(TEXTS)
 
 
