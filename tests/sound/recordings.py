@@ -21,7 +21,8 @@ from tests.debian import CACHE, unpacked
 
 RATE = 16_000
 FOLDER = CACHE.with_name("speech")
-RIVAL = ("faster-whisper==1.2.1", "ctranslate2==4.9.5")
+# faster-whisper passes `metadata_errors` to av.open, which av 19 refuses.
+RIVAL = ("faster-whisper==1.2.1", "ctranslate2==4.9.5", "av==18.1.1", "jiwer==4.0.0")
 
 
 def read_sentences() -> list[Path]:
@@ -89,10 +90,11 @@ def rival(
 def rival_python() -> Path:
     """Return the interpreter of an environment with faster-whisper, installing it if necessary."""
     root = FOLDER / "rival"
-    if not (root / "installed").exists():
+    installed, pins = root / "installed", "\n".join(RIVAL)
+    if not installed.exists() or installed.read_text() != pins:
         subprocess.run([sys.executable, "-m", "venv", root], check=True)
-        subprocess.run([root / "bin/pip", "install", "--quiet", *RIVAL, "jiwer"], check=True)
-        (root / "installed").touch()
+        subprocess.run([root / "bin/pip", "install", "--quiet", *RIVAL], check=True)
+        installed.write_text(pins)
     return root / "bin/python"
 
 
