@@ -41,7 +41,9 @@ _MASKED = (
     "systemd-sysctl.service", "systemd-binfmt.service", "systemd-modules-load.service",
     "systemd-udevd.service", "systemd-udev-trigger.service", "getty.target", "timers.target",
 )  # fmt: skip
-_SET_UP = f"""cat /out/hosts >/etc/hosts; rm /etc/resolv.conf; cp /out/resolv.conf /etc
+# Offline, uv prefers an index page in the tester's cache to the folder of packages, and then fails.
+_SET_UP = f"""mkdir -p /root/.cache/uv; mount -t tmpfs tmpfs /root/.cache/uv
+cat /out/hosts >/etc/hosts; rm /etc/resolv.conf; cp /out/resolv.conf /etc
 cat /out/roots.pem >>/etc/ssl/certs/ca-certificates.crt
 cd /etc/ssl/certs; csplit -sz -b %d.pem -f test /out/roots.pem /BEGIN/ '{{*}}'; openssl rehash
 mkdir /out/bin; ln -s {Path(sys.executable).resolve()} /out/bin/python3
