@@ -13,10 +13,12 @@ def free_port() -> int:
     """Return a free TCP port that no other call returns, in any process, until this one exits."""
     start = secrets.randbelow(len(PORTS))
     for port in (*PORTS[start:], *PORTS[:start]):
-        with socket.socket(type=socket.SOCK_DGRAM) as lock, socket.socket() as probe:
+        with socket.socket(type=socket.SOCK_DGRAM) as lock:
             try:
                 lock.bind(("127.0.0.1", port))
-                probe.bind(("", port))
+                for host in ("", "127.0.0.1"):  # on Windows, the two do not conflict
+                    with socket.socket() as probe:
+                        probe.bind((host, port))
             except OSError:
                 continue
             lock.detach()  # the UDP port of the same number stays bound, as a lock
