@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import shutil
@@ -15,11 +16,14 @@ from tests import long, release_check
 from tests.compat.releases import PREVIOUS
 
 CONFTEST = """
-import os, signal, time, types, pytest
+import datetime, os, signal, time, types, pytest
 from tests import long, timeouts
 
 clock = [0]
 long.time = types.SimpleNamespace(monotonic=lambda: time.monotonic() + clock[0])
+# The record's dates are whole seconds, and several runs of the toy may start within one.
+later = datetime.timedelta(days=int(os.environ["TOY_DAY"]))
+long.datetime = types.SimpleNamespace(now=lambda zone: datetime.datetime.now(zone) + later)
 
 def pytest_addoption(parser):
     parser.addoption("--hypothesis-profile")
@@ -54,6 +58,7 @@ class Toy:
     def __init__(self, root: Path) -> None:
         self.root, self.record = root, root / long.RECORD.relative_to(long.ROOT)
         self.record.parent.mkdir(parents=True)
+        self._days = itertools.count()
         for name in ("__init__.py", "long.py", "durations.py", "timeouts.py"):
             shutil.copy(long.ROOT / "tests" / name, root / "tests")
         (root / "pytest.ini").write_text("[pytest]\nmarkers = long\ntestpaths = tests")
@@ -65,6 +70,7 @@ class Toy:
         """Return the names of the tests that started, and the exit code."""
         (self.root / "ran").write_text("")
         variables = {f"TOY_{name}": act for name, act in acts.items()}
+        variables["TOY_DAY"] = str(next(self._days))
         done = subprocess.run(
             [sys.executable, "-c", f"{main}; raise SystemExit(main(*{arguments}))"],
             env=os.environ | variables | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
