@@ -84,8 +84,9 @@ def test_a_job_completes_on_others_when_a_volunteer_denies_its_publisher(tmp_pat
 def test_two_publishers_share_a_volunteer_by_weight_however_many_jobs_they_have(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    quick = affine_model(tmp_path / "quick.onnx", layers=100, width=256)
-    slow = affine_model(tmp_path / "slow.onnx", layers=600, width=256)
+    # The quick job must outlast the measurement, also on a fast machine.
+    quick = affine_model(tmp_path / "quick.onnx", layers=400, width=256)
+    slow = affine_model(tmp_path / "slow.onnx", layers=2400, width=256)
     (data,) = inputs(tmp_path / "in", 1, rows=16 * 12_000, width=256)
     with small_network(tmp_path / "net") as net:
         other = net.publisher()
