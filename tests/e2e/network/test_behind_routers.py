@@ -167,7 +167,7 @@ def test_volunteers_behind_symmetric_routers_use_a_reachable_member_before_the_p
         ways = (peers(place.hidden[one]).get(place.ids[other], "") for one, other in pairs)
         return {way.partition(CIRCUIT)[0].rpartition("/")[2] for way in ways}
 
-    # A relay is avoided only while it has an open job, and that one may have ended too soon.
+    # Without a project, a relay counts as a publisher only while it has an open job.
     place.public.client.call(
         "submit", name="lacks voters", model=str(DIGITS / "digits.onnx"),
         inputs=[str(DIGITS / "digits.npz")], split="0:200", quorum=7, own_cores=0,
