@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import tomllib
 from pathlib import Path
 from typing import Any
 
@@ -125,7 +126,6 @@ def test_twelve_nodes_that_are_killed_every_three_minutes_lose_nothing() -> None
     [
         ("partition-real", 1_500),
         ("rivals", 1_500),
-        ("halves", 900),
         ("bad-link", 700),
         ("shared-model", 1_200),
     ],
@@ -133,3 +133,12 @@ def test_twelve_nodes_that_are_killed_every_three_minutes_lose_nothing() -> None
 def test_bad_weather_between_hosts_is_survived(scenario_name: str, timeout_s: float) -> None:
     """What each scenario expects holds: see its ``about`` and its ``[expect]``."""
     keep(run(scenario_name, timeout_s), scenario_name.removesuffix("-real"))
+
+
+@wants_hosts
+def test_halves_that_cannot_settle_a_unit_alone_end_the_job_once_they_are_joined() -> None:
+    found = run("halves", timeout_s=900)
+    text = resource_path("testnet", "scenarios", "halves.toml").read_text()
+    cut = tomllib.loads(text)["events"][0]
+    assert found["job_seconds"] > cut["at_s"] + cut["for_s"]
+    keep(found, "halves")
