@@ -65,7 +65,7 @@ class LongRun:
 
     def __init__(self, budget_s: float = math.inf, whole: bool = False) -> None:
         self._budget_s, self._whole = budget_s, whole
-        changed = git("status", "--porcelain", "-uno", "--", ".", f":!{RECORD.parent}")
+        changed = git("status", "--porcelain", "-uno", "--", ".", f":(exclude){RECORD.parent}")
         self._commit = git("rev-parse", "--short", "HEAD") + ("-dirty" if changed else "")
         self._runs: dict[str, Run] = {}
         self._ran: list[str] = []

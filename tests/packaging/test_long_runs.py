@@ -102,6 +102,21 @@ def test_only_a_test_that_ran_to_its_end_has_passed(toy):
     assert toy.results() == {"a": "skipped", "b": "failed", "d": "interrupted"}
 
 
+def test_the_commit_is_called_dirty_for_changed_code_but_not_for_changed_results(toy):
+    def commit_of(name):
+        toy.run("", "-k", f"[{name}]")
+        return json.loads(toy.record.read_text())["tests/test_1.py"][f"test[{name}]"][1]
+
+    toy.record.write_text("{}")
+    git = ["git", "-C", toy.root, "-c", "user.name=toy", "-c", "user.email=toy@example.org"]
+    for step in (["init"], ["add", "."], ["commit", "-m", "Toy", "--no-gpg-sign"]):
+        subprocess.run([*git, *step], capture_output=True, check=True)
+    head = commit_of("a")
+    assert commit_of("b") == head
+    (toy.root / "tests/test_2.py").write_text("")
+    assert commit_of("c") == f"{head}-dirty"
+
+
 def test_the_stalest_run_first_and_one_beyond_the_budget_is_named(toy):
     runs = {"a": ("2003", 60), "b": ("2002", 60), "c": ("2001", 600), "renamed": ("2000", 1)}
     file = {f"test[{name}]": ["passed", "abc", *run] for name, run in runs.items()}
