@@ -145,15 +145,14 @@ test: $(VENV)/.stamp
 	    $(call ignoring,$(SIMULATED) $(filter-out tests/e2e,$(WAITING)))); \
 	tests=$$?; wait $$lint; lint=$$?; cat build/lint.log; [ $$lint -eq 0 ] && [ $$tests -eq 0 ]
 
-# The simulations take the time that the downloads and the waiting tests leave. A waiting test uses
-# about half a core, hence four workers. The last group runs alone, because it tests the limits and
-# the priority of sandboxes.
+# The simulations take the time that the downloads and the waiting tests leave. The last group runs
+# alone, because it tests the limits and the priority of sandboxes.
 test-rest: $(VENV)/.stamp
 	@mkdir -p build
 	{ nice -n 19 $(PYTEST) --group simulated -n 2 --dist worksteal $(SIMULATED) $(ARGS) \
 	    || [ $$? -eq 5 ]; } >build/simulated.log 2>&1 & simulated=$$!; \
 	$(BIN)/python -m tests.fetch && \
-	$(call group,waiting -n 4 $(BY_FILE) $(WAITING) --ignore=tests/e2e/test_main_job.py); \
+	$(call group,waiting -n 3 $(BY_FILE) $(WAITING) --ignore=tests/e2e/test_main_job.py); \
 	tests=$$?; wait $$simulated; simulated=$$?; cat build/simulated.log; \
 	[ $$simulated -eq 0 ] && [ $$tests -eq 0 ]
 	$(call group,rest -n 3 $(BY_FILE) $(call ignoring,$(QUICK) $(SIMULATED) $(WAITING)))
