@@ -292,6 +292,7 @@ MESSAGE = tagged(
     ("excluded", "Excluded", record(job=HASH, peers=ascending(None, many(HASH, 1, 1024)))),
     ("banned", "Banned", record(job=HASH, peers=ascending(None, many(HASH, 0, 1024)))),
     ("leaving", "Leaving", record(job=HASH)),
+    ("halt", "Halt", record(job=HASH)),
     ("ask", "OfferWanted", record()),
     ("offer", "Offer", record(limits=LIMITS, accepts=many(text(1, 32), 0, 256), available=boolean)),
     ("tabs", "TabsOffer", record(

@@ -207,7 +207,7 @@ class SubmitBatcher:
                 unit.cancel()
             if undecided:
                 with trio.move_on_after(CANCEL_S, shield=True), suppress(P2pfleetError):
-                    await job.cancel()
+                    await job.cancel(collect=False)
             basis = None
             try:
                 with trio.move_on_after(BASIS_S, shield=True), suppress(P2pfleetError):

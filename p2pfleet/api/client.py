@@ -566,9 +566,16 @@ class PublishedJob:
         """
         return self._call(partial(self._job.table, wait=wait))
 
-    def cancel(self) -> None:
-        """Cancel the job. Certified results are kept."""
-        self._call(self._job.cancel)
+    def cancel(self, *, collect: bool = True) -> None:
+        """Stop the work at once, and end the job when its results are fetched and checked.
+
+        If the nodes that hold them cannot be reached, a :class:`JobWarning` says so, and the node
+        collects them later.
+
+        Args:
+            collect: With ``False``, results that are not final yet are deleted instead.
+        """
+        self._call(partial(self._job.cancel, collect=collect))
 
     def remove(self) -> None:
         """Delete the job's inputs and results from the data folder. Saved copies are kept.

@@ -132,7 +132,7 @@ class Volunteers:
         except BaseException as error:
             if not self._kept or isinstance(error, UnitFailed):
                 with suppress(P2pfleetError):
-                    job.cancel()
+                    job.cancel(collect=False)
             raise
         self._last = job
         return [found[index] for index in range(len(units))]

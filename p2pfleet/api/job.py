@@ -304,9 +304,13 @@ class TrioJob:
             await self._ended()
         return await self._joined(JobResults.table)
 
-    async def cancel(self) -> None:
-        """Cancel the job. Certified results are kept."""
-        await self._link.call("cancel", job=self.id)
+    async def cancel(self, *, collect: bool = True) -> None:
+        """Cancel the job, exactly like :meth:`PublishedJob.cancel`."""
+        await self._link.call("cancel", job=self.id, collect=collect)
+        view = await JOB.call(self._link, job=self.id)
+        if "uncollected" in view:
+            text = f"The job {self.id[:12]} could not be collected: {with_retries(view)['reason']}."
+            warnings.warn(f"{text} They are kept until it expires.", JobWarning, stacklevel=2)
 
     async def remove(self) -> None:
         """Delete the finished job and its results. See :meth:`PublishedJob.remove`."""

@@ -23,7 +23,7 @@ from p2pfleet.client.preparation import Preparation
 from p2pfleet.client.single_file import JobResults, ThreadLink
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.bound_words import worded
-from p2pfleet.core.model.notes import PACKING, VOTING, Note
+from p2pfleet.core.model.notes import AT_STAKE, PACKING, VOTING, Note
 from p2pfleet.evidence.error_bound import ErrorBound, JobPart, error_bound_of
 from p2pfleet.evidence.row_text import RowCount, counted, one_signature_text
 from p2pfleet.node.data_dir import folder_option
@@ -82,6 +82,7 @@ class TaskRows:
     def tell(self, warnings: Iterable[str], notes: Iterable[Note]) -> None:
         self._warnings += warnings
         for note in notes:
+            self._warnings += [str(note)] if note.kind == AT_STAKE else []
             hidden = note.kind == PACKING or (self._alone and note.kind == VOTING)
             self._asked.status.note(note, plain=not hidden)
 

@@ -8,8 +8,7 @@ from pathlib import Path
 from typing import Protocol
 
 from p2pfleet.api.so_far import tell_so_far
-from p2pfleet.client.completion import complete
-from p2pfleet.client.expiry import outlast_expiry
+from p2pfleet.client.completion import Completion
 from p2pfleet.client.preparation import Preparation
 from p2pfleet.client.token_rate import TokenRate
 from p2pfleet.core.model.notes import Note
@@ -51,14 +50,14 @@ async def run_task(
     """
     job = first["job"]
     rate = TokenRate(link, job, first["resumed"]).text if task.first.decoding else None
-    wait = partial(outlast_expiry, link, task.request, partial(user.ended, link, rate), user.hint)
+    wait = partial(user.ended, link, rate)
     async with background() as nursery:
         nursery.start_soon(tell_so_far, link, data_dir, job, task.earlier.output, user.hint)
-        found = await complete(
+        found = await Completion(
             link, task, job, partial(user.attend, link, wait),
             lambda _, reply: user.tell(reply["warnings"], reply["notes"]),
             lambda text: user.tell((), [Note(text)]), lambda text: user.tell([text], ()),
-        )  # fmt: skip
+        ).run()  # fmt: skip
     if found is not None:
         user.tell(missed_bound(with_retries(found), task.request.max_wrong), ())
     return found

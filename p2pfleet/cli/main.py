@@ -71,7 +71,7 @@ _GROUPS = {
         ),
         "node.init:init": "Set up a data folder: identity, network and configuration.",
         "node.config_check:config": "Check a node's configuration.",
-        "node.identity:identity": "Show, export, import or renew the node's identity key.",
+        "identity.commands:identity": "Show, export, import or renew the node's identity key.",
     },
     "Publish": {
         "dev.demo:demo": (

@@ -12,10 +12,12 @@ from p2pfleet.cli.output import Output, duration
 from p2pfleet.client.host_room import LIMITS, lacking_text
 from p2pfleet.evidence.row_text import ROW, RowCount, counted, expected_units
 from p2pfleet.ports.replies.jobs import JobView
+from p2pfleet.publisher.parts.course import PAUSED
 from p2pfleet.publisher.results.throughput import Throughput
 from p2pfleet.publisher.submit.no_volunteer_timeout import (
     NO_HOST,
     done_units,
+    is_held_up,
     is_over,
     is_summary,
     lacks_host,
@@ -103,6 +105,9 @@ class JobProgress:
         return None if job.get("disk_trouble") or (_blocked(job) and not _here(job)) else left
 
     def _row_facts(self, job: JobView, done: int, total: int, now: float) -> str:
+        if is_held_up(job):
+            self._pace = Throughput()
+            return "paused" if job["reason"] == PAUSED else job["reason"]
         # The time before the first result goes into loading the model, so it is left out.
         reused = job.get("reused", 0)
         left = self._left_s(job, done - reused, total - reused, now) if done > reused else None

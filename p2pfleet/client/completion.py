@@ -1,10 +1,15 @@
-"""The client's side of a task's end: compute void rows again, and then the long ones."""
+"""The client's side of a task's end: publish the rows without a settled result, until none is left.
+
+Rows can be left because the task has expired during a long sleep, because their volunteers were
+caught, or because they are long and were put off. The node publishes the first two kinds from its
+stored inputs. For the third, and if those inputs are gone, the user's input is read again.
+"""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable
-from typing import Final
+from dataclasses import dataclass
 
 from msgspec.structs import replace
 
@@ -13,87 +18,116 @@ from p2pfleet.core.errors import P2pfleetError, option
 from p2pfleet.core.rules.terms import FIRST_PART_ANSWERS
 from p2pfleet.evidence.row_text import counted
 from p2pfleet.ports.control import Link
-from p2pfleet.ports.replies.jobs import JOB, RETRY, JobView, SubmitReply, latest_job, with_retries
+from p2pfleet.ports.replies.jobs import JOB, JobView, SubmitReply, with_retries
+from p2pfleet.publisher.submit.no_volunteer_timeout import done_units, is_over
 from p2pfleet.tasks.builder import PreparedTask
 
-_OWN_TERMS: Final = (
-    "quorum", "confidence", "assume_faulty", "replicas_max", "weighted", "audit", "max_wrong",
-    "ringers", "strict", "model_class", "batch", "own_cores", "volunteers", "key_delegate",
-    "deadline", "priority",
-)  # fmt: skip
-"""A retry would take these from the job of its rows, which may be another task's."""
+RENEWED = "the job has expired meanwhile; its unfinished rows are published again"
 
 
-async def complete(
-    link: Link,
-    task: Preparation,
-    job: str,
-    wait: Callable[[], Awaitable[JobView | None]],
-    published: Callable[[PreparedTask, SubmitReply], None],
-    note: Callable[[str], None],
-    warn: Callable[[str], None],
-) -> JobView | None:
-    """Like :meth:`Preparation.alongside`, and then repeat the void rows and add the long ones.
+@dataclass(frozen=True)
+class Completion:
+    """Runs the ``task`` whose first part is the ``job``.
 
-    Void rows are retried from their stored inputs, or else the user's input is read again. If
-    neither is possible, they stay without a result. ``wait`` returns ``None`` if the user has left.
+    Attributes:
+        wait: Waits until the job has ended. Returns ``None`` if the user has left.
+        published: Gets each further part.
     """
-    found = await task.alongside(link, job, wait, published)
-    while found is not None:
-        view = await JOB.call(link, job=job)  # a key may have been caught as the job ended
-        if with_retries(view)["state"] != "completed":
-            return view
-        if not view.get("withdrawn"):
-            if (reply := await _publish_long_rows(link, task, view, note, warn)) is None:
-                return view
-            published(task.first, reply)
-            found = await task.alongside(link, job, wait, published)
-            continue
-        rows = counted(view["withdrawn"], task.first.noun)
-        why = f"the results of {rows} rest only on volunteers that were caught giving wrong results"
-        if limit := _spent_limit(task, view):
-            note(f"{why}; they are not computed again, because of {option(limit)}")
-            return view
-        note(f"{why}; computing them again")
-        changes = {name: getattr(task.request, name) for name in _OWN_TERMS}
-        try:
-            await RETRY.call(link, job=job, changes=changes)
-        except P2pfleetError as error:
-            if latest_job(await JOB.call(link, job=job)) == latest_job(view):
-                if not await task.can_read_again():
-                    note(f"they stay without a result. {error.message}")
+
+    link: Link
+    task: Preparation
+    job: str
+    wait: Callable[[], Awaitable[JobView | None]]
+    published: Callable[[PreparedTask, SubmitReply], None]
+    note: Callable[[str], None]
+    warn: Callable[[str], None]
+
+    async def run(self) -> JobView | None:
+        """Return the job's last state, or ``None`` if the user has left."""
+        found = await self._wait_for_pass()
+        while found is not None:
+            view = await JOB.call(self.link, job=self.job)  # a key may have been caught at the end
+            if not is_over(with_retries(view)):  # somebody else has resumed it
+                found = await self.wait()
+            elif self._lacks_published_rows(view):
+                if await self._publish_stored(view):
+                    found = await self.wait()
+                elif await self._read_again(view):
+                    found = await self._wait_for_pass()
+                else:
                     return view
-                note("reading the input again for them")
-                await task.read_again(link, view.get("reused", 0))
-                found = await task.alongside(link, job, wait, published)
-                continue
-        found = await wait()
-    return None
+            elif await self._publish_long_rows(view):
+                found = await self._wait_for_pass()
+            else:
+                return view
+        return None
 
+    async def _wait_for_pass(self) -> JobView | None:
+        return await self.task.alongside(self.link, self.job, self.wait, self.published)
 
-async def _publish_long_rows(
-    link: Link,
-    task: Preparation,
-    view: JobView,
-    note: Callable[[str], None],
-    warn: Callable[[str], None],
-) -> SubmitReply | None:
-    """Begin the next pass for rows that were left for last; ``None`` if there is none."""
-    if not task.long_rows.waiting:
-        return None
-    left = f"no result for {counted(task.long_rows.waiting, 'long prompt')}"
-    if not await task.can_read_again():
-        warn(f"{left}, because the input has changed. Run the task again.")
-        return None
-    waiting, count = task.long_rows.found, task.long_rows.next_pass()
-    longest = sorted(waiting)[count - 1]
-    note(f"going on with {counted(count, 'long prompt')} of up to {longest:,} tokens")
-    try:
-        return await task.read_again(link, view.get("reused", 0), count <= FIRST_PART_ANSWERS)
-    except P2pfleetError as error:
-        task.submitted, task.long_rows.found = True, waiting  # the last pass still stands
-        warn(f"{left}. {error.message} {error.advice}")
-        return None
+    def _lacks_published_rows(self, view: JobView) -> bool:
+        """Whether rows have expired or were withdrawn, and may be computed again. Says which."""
+        whole = with_retries(view)
+        if whole["state"] == "expired" and done_units(whole) < whole["units"]:
+            request = self.task.request
+            is_limited = "expires_h" in view or request.deadline or request.budget
+            is_cancelled = any(part["state"] == "cancelled" for part in view.get("parts", ()))
+            if not (is_limited or is_cancelled):
+                self.note(RENEWED)
+                return True
+        elif whole["state"] == "completed" and view.get("withdrawn"):
+            rows = counted(view["withdrawn"], self.task.first.noun)
+            why = f"the results of {rows} rest only on volunteers that were caught giving wrong "
+            why += "results"
+            if not (limit := _spent_limit(self.task, view)):
+                self.note(f"{why}; computing them again")
+                return True
+            self.note(f"{why}; they are not computed again, because of {option(limit)}")
+        return False
+
+    async def _publish_stored(self, before: JobView) -> bool:
+        """Let the node publish the missing rows, and return whether it has."""
+        try:
+            await self.link.call("job_resume", job=self.job)
+        except P2pfleetError as error:
+            self.note(f"they cannot be published from the stored inputs. {error.message}")
+            return False
+        after = await JOB.call(self.link, job=self.job)
+        return len(after.get("parts", ())) > len(before.get("parts", ()))
+
+    async def _read_again(self, view: JobView) -> bool:
+        """Begin a further pass over the input, and return whether that was possible."""
+        if not await self.task.can_read_again():
+            self.note("they stay without a result, because the input cannot be read again")
+            return False
+        self.note("reading the input again for them")
+        await self.task.read_again(self.link, view.get("reused", 0))
+        return True
+
+    async def _publish_long_rows(self, view: JobView) -> bool:
+        """Begin the next pass for rows that were left for last, and return whether there is one."""
+        task = self.task
+        if with_retries(view)["state"] != "completed" or view.get("withdrawn"):
+            return False
+        if not task.long_rows.waiting:
+            return False
+        left = f"no result for {counted(task.long_rows.waiting, 'long prompt')}"
+        if not await task.can_read_again():
+            self.warn(f"{left}, because the input has changed. Run the task again.")
+            return False
+        waiting, count = task.long_rows.found, task.long_rows.next_pass()
+        longest = sorted(waiting)[count - 1]
+        self.note(f"going on with {counted(count, 'long prompt')} of up to {longest:,} tokens")
+        try:
+            reply = await task.read_again(
+                self.link, view.get("reused", 0), count <= FIRST_PART_ANSWERS
+            )
+        except P2pfleetError as error:
+            task.submitted, task.long_rows.found = True, waiting  # the last pass still stands
+            self.warn(f"{left}. {error.message} {error.advice}")
+            return False
+        self.published(task.first, reply)
+        return True
 
 
 def _spent_limit(task: Preparation, view: JobView) -> str:

@@ -23,15 +23,18 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.model.notes import Note
 from p2pfleet.core.rules.terms import OPEN_PARTS
+from p2pfleet.jobs.input_files import input_paths
 from p2pfleet.jobs.keywords import with_files
-from p2pfleet.jobs.part_messages import SUBMIT_PART, PartInfo
+from p2pfleet.jobs.own_outputs import some
+from p2pfleet.jobs.part_messages import FIND_ROWS, SUBMIT_PART, PartInfo
 from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.jobs.task_record import Origin
 from p2pfleet.ports.control import ControlMethod, Link
 from p2pfleet.ports.replies.jobs import JOB, SubmitReply
-from p2pfleet.publisher.submit.no_volunteer_timeout import is_over
+from p2pfleet.publisher.submit.no_volunteer_timeout import is_held_up, is_over
 from p2pfleet.system.files import locked
 from p2pfleet.system.nurseries import ungrouped
+from p2pfleet.tables.inputs.row_index import printable
 from p2pfleet.tasks.builder import PreparedTask
 from p2pfleet.tasks.input_state import InputState
 from p2pfleet.tasks.long_rows import LongRows
@@ -84,6 +87,7 @@ class Preparation:
         passes: How often reading the input has begun.
         long_rows: Those that the current pass leaves to the next.
         whole: The current pass makes only one part.
+        collect: Collect the results of the tasks that this one replaces.
     """
 
     def __init__(
@@ -96,6 +100,7 @@ class Preparation:
         earlier: EarlierRows,
     ) -> None:
         self.earlier, self.long_rows, self.whole = earlier, LongRows(), False
+        self.collect, self._input = True, _display_name(source)
         self.request, self.source, self._preparer = request, _signature(source), folder / "lock"
         self._ready = queue.SimpleQueue[PreparedTask | BaseException | None]()
         self._taken, self._stopping = threading.Semaphore(0), False
@@ -184,6 +189,8 @@ class Preparation:
         if self._stopping or self._node is None:
             raise _Stopped
         params |= {"origin": self.origin, "preparer": str(self._preparer.absolute())}
+        if method is FIND_ROWS:
+            params["collect"] = self.collect
         link, token = self._node
         call = partial(method.call, link, **msgspec.to_builtins(params))
         return trio.from_thread.run(call, trio_token=token)
@@ -248,7 +255,7 @@ class Preparation:
             number, part.last, part.count, self.source, lock, task, part.expected, self.origin,
             str(part.keys.absolute()) if part.keys else "", part.sources, part.repeats,
             min(part.reused, self._reused) if again else part.reused,
-            self.long_rows.waiting if part.last else 0,
+            self.long_rows.waiting if part.last else 0, self._input, self.collect,
         )  # fmt: skip
         if self.model is not None:
             await trio.to_thread.run_sync(self.model.check)
@@ -318,7 +325,7 @@ class Preparation:
                 reply["notes"] = [*map(Note.of, self._new(*part.notes, *reply["notes"]))]
                 published(part, reply)
         except P2pfleetError as error:
-            if is_over(await JOB.call(link, job=task)):
+            if is_over(view := await JOB.call(link, job=task)) or view.get("collecting"):
                 return
             error.suggestion += (
                 f" The job {task[:12]} keeps the results of the rows before: once this is "
@@ -329,10 +336,12 @@ class Preparation:
     async def _has_room(self, link: Link, task: str, items: int, detached: bool) -> bool:
         """Wait until a part of ``items`` may be published; ``False`` if the task has ended."""
         while not is_over(view := await JOB.call(link, job=task)):
-            if detached:
+            if is_held_up(view):
+                pass
+            elif detached:
                 check_further_part(view, items)
                 return True
-            if (found := view.get("outlook")) is not None:
+            elif (found := view.get("outlook")) is not None:
                 self.part_items = found["part_items"] or self.part_items
                 if found["wants_part"]:
                     return True
@@ -345,6 +354,12 @@ class Preparation:
         new = [text for text in texts if text not in self._told]
         self._told.update(new)
         return new
+
+
+def _display_name(source: object) -> str:
+    """Name an input for lists of tasks; empty for rows from memory."""
+    paths = [printable(os.path.abspath(path)) for path in input_paths(source)]
+    return some(paths) if paths else ""
 
 
 def _signature(source: object) -> str:

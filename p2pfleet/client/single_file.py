@@ -27,6 +27,7 @@ from p2pfleet.evidence.row_text import counted
 from p2pfleet.evidence.writer import RowCounts, evicted
 from p2pfleet.jobs.group import JobGroup, Member, read_retries, unit_names
 from p2pfleet.jobs.job_note import SUBMITTED, JobNote
+from p2pfleet.jobs.moves import last_places
 from p2pfleet.jobs.output_names import (
     FORMATS,
     SUBTITLES,
@@ -350,6 +351,8 @@ class JobResults:
 
     def _indexes(self, record: Record | None) -> Iterator[IndexedPart]:
         firsts = {"": 0} | {part.job: part.items[0] for part in self._group.parts}
+        known = {part.job: part for part in record.parts} if record else {}
+        places = last_places([known[job] for job in firsts if job in known])
         before, task = None, None
         for number, segment in enumerate(segments_of(record, self._job)):
             if not firsts.keys() >= {segment.job, *segment.sources}:  # newer than the view
@@ -360,7 +363,7 @@ class JobResults:
             if (about := _about(index)) and about != before:  # equal ones share their tokenizer
                 before, task = about, task_results(about)
             sources = [firsts[job] for job in segment.sources]
-            yield IndexedPart(index, firsts[segment.job], task, sources)
+            yield IndexedPart(index, firsts[segment.job], task, sources, places)
 
     def _restricted(self, inputs: JobInputs) -> JobInputs:
         """Read only the items that the rows refer to. The outputs of others may be deleted."""

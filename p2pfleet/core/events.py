@@ -231,7 +231,8 @@ class HelloReceived(_Event, frozen=True, tag="HelloReceived"):
     """A connected peer sent its record.
 
     ``offers`` is false if its protocol is older than 1.2, ``projects`` if older than 1.4,
-    ``owner_powers`` if older than 1.5, ``hosts`` than 1.6, and ``fleets`` than 1.7.
+    ``owner_powers`` if older than 1.5, ``hosts`` than 1.6, ``fleets`` than 1.7, and ``halts``
+    than 1.8.
     """
 
     peer: PeerId
@@ -241,6 +242,7 @@ class HelloReceived(_Event, frozen=True, tag="HelloReceived"):
     owner_powers: bool = False
     hosts: bool = False
     fleets: bool = False
+    halts: bool = False
 
 
 class JobsSummaryReceived(_Event, frozen=True, tag="JobsSummaryReceived"):
@@ -391,6 +393,13 @@ class PublisherLeaving(_Event, frozen=True, tag="PublisherLeaving"):
 
     job: JobId
     peer: PeerId
+
+
+class HaltReceived(_Event, frozen=True, tag="HaltReceived"):
+    """``peer`` says that the job's publisher wants no further unit started."""
+
+    peer: PeerId
+    job: JobId
 
 
 class OffersWanted(_Event, frozen=True, tag="OffersWanted"):
@@ -643,8 +652,14 @@ class RingersKnown(_Event, frozen=True, tag="RingersKnown"):
     ringers: tuple[Ringer, ...]
 
 
+class HaltRequested(_Event, frozen=True, tag="HaltRequested"):
+    """Stop the work on an own job, and close it once its results are collected."""
+
+    job: JobId
+
+
 class CancelRequested(_Event, frozen=True, tag="CancelRequested"):
-    """The user cancelled an own job."""
+    """Close an own job now. Results that only others hold are lost."""
 
     job: JobId
 
@@ -908,6 +923,7 @@ Event = (
     | FiguresReceived
     | BansChanged
     | PublisherLeaving
+    | HaltReceived
     | OffersWanted
     | OfferRequested
     | OfferReceived
@@ -951,6 +967,7 @@ Event = (
     | OwnCoresSet
     | CostsKnown
     | SeriesContinued
+    | HaltRequested
     | CancelRequested
     | RemovalRequested
     | InputsKnown

@@ -27,7 +27,7 @@ def message_event(
                 return Reject("the record in the hello is not the sender's own")
             versions = Versions.of(message)
             reads = versions.offers, versions.projects, versions.owner_powers, versions.hosts
-            return ev.HelloReceived(peer, record, *reads, versions.fleets)
+            return ev.HelloReceived(peer, record, *reads, versions.fleets, versions.halts)
         case ms.JobsSummary(open=open_jobs, closed=closed):
             return ev.JobsSummaryReceived(peer, open_jobs, closed)
         case ms.FramesSummary(job=job, positions=positions, snapshot=snapshot):
@@ -49,6 +49,8 @@ def message_event(
             return ev.BannedReceived(peer, job, peers)
         case ms.Leaving(job=job):
             return ev.PublisherLeaving(job, peer)
+        case ms.Halt(job=job):
+            return ev.HaltReceived(peer, job)
         case ms.OfferWanted():
             return ev.OfferRequested(peer)
         case ms.Offer():

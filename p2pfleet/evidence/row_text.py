@@ -55,6 +55,11 @@ def counted(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'s' if count != 1 else ''}"
 
 
+def at_stake_text(rows: int, noun: str = ROW) -> str:
+    """Say how many finished rows at most were not collected."""
+    return f"up to {counted(rows, noun)} {'is' if rows == 1 else 'are'} at stake"
+
+
 def one_signature_text(rows: int, noun: str = ROW) -> str:
     """Say how many rows have one vote, in a unit that the publisher did not execute."""
     return f"{counted(rows, noun)} rest{'s' if rows == 1 else ''} on one volunteer's signature"

@@ -37,6 +37,8 @@ class PartInfo(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
         repeats: As in ``Usage``, for the rows so far.
         reused: How many of the rows so far had a settled result.
         postponed: The long rows that are left for a further pass.
+        input: The name of the input, for display.
+        collect: Collect the tasks that this one replaces before they end.
     """
 
     number: Annotated[int, msgspec.Meta(ge=0)]
@@ -52,6 +54,8 @@ class PartInfo(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     repeats: tuple[tuple[int, int], ...] = ()
     reused: int = 0
     postponed: int = 0
+    input: str = ""
+    collect: bool = True
 
 
 def part_name(task: str, number: int) -> str:

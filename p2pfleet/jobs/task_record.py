@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -15,7 +15,7 @@ from p2pfleet.jobs.group import ExpectedRows
 from p2pfleet.jobs.usage import Usage
 from p2pfleet.system.files import locked
 
-VERSION: Final = 2
+VERSION: Final = 3
 _SUFFIX: Final = ".parts"
 
 
@@ -43,6 +43,13 @@ class Origin(msgspec.Struct, frozen=True):
     any_limit: bool = False
 
 
+class Moved(NamedTuple):
+    """Items of an earlier ``job``, as the compressed ``steps`` between their numbers."""
+
+    job: str
+    steps: bytes
+
+
 class Part(msgspec.Struct, frozen=True):
     """A job that has results for a task.
 
@@ -54,6 +61,7 @@ class Part(msgspec.Struct, frozen=True):
         reused: Another task published it.
         uses: What ``usage.packed`` gives.
         whole: Each of its rows is exactly one row of the table.
+        moved: The items of earlier parts that it computes in their place (``moves``).
     """
 
     job: str
@@ -63,6 +71,7 @@ class Part(msgspec.Struct, frozen=True):
     reused: bool = False
     uses: bytes = b""
     whole: bool = True
+    moved: tuple[Moved, ...] = ()
 
     @property
     def id(self) -> JobId:
@@ -102,6 +111,11 @@ class Record(msgspec.Struct, frozen=True):
         runs: How many commands or calls have worked on it.
         removed: It only lists the jobs that other tasks still need.
         postponed: The long rows that are left for a further pass. Their errors say so.
+        input: The name of its input, for display.
+        asked: The terms of the latest run that a part with the rows of another job needs.
+        steered: The priority and expiry that its owner has set since.
+        paused: Its owner has stopped the work, until she resumes it.
+        redo: The jobs whose missing rows are to be published again.
     """
 
     name: str
@@ -123,6 +137,11 @@ class Record(msgspec.Struct, frozen=True):
     runs: int = 0
     removed: bool = False
     postponed: int = 0
+    input: str = ""
+    asked: dict[str, Any] = {}
+    steered: dict[str, Any] = {}
+    paused: bool = False
+    redo: tuple[str, ...] = ()
 
     @classmethod
     def read(cls, notes: Path, task: str) -> Record | None:
@@ -136,8 +155,8 @@ class Record(msgspec.Struct, frozen=True):
             return None
         except (OSError, msgspec.MsgspecError):
             record = cls("", "", (Part(task, 0),), closed=True)
-        if record.version >= VERSION:
-            return record
+        if record.version > 1:  # version 3 only adds fields
+            return replace(record, version=max(VERSION, record.version))
         segments = tuple(Segment(part.job, part.job, part.rows) for part in record.parts)
         return replace(record, version=VERSION, task=task, segments=segments)
 
@@ -155,6 +174,11 @@ class Record(msgspec.Struct, frozen=True):
     def rows(self) -> int:
         """The number of rows that were submitted."""
         return self.segments[-1].rows if self.segments else 0
+
+    @property
+    def distinct_rows(self) -> int:
+        """Those of them that are not equal to an earlier one."""
+        return self.rows - sum((times - 1) * count for times, count in self.repeats.items())
 
     @property
     def usage(self) -> Usage | None:

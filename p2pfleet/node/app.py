@@ -75,7 +75,8 @@ class RunningNode:
         self.notices = node_service.notices
         self.peer = node_service.driver.node.me
         self.addresses = node_service.network.addresses
-        services = (node_service, self.job_service, bans, node_service.figures, node_service.hosts)
+        jobs = self.job_service, self.job_service.control
+        services = (node_service, *jobs, bans, node_service.figures, node_service.hosts)
         self.methods = rpc_methods(
             services, self.job_service.find_job, self.job_service.config.data_dir
         )
@@ -245,6 +246,7 @@ async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> Non
     nursery.start_soon(keeper.run)
     nursery.start_soon(services.figures.run)
     nursery.start_soon(services.bans.run)
+    nursery.start_soon(services.node.jobs.republisher.run)
     nursery.start_soon(page.run)
     nursery.start_soon(required.run)
     nursery.start_soon(places.run)

@@ -1,10 +1,10 @@
-"""The control socket's methods for jobs: publish, follow, fetch results, cancel and remove."""
+"""The control socket's methods for jobs: publish, follow, fetch results and remove."""
 
 from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from itertools import compress
 from typing import Annotated, Any, cast
@@ -16,7 +16,7 @@ from p2pfleet.adapters.network import OpenNetwork
 from p2pfleet.adapters.store import FilePacks, SqliteStore
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
-from p2pfleet.core.errors import Malformed, P2pfleetError, option, suggest, usage_error
+from p2pfleet.core.errors import Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import Digest, JobId, Millis
 from p2pfleet.core.model.job import BlobRef, Limits, PrivateTable
 from p2pfleet.core.model.memory import ONE_COPY
@@ -26,6 +26,7 @@ from p2pfleet.core.state.node.outlook import outlook
 from p2pfleet.core.state.node.survey import JobNeeds
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.evidence.joint_summary import joint_account
+from p2pfleet.evidence.row_text import at_stake_text
 from p2pfleet.evidence.summary import Account, account_at
 from p2pfleet.evidence.writer import RowCounts
 from p2pfleet.jobs.job_note import SUBMITTED, is_copy
@@ -35,6 +36,7 @@ from p2pfleet.jobs.task_record import Origin
 from p2pfleet.jobs.usage import KEY_BYTES, Found
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.job_cleanup import FinishedJobs
+from p2pfleet.node.job_control import JobControl
 from p2pfleet.node.project.figures.counting import TaskCounter
 from p2pfleet.node.project.folders import name_and_link
 from p2pfleet.node.rpc import rpc
@@ -47,13 +49,19 @@ from p2pfleet.ports.replies.jobs import (
     Removal,
     SubmitReply,
     WrittenResults,
+    unsettled_rows,
+    with_retries,
 )
 from p2pfleet.ports.replies.sandbox import UnitRun
 from p2pfleet.ports.sandbox import ModelSignature
 from p2pfleet.ports.store import StoredJob
+from p2pfleet.publisher.parts.course import with_course
 from p2pfleet.publisher.parts.exporter import ResultsExporter
 from p2pfleet.publisher.parts.groups import JobGroups
 from p2pfleet.publisher.parts.publisher import TaskPublisher
+from p2pfleet.publisher.parts.republisher import Republisher
+from p2pfleet.publisher.parts.steering import Steering
+from p2pfleet.publisher.parts.stopping import Stopper
 from p2pfleet.publisher.results.items import JobItems
 from p2pfleet.publisher.results.outcomes import (
     ANSWERS_MAX,
@@ -131,8 +139,8 @@ class JobService:
         self._groups = JobGroups(
             self.config.data_dir / SUBMITTED, self.submitter, self.outcomes,
             self._is_stored, self._manifest,
-            lambda job: self.driver.carry_out(ev.CancelRequested(job)),
         )  # fmt: skip
+        self._stopper = Stopper(self.driver, self._groups)
         copies = CopyWriter(
             store=self.store, packs=self.packs, signer=self.signer, network=self.config.network.id,
             clock=self.clock, notes=notes,
@@ -141,8 +149,15 @@ class JobService:
             groups=self._groups, submitter=self.submitter, outcomes=self.outcomes, packs=self.packs,
             manifest_of=self._own_manifest, folder_option=folder_option(self.config.data_dir),
             active=lambda: [job.id for job in self._node.jobs.values() if job.own], copies=copies,
-            fleet_cores=lambda: self._node.rate.cores,
+            fleet_cores=lambda: self._node.rate.cores, stopper=self._stopper,
         )  # fmt: skip
+        self.republisher = Republisher(
+            groups=self._groups, stopper=self._stopper, submitter=self.submitter,
+            outcomes=self.outcomes, manifest_of=self._manifest, is_reading=self._tasks.is_reading,
+        )  # fmt: skip
+        self._tasks.on_change = self.republisher.wake
+        steering = Steering(self._groups, self._stopper, self.republisher)
+        self.control = JobControl(self._stopper, steering)
         self._exporter = ResultsExporter(
             config=self.config, driver=self.driver, store=self.store, packs=self.packs,
             executor=self.executor, signer=self.signer, submitter=self.submitter,
@@ -174,11 +189,17 @@ class JobService:
 
     @rpc
     async def find_rows(
-        self, request: SubmitRequest, origin: Origin, preparer: str, keys: bytes, rows: int
+        self,
+        request: SubmitRequest,
+        origin: Origin,
+        preparer: str,
+        keys: bytes,
+        rows: int,
+        collect: bool = True,
     ) -> list[Found | str]:
         """See :meth:`TaskPublisher.find`. ``keys`` has one after another."""
         each = [keys[at : at + KEY_BYTES] for at in range(0, len(keys), KEY_BYTES)]
-        return await self._tasks.find(request, origin, preparer, each, rows)
+        return await self._tasks.find(request, origin, preparer, each, rows, collect)
 
     @rpc
     async def store_rows(self, origin: Origin, preparer: str, rows: CopiedRows) -> str:
@@ -191,7 +212,27 @@ class JobService:
 
         ``changes`` replaces fields of the original ``SubmitRequest``.
         """
-        return await self._groups.retry(job, changes)
+        given_up = await self._give_up([job])
+        reply = await self._groups.retry(job, changes)
+        if given_up:
+            reply["warnings"].append(
+                f"{at_stake_text(given_up)}: the cancelled job could not be collected, so they are "
+                "computed again"
+            )
+        return reply
+
+    def _uncollected(self, jobs: Iterable[JobId]) -> list[JobId]:
+        """Return those of ``jobs`` that count as ended, but may still be collected."""
+        views = ((job, with_retries(self._groups.view(job))) for job in jobs)
+        return [job for job, view in views if view["state"] != "active" and "uncollected" in view]
+
+    async def _give_up(self, jobs: Iterable[JobId]) -> int:
+        """Close those jobs for good, and return the most finished rows that this loses."""
+        rows = 0
+        for job in self._uncollected(jobs):
+            rows += unsettled_rows(self._groups.view(job))
+            await self._stopper.stop(self._groups.own_members(job), collect=False)
+        return rows
 
     @rpc
     async def estimate(self, request: EstimateRequest, /) -> Estimate:
@@ -475,14 +516,16 @@ class JobService:
         again: Annotated[tuple[Index, ...], FEW] = (),
     ) -> Changes:
         """See :meth:`Outcomes.changes`."""
-        return await self.outcomes.changes(job, cursor, wait_s, again)
+        found = await self.outcomes.changes(job, cursor, wait_s, again)
+        return msgspec.structs.replace(found, job=with_course(found.job, None, [found.job]))
 
     @rpc
     async def ended(self, job: JobId, wait_s: float = 0) -> JobView:
         """Return an own job's view when all its parts have ended, or after ``wait_s`` seconds."""
         deadline = trio.current_time() + min(wait_s, WAIT_MAX_S)
         for first in self._groups.own_parts(job)[:1]:
-            await self.outcomes.ended(first, wait_s)
+            if not self._stopper.obstacle(first):
+                await self.outcomes.ended(first, wait_s)
         while True:  # no event says that a client has stopped preparing
             view = await self.job(job)
             if view["state"] != "active" or trio.current_time() >= deadline:
@@ -564,18 +607,7 @@ class JobService:
                 with trio.CancelScope(shield=True):
                     await trio.to_thread.run_sync(self.packs.unpin, UNIT_RUN)
 
-    # ---- ending and removing -----------------------------------------------------------------
-
-    @rpc
-    async def cancel(self, job: JobId) -> None:
-        """End an own job. Its certified results stay."""
-        if not self._groups.view(job)["own"]:
-            raise usage_error(
-                "Only its publisher can cancel a job.",
-                f"Use the publisher's {option('data_dir')}.",
-            )
-        await self.driver.durable_or_raise()
-        await self._groups.cancel(job)
+    # ---- removing ----------------------------------------------------------------------------
 
     @rpc
     async def fetched(self, job: JobId) -> None:
@@ -590,22 +622,31 @@ class JobService:
             if ledger is None or ledger.saved:  # otherwise only the outputs say which items failed
                 await trio.to_thread.run_sync(self.finished.fetched, part)
 
+    async def _unfetched(self, jobs: list[JobId]) -> list[JobId]:
+        """Return those of ``jobs`` with results that were never saved. Raises for an open job."""
+        found = self._uncollected(jobs)
+        for job in (one for one in jobs if one not in found):
+            members = self._groups.own_members(job)
+            if await trio.to_thread.run_sync(self.finished.unfetched, members):
+                found.append(job)
+        return found
+
     @rpc
     async def remove(self, jobs: list[str], unfetched: bool = False) -> Removal:
-        """Delete finished own jobs with their results: all of them, or none.
+        """Delete finished own jobs with their retries and results: all of them, or none.
 
         An active or foreign job is an error. Results that were never fetched need ``unfetched``.
         """
         found = list(dict.fromkeys(map(self.find_job, jobs)))
         for job in found:
             self._groups.check_ended(job)
-        parts = [part for job in found for part in self._groups.own_parts(job)]
         await self.driver.durable_or_raise()
-        unsaved = self._records.folded(
-            await trio.to_thread.run_sync(self.finished.unfetched, parts)
-        )
-        if unsaved and not unfetched:
+        if (unsaved := await self._unfetched(found)) and not unfetched:
             return Removal(removed=[], unfetched=[job.hex() for job in unsaved], freed_bytes=0)
+        await self._give_up(found)
+        retries = [one.id for job in found for one in self._groups.group(job).retries]
+        parts = [*dict.fromkeys(part for job in found for part in self._groups.own_members(job))]
+        found = [*dict.fromkeys((*found, *retries))]
         done = Removal(removed=[job.hex() for job in found], unfetched=[], freed_bytes=0)
         if self.before_removal is not None:
             await self.before_removal(parts)

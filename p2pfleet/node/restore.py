@@ -210,6 +210,8 @@ def _noted(note: JobNote, job: JobId) -> list[ev.Event]:
         events.append(ev.SeriesContinued(job, JobId(bytes.fromhex(earlier)), relaxes))
     if note.own_cores:
         events.append(ev.OwnCoresSet(job, note.own_cores, note.unit_ms))
+    if note.halted:
+        events.append(ev.HaltRequested(job))
     return events
 
 

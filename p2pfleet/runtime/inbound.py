@@ -79,6 +79,7 @@ _CONTROL = (
     ev.FiguresReceived,
     ev.FollowRequested,
     ev.FramesSummaryReceived,
+    ev.HaltReceived,
     ev.HelloReceived,
     ev.JobsSummaryReceived,
     ev.KeysReceived,

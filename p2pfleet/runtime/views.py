@@ -18,6 +18,7 @@ from p2pfleet.core.rules.reputation import is_trusted, on_probation, score
 from p2pfleet.core.rules.spending import energy_uj
 from p2pfleet.core.rules.terms import TASK_STOP, trusted_checks
 from p2pfleet.core.state.job.job import Ended, Job
+from p2pfleet.core.state.node import collecting
 from p2pfleet.core.state.node.job_registry import JOBS_A_PUBLISHER, JOBS_MAX
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.node.survey import job_survey, tab_offers
@@ -37,6 +38,7 @@ from p2pfleet.ports.replies.jobs import (
     RowsView,
     SpentView,
     StopView,
+    UncollectedView,
 )
 from p2pfleet.ports.replies.node import MORE_DISK, ForeignJob, JobReason
 from p2pfleet.ports.replies.peers import BanView, EventView, PeerView, RecordView
@@ -47,6 +49,7 @@ from p2pfleet.runtime.basis import basis_view
 from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.waiting import waiting_view
 
+HALTED = "its work is stopped, and its publisher collects the results"
 MEANINGS = {
     "matched": "its answer was certified",
     "confirmed": "its answer was certified, and would have been without its vote",
@@ -78,21 +81,44 @@ def job_view(node: Node, job: Job, now: Millis, custody: CustodyView) -> JobView
         )
     ended = job.ended("active", None, now)
     waiting_rows = 0 if job.publisher is None else job.publisher.judge.rows_waiting()
+    own = {} if job.publisher is None else {"uncollected": _uncollected_view(node, job)}
     return {
-        **cast("JobView", ended_view(ended)),
+        **cast("JobView", {**ended_view(ended), **own}),
         "rows": _rows_view(ended.audits.rows, waiting_rows),
         "running": job.settlement.running(now),
         "volunteers": _volunteers(node, job, now),
         "auditing": _auditing(job),
-        "reason": job.reason or _stranded_reason(job) or reason,
-        "waiting": waiting,
+        "reason": job.reason or (HALTED if job.halted else _stranded_reason(job) or reason),
+        "waiting": None if job.halted else waiting,
         "not_for_tabs": not_for_tabs,
-        "own_cores": _own_cores(job),
+        "own_cores": 0 if job.halted else _own_cores(job),
         "expires_ms": job.manifest.expires_ms,
         "custody": custody,
         "key_delegate": delegate_view(job),
         "batch": None,
         "upload": None,
+    }
+
+
+def _uncollected_view(node: Node, job: Job) -> UncollectedView:
+    """Count rows by the mean size of a unit. A job without rows counts its items."""
+    assert job.publisher is not None
+    settling, found = job.publisher.judge.settling, collecting.uncollected(node, job)
+    total, units, rows = settling.lots.units, job.manifest.units, settling.tally.rows
+    unsettled = total - rows.settled if rows else total
+    undecided = units - job.settlement.count("settled") - job.settlement.count("failed")
+
+    def in_rows(count: int) -> int:
+        if rows and count == undecided:
+            return unsettled
+        return min(unsettled, -(-count * total // units))
+
+    return {
+        "rows": in_rows(found.elsewhere),
+        "at_stake": min(unsettled, found.at_stake * settling.lots.largest),
+        "out_of_reach": collecting.out_of_reach(node, job),
+        "halted": job.halted,
+        "obstacle": "" if job.collection is None else job.collection.obstacle,
     }
 
 
@@ -227,7 +253,7 @@ def label_view(labels: Labels) -> LabelView:
 
 def work_view(node: Node, job: Job) -> ForeignJob:
     """Describe another publisher's job, and whether this node works on it or why not."""
-    reason = job.reason or job.skipped
+    reason = job.reason or job.skipped or (HALTED if job.halted else "")
     if node.slots == 0:
         reason = "this node does not run units"
     return {

@@ -79,6 +79,7 @@ from p2pfleet.core.wire.messages import (
     FrameHash,
     FramesSummary,
     Goodbye,
+    Halt,
     Hello,
     HostedJob,
     HostHealth,
@@ -444,6 +445,7 @@ VALID_OTHERS: tuple[tuple[str, str, Any], ...] = (
     ("message", "1024 peers excluded", Excluded(
         JOB, tuple(PeerId(number.to_bytes(32, "big")) for number in range(1024)))),
     ("message", "a publisher is leaving", Leaving(JOB)),
+    ("message", "a job is halted", Halt(JOB)),
     ("message", "one peer banned", Banned(JOB, (ALICE.peer,))),
     ("message", "all bans are lifted", Banned(JOB, ())),
     ("message", "a gateway's tabs", TabsOffer(2, 2**30, 2**27, (Skipped(JOB, "it is private"),))),

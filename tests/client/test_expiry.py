@@ -7,8 +7,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 import trio
-
 from p2pfleet.client.expiry import outlast_expiry
+
 from p2pfleet.jobs.request import SubmitRequest
 from tests.cli.fake_node import DONE
 

@@ -1,4 +1,4 @@
-"""``job``: list, inspect, watch and cancel jobs."""
+"""``job``: list, inspect and watch jobs."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from datetime import UTC, datetime
 
 import click
 
-from p2pfleet.cli.hints import command
 from p2pfleet.cli.jobs import reattach
 from p2pfleet.cli.jobs.custody import custody_text, date_text
 from p2pfleet.cli.jobs.remove import remove
@@ -15,14 +14,15 @@ from p2pfleet.cli.jobs.results import results
 from p2pfleet.cli.jobs.retry import retry
 from p2pfleet.cli.jobs.row_summary import row_summary
 from p2pfleet.cli.jobs.session import is_embedded, with_job_node
+from p2pfleet.cli.jobs.steering import cancel, pause, resume, set_terms
 from p2pfleet.cli.jobs.waiting import outcome, succeeded, wait_for_job
 from p2pfleet.cli.options import located, parse_job_text
-from p2pfleet.cli.output import CommandFailed, Output, duration, exit_codes, table
+from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.evidence.row_text import RowCount, expected_units
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import Link
-from p2pfleet.ports.replies.jobs import JOB, JobView, SpentView, fold_retries, with_retries
+from p2pfleet.ports.replies.jobs import JobView, SpentView, fold_retries, with_retries
 from p2pfleet.publisher.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S, is_over
 
 _EXIT_CODES = exit_codes(ExitCode.NO_NODE, ExitCode.NO_PEERS)
@@ -108,7 +108,7 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
     hidden = [
         "failures", "reason", "custody", "energy", "priority", "deadline_ms", "budget", "basis",
         "counted", "done", "waiting", "auditing", "parts", "prepared", "preparing", "unpublished",
-        "outlook",
+        "outlook", "uncollected", "collecting", "republishing",
         "retries", "with_retries", "rows", "expires_ms", "disk_trouble",
     ]  # fmt: skip
     if not found["counted"]:
@@ -173,40 +173,5 @@ def watch(output: Output, place: DataDir, job_id: str, wait_for_peers: bool) -> 
     return ExitCode.OK if succeeded(found) else ExitCode.FAILED
 
 
-@job.command(epilog=_EXIT_CODES)
-@_job_argument
-@located
-def cancel(output: Output, place: DataDir, job_id: str) -> None:
-    """Cancel a job that this node published. Final results are kept."""
-
-    async def body(link: Link) -> JobView:
-        import trio
-
-        before = await reattach.find_job(link, output, job_id)
-        heard = True
-        if is_embedded(link) and not is_over(with_retries(before)):
-            heard = await reattach.connected(link, reattach.CONNECT_S)
-            before = await JOB.call(link, job=before["id"])
-        if is_over(with_retries(before)):
-            raise CommandFailed(
-                f"the job has already ended ({with_retries(before)['state']}).",
-                "There is nothing to cancel.",
-                ExitCode.FAILED,
-                {"job": before},
-            )
-        await link.call("cancel", job=before["id"])
-        if not heard:
-            run = command(place, "run")
-            output.note(f"no other node answered; volunteers are told once a node runs here: {run}")
-        elif is_embedded(link):
-            await trio.sleep(reattach.SETTLE_S)  # let the cancellation spread before leaving
-        return await JOB.call(link, job=before["id"])
-
-    found = with_job_node(output, place, body)
-    output.result(found, row_summary(found) or outcome(found))
-
-
-job.add_command(remove)
-job.add_command(report)
-job.add_command(results)
-job.add_command(retry)
+for _command in (cancel, pause, remove, report, results, resume, retry, set_terms):
+    job.add_command(_command)

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pfleet.cli.hints import command
+from p2pfleet.cli.jobs.collection import showing_collection
 from p2pfleet.cli.jobs.custody import CUSTODY_TIMEOUT_S, CustodyWait, date_text
 from p2pfleet.cli.jobs.interrupt_prompt import InterruptPrompt
 from p2pfleet.cli.jobs.row_summary import row_summary
@@ -26,7 +27,7 @@ from p2pfleet.cli.output import CommandFailed, Output
 from p2pfleet.client.destination import Destination
 from p2pfleet.client.disk_need import disk_needs, disk_warnings
 from p2pfleet.core.errors import Advice, ExitCode, P2pfleetError
-from p2pfleet.core.model.notes import PACKING, REUSED, VOTING, Note
+from p2pfleet.core.model.notes import AT_STAKE, PACKING, REUSED, VOTING, Note
 from p2pfleet.evidence.folder import check_results_folder
 from p2pfleet.evidence.row_text import ROW, counted
 from p2pfleet.jobs.output_names import ARRAY_FORMATS
@@ -198,7 +199,8 @@ class _Publication:
     async def body(self, start: Start, link: Link) -> JobView:
         output, asked, made = self.output, self.asked, self.made
         with output.while_busy(self._starting):
-            answer = await start(link)
+            async with showing_collection(link, output):
+                answer = await start(link)
         made.job, made.terms, made.resumed = answer["job"], answer["terms"], answer["resumed"]
         if asked.detach or not asked.plain:
             output.early(made.job)
@@ -231,6 +233,11 @@ class _Publication:
         asked = self.asked
         self.made.tell(self.output, warnings, ())
         for note in notes:
+            if note.kind == AT_STAKE:
+                fields = self.output.fields
+                fields["at_stake"] = fields.get("at_stake", 0) + note.fields["rows"]
+                self.made.tell(self.output, [str(note)], ())
+                continue
             summed_up = note.kind == REUSED and note.fields["whole"] and not asked.detach
             technical = asked.plain and (note.kind == PACKING or summed_up)
             if not technical and (asked.shows_checks or note.kind != VOTING):
@@ -251,7 +258,10 @@ class _Publication:
     async def attend(self, link: Link, wait: Wait) -> JobView | None:
         if self.asked.local:  # there is nobody to detach to
             return await wait()
-        return await self.prompt.wait(wait, partial(link.call, "cancel", job=self.made.job))
+        return await self.prompt.wait(wait, partial(self._cancel, link, self.made.job))
+
+    async def _cancel(self, link: Link, job: str) -> None:
+        await link.call("cancel", job=job, wait=False)  # the wait shows the collection
 
     async def _wait(self, link: Link, answer: SubmitReply) -> JobView | None:
         """Publish the later parts and wait for all. Returns ``None`` if the user detaches."""
@@ -280,7 +290,7 @@ class _Publication:
         stay = command(self.asked.place, "run") if self.embedded else stay
         custody = CustodyWait(self.output, timeout_s, stay)
         stored = partial(poll, link, custody.done, JOB, job=job, leaving=True)
-        cancel = partial(link.call, "cancel", job=job)
+        cancel = partial(self._cancel, link, job)
         if self.asked.detach and self.asked.task is not None and self.asked.is_preparing:
             return await self.asked.task.alongside(
                 link, job, stored, lambda _, one: self.tell(one["warnings"], one["notes"]), True

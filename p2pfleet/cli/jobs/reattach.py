@@ -165,6 +165,8 @@ async def _catch_up(link: Link, job: str, output: Output) -> None:
         if state["auditing"]:
             audited = time.monotonic()
         now = time.monotonic()
+        if state.get("collecting") or state.get("paused"):  # nobody works, so no quiet is awaited
+            return not state.get("collecting")
         return is_over(state) or now - max(since, audited) >= QUIET_S or now - since >= AUDITING_S
 
     with JobProgress(output) as progress:

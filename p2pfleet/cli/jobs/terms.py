@@ -43,7 +43,8 @@ _GROUPS = {
     "Privacy": "private volunteers key_delegate",
     "What volunteers are told": "name purpose subject licence model_class",
     "Limits": "deadline budget replicas_max memory_mb cpu_s output_mb",
-    "Scheduling": "anew wait wait_for_peers priority batch shards lease_s window_s expires_h",
+    "Scheduling": "anew no_collect wait wait_for_peers priority batch shards lease_s window_s "
+    "expires_h",
     "Other options": "verbose json debug help_all",
 }
 """The headings of ``--help``, each with the names of its parameters. The last takes the rest."""

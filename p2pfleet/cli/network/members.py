@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.cli.jobs.collection import collect_first, no_collect_option
 from p2pfleet.cli.options import (
     BY_DEFAULT,
     FILE,
@@ -18,13 +19,16 @@ from p2pfleet.cli.options import (
 from p2pfleet.cli.output import Output, duration, exit_codes
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.core.errors import ExitCode, suggest, usage_error
-from p2pfleet.node.data_dir import remembered_network
+from p2pfleet.core.model.ids import peer_text
+from p2pfleet.node.data_dir import is_on, remembered_network
+from p2pfleet.node.project.description import read_project
 from p2pfleet.node.project.owner.members import (
     Change,
     add_members,
     issued_invitations,
     known_members,
     remove_members,
+    removed_peers,
     with_uses,
 )
 from p2pfleet.node.project.owner.records import Issued
@@ -55,15 +59,24 @@ def add(output: Output, folder: Path, file: str, peer: tuple[str, ...], name: st
 @members.command(epilog=exit_codes(ExitCode.DAMAGED))
 @click.argument("file", metavar="[FILE]")
 @click.argument("who", nargs=-1, metavar="WHO...")
+@no_collect_option
 @owners_folder
-def remove(output: Output, folder: Path, file: str, who: tuple[str, ...]) -> None:
+def remove(output: Output, folder: Path, file: str, who: tuple[str, ...], no_collect: bool) -> None:
     """Remove each WHO from the network in FILE (default: the data folder's).
 
     WHO is the name or peer id of a member, or the name or key of an invitation. Members disconnect
     a removed peer as soon as they receive the updated list. Removing an invitation also removes
     every peer that joined with it.
+
+    A removed member's votes are no longer accepted, so the results of your open jobs that wait at
+    other nodes are collected first.
     """
     path, texts = _file_and_rest(file, who, folder)
+    if is_on(folder, network := load_network(path)):
+        removed, project = removed_peers(network, folder, texts), read_project(folder)
+        listed = map(peer_text, project.description.publishers if project else ())
+        then = "The results of a removed member are refused, and its own jobs are deleted."
+        collect_first(output, folder, no_collect, then, others=removed.intersection(listed))
     _report(output, folder, remove_members(path, folder, texts))
 
 

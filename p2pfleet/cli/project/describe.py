@@ -5,12 +5,13 @@ from __future__ import annotations
 import secrets
 import shlex
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
 import click
 
+from p2pfleet.cli.jobs.collection import collect_first, no_collect_option
 from p2pfleet.cli.node.init import agree_option, finish_setup, note_upnp
 from p2pfleet.cli.options import (
     BY_DEFAULT,
@@ -35,7 +36,7 @@ from p2pfleet.cli.project.visitors import (
 from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE, load_config
 from p2pfleet.config.page import DEFAULT_PAGE_PORT
 from p2pfleet.core.errors import ExitCode, suggest, usage_error
-from p2pfleet.core.model.ids import peer_text
+from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkFile, with_recovery
 from p2pfleet.core.model.swarm_key import SWARM_KEY_BYTES
 from p2pfleet.core.wire.messages import (
@@ -272,6 +273,7 @@ def new(
     "--remove-address", "dropped", multiple=True, metavar="ADDR", help="Remove such an address."
 )
 @visitors_option
+@no_collect_option
 @key_folder
 @owners_folder
 def update(
@@ -288,6 +290,7 @@ def update(
     entries: tuple[str, ...],
     dropped: tuple[str, ...],
     visitors: bool | None,
+    no_collect: bool,
     key_dir: Path | None,
     **given: Any,
 ) -> None:
@@ -298,6 +301,9 @@ def update(
 
     --add-host with the name of an existing host gives it a new key, for a lost or rebuilt server.
     The command passes a change to the hosts even if this machine's node is stopped.
+
+    Before a host is removed or gets a new key, your results that wait there are collected. Those of
+    another publisher cannot be, so the command counts them.
     """
     from p2pfleet.config.editing import set_keys
 
@@ -339,6 +345,8 @@ def update(
         )
     if settings and not (folder / NODE_FILE).exists():
         raise usage_error(f"{folder} has no {NODE_FILE}.", suggest("Run '{}' there first.", "init"))
+    if known is not None:
+        _collect_orphans(output, folder, known, fields["publishers"], bool(plan.gone), no_collect)
     made = servers.make_host(output, wanted, network.parameters) if wanted else None
 
     if settings:
@@ -393,6 +401,28 @@ def update(
     output.result(
         document(folder, project) | ({"server": setup} if setup else {}), lines(project) + steps
     )
+
+
+def _collect_orphans(
+    output: Output,
+    folder: Path,
+    known: Project,
+    publishers: Collection[PeerId],
+    drops_host: bool,
+    no_collect: bool,
+) -> None:
+    """Collect or count the results that a change of hosts, or to these ``publishers``, orphans."""
+    me, before = folder_key(folder, existing=True).peer, set(known.description.publishers)
+    removed = before.difference(publishers)
+    if not (drops_host or removed):
+        return
+    others = [peer_text(one) for one in (before if drops_host else removed) - {me}]
+    then = "Hosts and volunteers delete a removed publisher's results."
+    then = then if removed else "Volunteers that still have them must be online to deliver them."
+    collect_first(
+        output, folder, no_collect, then, ends_jobs=me in removed, others=others,
+        own=drops_host or me in removed,
+    )  # fmt: skip
 
 
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))

@@ -13,6 +13,7 @@ import click
 from msgspec.structs import replace
 
 from p2pfleet.adapters.control.client import RESTART, ControlClient
+from p2pfleet.cli.jobs.collection import collect_first, no_collect_option
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.node.init import agree_option, finish_setup, note_upnp
 from p2pfleet.cli.node.joining import restart_node
@@ -25,12 +26,13 @@ from p2pfleet.cli.project.texts import recovery_advice
 from p2pfleet.config.network_file import MAX_BOOTSTRAP, NETWORK_FILE, load_network, save_network
 from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
-from p2pfleet.core.model.ids import peer_text
+from p2pfleet.core.model.ids import JobId, peer_text
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.core.rules.hosts import KEPT_PREFIX, hosts_in, kept_before
 from p2pfleet.core.state.peers.succession import appointed
 from p2pfleet.core.wire.messages import SEQUENCE_MAX, MemberEntry
 from p2pfleet.installation.build import described
+from p2pfleet.jobs.job_note import SUBMITTED, JobNote
 from p2pfleet.node.data_dir import DataDir, folder_option, is_on, remembered_network, set_up
 from p2pfleet.node.project import folders
 from p2pfleet.node.project.description import (
@@ -59,6 +61,7 @@ if TYPE_CHECKING:
 SPREAD_S = 2.0
 """How long the node keeps its old identity, to tell the members that cannot be dialled."""
 _UNCHANGED = "Nothing was changed."
+_HOSTS_DELETE = "Hosts and volunteers delete them when they hear of the new key."
 
 
 @click.command("add-recovery", epilog=exit_codes(ExitCode.DAMAGED))
@@ -102,31 +105,37 @@ def add_recovery(
 
 @click.command("replace-key", epilog=exit_codes(ExitCode.DAMAGED))
 @click.option(
-    "--abandon-jobs", is_flag=True, help="Go on although jobs of the old key are unfinished."
-)
+    "--abandon-jobs", is_flag=True,
+    help="Stop the unfinished jobs of the old key, and collect their finished results first.",
+)  # fmt: skip
+@no_collect_option
 @describe.key_folder
 @owners_folder
-def replace_key(output: Output, folder: Path, abandon_jobs: bool, key_dir: Path | None) -> None:
+def replace_key(
+    output: Output, folder: Path, abandon_jobs: bool, no_collect: bool, key_dir: Path | None
+) -> None:
     """Hand the project to a new key. Its link and its members stay.
 
     The new key takes the old one's place as owner, as publisher and as this node's identity. The
     old key and its jobs go to a subfolder. A running node restarts. If the key may have been
     stolen, use 'p2pfleet project recover' instead.
     """
-    from p2pfleet.adapters.store.sqlite_store import active_own_jobs
     from p2pfleet.node.project.owner import key_changes
     from p2pfleet.node.project.owner.members import add_members
 
     holder = DataDir(key_dir or folder, None).folder
     network, known, old = _owned(folder, key_dir)
     key_changes.check_replaceable(known)
-    if (jobs := active_own_jobs(holder / "node.sqlite")) and not abandon_jobs:
+    if (jobs := _running_jobs(holder)) and not abandon_jobs:
         raise usage_error(
             f"Only the present key can finish its jobs, and {len(jobs)} of them are unfinished: "
             f"{', '.join(job.hex()[:12] for job in jobs[:5])}.",
-            f"{_UNCHANGED} Wait for them, cancel them, or give --abandon-jobs.",
+            f"{_UNCHANGED} Wait for them, or give --abandon-jobs, which stops them and keeps "
+            "their finished rows for the same commands to reuse.",
         )
     running, closed = _running(folder), network.parameters.closed
+    collect_first(output, holder, no_collect, _HOSTS_DELETE, ends_jobs=True)
+    network, known, old = _owned(folder, key_dir)  # the node may have heard of changes meanwhile
     members = key_changes.all_members(network, folder) if closed else []
     with _next_key(output, holder, network, folder) as new:
         now_ms = time.time_ns() // 10**6
@@ -162,6 +171,7 @@ def replace_key(output: Output, folder: Path, abandon_jobs: bool, key_dir: Path 
     help="Keep the page's figures and the bans that arrived before this local time, at which "
     'nobody else had the key: 2026-03-14 (its start), "2026-03-14 18:30" or now (default: none).',
 )  # fmt: skip
+@no_collect_option
 @describe.node_options
 @agree_option
 @owners_folder
@@ -176,6 +186,7 @@ def recover(
     entries: tuple[str, ...],
     vouched: tuple[str, ...],
     keep_before: str | None,
+    no_collect: bool,
     port: int | None,
     page_port: int | None,
     no_upnp: bool,
@@ -188,6 +199,9 @@ def recover(
     This works in the owner's data folder and on a new machine. The project gets a new key, which
     becomes this node's identity and the only publisher. Since a thief may have changed the
     description, it starts again from the texts in the recovery file, and from the page of LINK.
+
+    Unfinished jobs of the data folder are stopped and collected first. If a thief is at work, give
+    --no-collect to save that time.
     """
     from p2pfleet.config.editing import set_keys
     from p2pfleet.node.project.owner import key_changes
@@ -212,6 +226,7 @@ def recover(
     if not is_on(folder, network):
         description.check_unused(folder)
     running, fresh = _running(folder), not (folder / NODE_FILE).exists()
+    collect_first(output, folder, no_collect, _HOSTS_DELETE, ends_jobs=True)
     seen, own = _seen(output, folder, place, recovery), hosts.own_hosts(folder).load()
     hosted, left = hosts.recovered_hosts(own, seen, fields["page"], vouched)
     required, about_required = recovered_requirement(folder, seen)
@@ -284,6 +299,14 @@ def recover(
     )
     note_kept(output, folder, project, before_ms)
     _finish(output, folder, folder, project, running, len(members))
+
+
+def _running_jobs(folder: Path) -> list[JobId]:
+    """Return the open own jobs of a data folder, without those that only wait to be collected."""
+    from p2pfleet.adapters.store.sqlite_store import active_own_jobs
+
+    jobs = active_own_jobs(folder / "node.sqlite")
+    return [job for job in jobs if not JobNote.read(folder / SUBMITTED, job.hex()).halted]
 
 
 def _owned(folder: Path, key_dir: Path | None) -> tuple[NetworkFile, Project, Signer]:

@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.cli.jobs.collection import collect_first, no_collect_option
 from p2pfleet.cli.node.workers import leave_pool, mention_workers, selected_pools
 from p2pfleet.cli.options import machines_folder
 from p2pfleet.cli.output import Output, exit_codes, table
@@ -52,8 +53,9 @@ def share(output: Output, home: Path, name: str, weight: int) -> None:
 
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @click.argument("name", required=False)
+@no_collect_option
 @machines_folder
-def leave(output: Output, home: Path, name: str | None) -> None:
+def leave(output: Output, home: Path, name: str | None, no_collect: bool) -> None:
     """Stop helping the project NAME, and delete its models and data from this machine.
 
     NAME is the project's name, link or network id, and is needed only with several projects. A
@@ -61,6 +63,7 @@ def leave(output: Output, home: Path, name: str | None) -> None:
     identity and credit in the project are kept, in case you join again.
 
     Your name is taken off the project's page. If that cannot be reached, the command says so.
+    If you have published jobs there, their finished results are collected first.
     """
     from p2pfleet.adapters.store import load_or_create_identity, peer_of
 
@@ -76,6 +79,8 @@ def leave(output: Output, home: Path, name: str | None) -> None:
             f"this machine owns {found['name']}, so it cannot leave it.",
             f"To stop computing: p2pfleet pause{folder_option(home)}",
         )
+    then = "They are deleted when the jobs expire, unless you join again and collect them."
+    collect_first(output, folder, no_collect, then)
     named = withdraw_name(output, home, folder)
     ran = folders.leave(home, folder)
     rest = [_row(one) for one in folders.project_folders(home)]

@@ -93,6 +93,10 @@ def task_command(kind: str, default: str, text: str, options: type[TaskOptions])
         "--limit", metavar="N", type=click.IntRange(1),
         help="Compute only the first N rows or files, to try the command.",
     )  # fmt: skip
+    @click.option(
+        "--no-collect", is_flag=True, hidden=True,
+        help="If this replaces an unfinished task for the same output, do not collect its results.",
+    )  # fmt: skip
     @yes_option
     @table_options
     @job_options(brief=True, has_window="window" in groups)
@@ -119,7 +123,7 @@ def _run(
 ) -> int:
     """Publish a task with its ``own`` options and the ``options`` of the job."""
     sheet, header, precision = (options.pop(one, None) for one in ("sheet", "header", "precision"))
-    limit = options.pop("limit")
+    limit, no_collect = options.pop("limit"), options.pop("no_collect")
     inputs = tuple(path.expanduser() for path in inputs)
     items = inputs[0] if len(inputs) == 1 else list(inputs)
     for path in inputs:
@@ -171,6 +175,7 @@ def _run(
                 target.path if target else None, folders,
             )  # fmt: skip
         held.callback(parts.close)
+        parts.collect = not no_collect
 
         def check(prepared: PreparedTask) -> None:
             if own.get("window") and prepared.noun != "window":  # its meaning in submit

@@ -471,6 +471,15 @@ DISCLOSURES: tuple[Disclosure, ...] = (
         fields={"Leaving": "job"},
     ),
     Disclosure(
+        key="halting",
+        what="that you have paused, changed or cancelled a job",
+        to="connected",
+        why="Volunteers then stop, and keep their results until your node has collected them.",
+        off="It cannot be switched off.",
+        publishing=True,
+        fields={"Halt": "job"},
+    ),
+    Disclosure(
         key="inputs",
         what="every input, with the names of its arrays, but not your file and folder names",
         to="everybody",

@@ -825,6 +825,13 @@ class Leaving(Packed, frozen=True, tag="leaving"):
     job: JobIdField
 
 
+class Halt(Packed, frozen=True, tag="halt"):
+    """From a job's publisher or a host: start no more units, and keep the results until the
+    closure. Since version 1.8."""
+
+    job: JobIdField
+
+
 class OfferWanted(Packed, frozen=True, tag="ask"):
     """From a publisher: answer with an :class:`Offer`. Since version 1.2."""
 
@@ -1084,6 +1091,7 @@ Message = (
     | Excluded
     | Banned
     | Leaving
+    | Halt
     | OfferWanted
     | Offer
     | TabsOffer

@@ -71,6 +71,11 @@ class Versions(msgspec.Struct, frozen=True):
         return (self.newest, self.minor) >= (1, 7)
 
     @property
+    def halts(self) -> bool:
+        """Whether such a node reads Halt, which version 1.8 adds."""
+        return (self.newest, self.minor) >= (1, 8)
+
+    @property
     def common(self) -> bool:
         """Whether this node shares a major version with such a node."""
         return self.oldest <= PROTOCOL_VERSION and self.newest >= PROTOCOL_OLDEST

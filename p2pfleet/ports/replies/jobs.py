@@ -213,6 +213,24 @@ class UnpublishedView(TypedDict):
     exact: bool
 
 
+class UncollectedView(TypedDict):
+    """The results of open own jobs that are not safe yet. Jobs without rows count their units.
+
+    Attributes:
+        rows: About how many finished rows only hosts or volunteers hold, as far as they have said.
+        at_stake: The most finished rows that would be lost if the jobs ended now.
+        out_of_reach: Why those who may hold results cannot be asked; empty if they can.
+        halted: The work on some of the jobs is stopped, and they end once they are collected.
+        obstacle: Why none of those can be collected now; empty if one can.
+    """
+
+    rows: int
+    at_stake: int
+    out_of_reach: str
+    halted: bool
+    obstacle: str
+
+
 class JointView(TypedDict):
     """The fields of a :class:`CoreView` for a job and its retries together."""
 
@@ -260,6 +278,11 @@ class JobView(CoreView, total=False):
     volunteer. Together with its retries, it has ``withdrawn`` rows, which are void and count as
     failed; and, once it has ended, ``one_signature`` rows with one vote and no execution here,
     and the peers that were ``caught`` after it began.
+
+    An own job has ``uncollected`` while any of its parts or retries is open. One that was cancelled
+    stays active while it is ``collecting``. A task also stays active while it is ``paused``, and
+    while it is ``republishing`` its missing rows. It has the names of its ``input`` and ``output``
+    if they are known, and ``expires_h`` if its owner has chosen that.
     """
 
     parts: list[PartView]
@@ -283,11 +306,23 @@ class JobView(CoreView, total=False):
     expires_ms: int
     batch: int | None
     upload: UploadView | None
+    uncollected: UncollectedView
+    collecting: bool
+    paused: bool
+    republishing: bool
+    expires_h: float
+    input: str
+    output: str
 
 
 def with_retries(job: JobView) -> JobView:
     """Return the view of a job and its retries together."""
     return cast("JobView", {**job, **job.get("with_retries", {})})
+
+
+def unsettled_rows(job: JobView) -> int:
+    """Return the most finished rows that ending a job without collecting it would lose."""
+    return job["uncollected"]["at_stake"] if "uncollected" in job else 0
 
 
 def latest_job(job: JobView) -> str:
@@ -299,6 +334,14 @@ def fold_retries(jobs: list[JobView]) -> list[JobView]:
     """Return ``jobs`` with each retry merged into the job that it retries."""
     retries = {retry for job in jobs for retry in job.get("retries", ())}
     return [with_retries(job) for job in jobs if job["id"] not in retries]
+
+
+class OthersJob(TypedDict):
+    """The most finished rows, or else units, that another ``publisher`` has not collected."""
+
+    publisher: str
+    amount: int
+    noun: str
 
 
 class WrittenResults(TypedDict):
@@ -440,6 +483,7 @@ SUBMIT = ControlMethod[SubmitReply]("submit")
 RETRY = ControlMethod[SubmitReply]("retry")
 ESTIMATE = ControlMethod[Estimate]("estimate")
 JOBS = ControlMethod[list[JobView]]("jobs")
+OTHERS_JOBS = ControlMethod[list[OthersJob]]("others_jobs")
 JOB = ControlMethod[JobView]("job")
 ENDED = ControlMethod[JobView]("ended")
 SCAN = ControlMethod[JobView]("scan")

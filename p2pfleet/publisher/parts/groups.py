@@ -1,9 +1,8 @@
-"""The node's job groups: describe, retry and end the parts and retries of a job together."""
+"""The node's job groups: describe and retry the parts and retries of a job together."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import nullcontext
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -17,24 +16,24 @@ from p2pfleet.evidence.error_bound import used_basis
 from p2pfleet.evidence.writer import RETRIES_MAX
 from p2pfleet.jobs.group import JobGroup, Member, first_job, read_retries
 from p2pfleet.jobs.job_note import JobNote
-from p2pfleet.jobs.request import Series
+from p2pfleet.jobs.moves import moved, with_uses_moved
+from p2pfleet.jobs.request import Series, SubmitRequest
 from p2pfleet.jobs.task_record import Part, Record
 from p2pfleet.jobs.usage import Usage, each_once
 from p2pfleet.ports.replies.jobs import JobView, SubmitReply, with_retries
+from p2pfleet.publisher.parts.course import with_course
 from p2pfleet.publisher.parts.records import TaskRecords
 from p2pfleet.publisher.parts.view import retried_view, task_view, used_view, with_void
 from p2pfleet.publisher.results.items import LETTERS
 from p2pfleet.publisher.results.outcomes import Outcomes
 from p2pfleet.publisher.reuse.index import KeyIndex, dependence_of
+from p2pfleet.publisher.reuse.terms import kept_terms
 from p2pfleet.publisher.submit.prepare import PreparedJob
 from p2pfleet.publisher.submit.submitter import Submitter, answer
 
 if TYPE_CHECKING:
     from p2pfleet.jobs.usage import Uses
 
-LAST_AUDITS_S: Final = 20.0
-"""How long a task that is cancelled may go on checking the results that it has."""
-_POLL_S, _QUIET_POLLS = 0.1, 5
 _RETRIES_CACHED: Final = 10_000
 
 
@@ -45,10 +44,10 @@ class JobGroups:
         notes: The folder of the publisher's notes on its jobs.
         is_stored: Whether a job is in the store, and was not removed.
         manifest_of: Returns the manifest of such a job.
-        cancel: Cancels one job.
 
     Attributes:
         changing: Held while a task gets or loses jobs.
+        trouble: Why the missing rows of a task could not be published again.
     """
 
     def __init__(
@@ -58,15 +57,15 @@ class JobGroups:
         outcomes: Outcomes,
         is_stored: Callable[[JobId], bool],
         manifest_of: Callable[[JobId], Manifest],
-        cancel: Callable[[JobId], Awaitable[object]],
     ) -> None:
         self._notes, self._submitter, self._outcomes = notes, submitter, outcomes
-        self._manifest_of, self.cancel_job = manifest_of, cancel
+        self._manifest_of, self.is_stored = manifest_of, is_stored
         self.records, self.index = TaskRecords(notes, is_stored), KeyIndex(notes.parent)
         self._ended: dict[JobId, JobView] = {}  # a long task has many, and is polled often
         self._retries: dict[JobId, tuple[Member, ...]] = {}  # so that each note is read once
         self._used: dict[JobId, tuple[object, JobView]] = {}  # the same for whole ended tasks
         self.changing = trio.Lock()
+        self.trouble: dict[JobId, str] = {}
 
     def group(self, job: JobId) -> JobGroup:
         """Return the parts and retries of ``job``."""
@@ -144,8 +143,8 @@ class JobGroups:
             async def announce(new: JobId, draft: PreparedJob) -> None:
                 drafts.append(draft)
                 dependence = dependence_of(draft.layout, draft.options.decoding is not None)
-                moved = ((part.id, item) for part, item in missing)
-                await trio.to_thread.run_sync(self.index.add_retry, new, dependence, moved)
+                keys = ((part.id, item) for part, item in missing)
+                await trio.to_thread.run_sync(self.index.add_retry, new, dependence, keys)
 
             items = [part.items[item] for part, item in missing]
             started_ms = self.started_ms([*self.own_members(job), *(one.id for one, _ in parts)])
@@ -184,20 +183,25 @@ class JobGroups:
                 f"The job {record.task[:12]} has {RETRIES_MAX} retries, which is the limit.",
                 "Run the task again: it computes only the missing rows.",
             )
-        equal = sum((times - 1) * count for times, count in record.repeats.items())
         own = self.own_members(record.id)
-        return Series(record.rows - equal, own[-1].hex() if own else None)
+        return Series(record.distinct_rows, own[-1].hex() if own else None)
 
     async def adopt_retries(self, record: Record) -> Record:
-        """Turn the retries of a task into parts, because a further run numbers its items anew."""
-        retries = self._retries_of(record.id)
-        for retry in retries:
-            part = Part(retry.job, len(retry.items), run=record.runs + 1, whole=False)
-            record = replace(record, parts=(*record.parts, part), runs=part.run)
-        if retries:
-            chain = record.id, *(retry.id for retry in retries)
-            await trio.to_thread.run_sync(self._submitter.unlink_retries, chain)
-            self._retries.clear()
+        """Turn the retries of a task into parts, and return its new record."""
+        group, retries = self.group(record.id), self._retries_of(record.id)
+        if not retries:
+            return record
+        parts, holders = [*record.parts], dict[int, tuple[str, int]]()
+        for run, retry in enumerate(retries, record.runs + 1):
+            first = ((part.job, item) for part, item in map(group.locate, retry.items))
+            taken = [holders.get(item, at) for item, at in zip(retry.items, first, strict=True)]
+            parts.append(Part(retry.job, len(taken), run=run, whole=False, moved=moved(taken)))
+            holders.update((item, (retry.job, at)) for at, item in enumerate(retry.items))
+        chain = record.id, *(retry.id for retry in retries)
+        await trio.to_thread.run_sync(self._submitter.unlink_retries, chain)
+        self._retries.clear()
+        record = replace(record, parts=with_uses_moved(parts), runs=parts[-1].run)
+        await self.records.keep(record)
         return record
 
     def _template(
@@ -224,13 +228,17 @@ class JobGroups:
                 )
         return like, manifest
 
-    def check_ended(self, job: JobId) -> None:
-        """Raise :class:`P2pfleetError` for a later part, or for a task that has not ended."""
+    def check_whole(self, job: JobId) -> None:
+        """Raise :class:`P2pfleetError` for a later part of a task."""
         if (task := self.records.owner(job)) != job:
             raise usage_error(
                 f"The job {job.hex()[:12]} is only a part of the job {task.hex()[:12]}.",
                 "Give that id instead.",
             )
+
+    def check_ended(self, job: JobId) -> None:
+        """Raise :class:`P2pfleetError` for a later part, or for a task that has not ended."""
+        self.check_whole(job)
         if job in self.records and self.view(job)["state"] == "active":
             raise P2pfleetError(
                 f"The job {job.hex()[:12]} is not over.",
@@ -253,7 +261,14 @@ class JobGroups:
         parts = self.parts(job)
         look = self._view if len(parts) > 1 else self._outcomes.view
         views = [*map(look, parts), *(self._outcomes.view(retry.id) for retry in retries)]
-        signed = [self._outcomes.signed(one) for one in (*parts, *(one.id for one in retries))]
+        own = {one.hex() for one in self.own_members(job)}
+        view = self._counted_view(job, [*parts, *(one.id for one in retries)], views)
+        members = [one for one in views if one["id"] in own]
+        return with_course(view, record, members, self.trouble.get(job, ""))
+
+    def _counted_view(self, job: JobId, members: Sequence[JobId], views: list[JobView]) -> JobView:
+        """Add up the ``views`` of a job's ``members``."""
+        record, signed = self.records.get(job), list(map(self._outcomes.signed, members))
         left = record is not None and record.lacks_long_rows()
         state = record, left, views, [(len(one.void), len(one.single)) for one in signed]
         if (known := self._used.get(job)) and known[0] == state:
@@ -327,37 +342,32 @@ class JobGroups:
             self._ended[part] = view
         return view
 
-    async def cancel(self, job: JobId) -> None:
-        """Cancel the own parts and the retries of a job, which then takes no more parts."""
-        async with self.changing if job in self.records else nullcontext():
-            await self.stop(job)
+    def asked(self, record: Record) -> dict[str, Any]:
+        """Return the schedule and description that a task's latest run gave. Blocks.
 
-    async def stop(self, job: JobId) -> None:
-        """Like :meth:`cancel`, for a caller that holds ``changing``."""
-        if job in self.records and self.view(job)["state"] != "completed":
-            await self.records.keep(replace(self.records[job], cancelled=True))
-        deadline = trio.current_time() + (LAST_AUDITS_S if job in self.records else 0)
-        for one in reversed(self.own_members(job)):  # or volunteers would go on with these
-            view = self._outcomes.view(one)
-            if view["state"] == "active" and not view["certified"]:
-                await self.cancel_job(one)
-        for one in self.own_members(job):
-            with trio.move_on_at(deadline):
-                await self._audits_caught_up(one)
-            await self.cancel_job(one)
-
-    async def _audits_caught_up(self, job: JobId) -> None:
-        """Wait until a job's audits pause, because cancelling settles only what they have passed.
-
-        They lag after a restart, and in a part that has waited for the one before it.
+        Before release 0.7.0, only the notes on its jobs had them.
         """
-        quiet = 0
-        while quiet < _QUIET_POLLS:
-            view = self._outcomes.view(job)
-            if view["state"] != "active" or not view["certified"]:
-                return
-            quiet = 0 if view["auditing"] else quiet + 1
-            await trio.sleep(_POLL_S)
+        if record.asked:
+            return record.asked
+        note = JobNote.read(self._notes, (record.own_jobs or [record.id])[0].hex())
+        given = {name: one for name, one in note.request.items() if name not in (note.fitted or ())}
+        return kept_terms(SubmitRequest()) | given | {"name": record.name}
+
+    def outdated(self, record: Record, terms: Mapping[str, Any]) -> list[str]:
+        """Return the open parts of a task that do not have the schedule ``terms``.
+
+        An expiry counts from now, so no part has it yet.
+        """
+
+        def has_priority(view: JobView) -> bool:
+            return terms.get("priority") in (None, view["priority"])
+
+        views = map(self._view, record.own_jobs)
+        return [
+            view["id"]
+            for view in views
+            if view["state"] == "active" and ("expires_h" in terms or not has_priority(view))
+        ]
 
     def own_members(self, job: JobId) -> list[JobId]:
         """Return the own parts and the retries of ``job``."""

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import WHERE_TO_REPORT, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import JobId, cid_from_sha256
-from p2pfleet.core.model.notes import OTHER_JOB, STOPPED_JOB, Note
+from p2pfleet.core.model.notes import OTHER_JOB, Note
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout
 from p2pfleet.core.rules.terms import ends_soon
 from p2pfleet.core.wire.messages import Manifest
@@ -29,15 +29,17 @@ from p2pfleet.jobs.part_messages import PartInfo, part_name
 from p2pfleet.jobs.request import Series, SubmitRequest
 from p2pfleet.jobs.task_record import VERSION, Origin, Part, Record, Segment, is_locked
 from p2pfleet.jobs.usage import Found, unpacked
-from p2pfleet.ports.replies.jobs import SubmitReply, TermsView, with_retries
+from p2pfleet.ports.replies.jobs import SubmitReply, TermsView
 from p2pfleet.publisher.parts.groups import JobGroups
 from p2pfleet.publisher.parts.records import restarted, with_segment
+from p2pfleet.publisher.parts.replacing import Replacer
+from p2pfleet.publisher.parts.stopping import Stopper
 from p2pfleet.publisher.results.items import LETTERS
 from p2pfleet.publisher.results.outcomes import Outcomes
 from p2pfleet.publisher.reuse.copy_job import CopiedRows, CopyWriter
 from p2pfleet.publisher.reuse.index import Entry, dependence_of
 from p2pfleet.publisher.reuse.lookup import Lookup
-from p2pfleet.publisher.reuse.terms import terms_hash
+from p2pfleet.publisher.reuse.terms import SCHEDULE, kept_terms, terms_hash, terms_hash_before_0_7
 from p2pfleet.publisher.submit.prepare import PreparedJob
 from p2pfleet.publisher.submit.rows.staging import StagedRows
 from p2pfleet.publisher.submit.submission import told
@@ -50,7 +52,7 @@ SPARE_DISK_BYTES: Final = 16 * 2**30
 """Twice what the open parts of a task can need."""
 SAME_SHARE, SAME_SHARE_LOCAL = 0.5, 0.95
 """A task is continued if this share of its rows is still in the input. It then computes the others
-too. Replacing it instead loses the results that only volunteers have, but a local task has none."""
+too. Replacing it instead loses the units in progress, which matters less on one machine."""
 
 
 @dataclass(kw_only=True)
@@ -62,9 +64,11 @@ class TaskPublisher:
         active: Returns the own jobs that are not over.
         folder_option: What a command needs to select this data folder.
         fleet_cores: Returns the rate at which the own jobs are computed; 0 if it is unknown.
+        on_change: Called when a task has new rows, or jobs to redo.
     """
 
     groups: JobGroups
+    stopper: Stopper
     submitter: Submitter
     outcomes: Outcomes
     packs: FilePacks
@@ -73,16 +77,24 @@ class TaskPublisher:
     active: Callable[[], list[JobId]]
     folder_option: str
     fleet_cores: Callable[[], float] = float
+    on_change: Callable[[], None] = lambda: None
 
     def __post_init__(self) -> None:
         self._records, self._notes = self.groups.records, self.groups.records.notes
         self._lookups: dict[str, Lookup] = {}  # by preparer
         self._freed: set[JobId] = set()
+        self._replacer = Replacer(self.groups, self.stopper)
 
     # ---- earlier rows and tasks --------------------------------------------------------------
 
     async def find(
-        self, request: SubmitRequest, origin: Origin, preparer: str, keys: list[bytes], rows: int
+        self,
+        request: SubmitRequest,
+        origin: Origin,
+        preparer: str,
+        keys: list[bytes],
+        rows: int,
+        collect: bool = True,
     ) -> list[Found | str]:
         """Find the results of ``keys``. A client's first keys decide which task it continues."""
         index = self.groups.index
@@ -103,9 +115,16 @@ class TaskPublisher:
                     task = await self.groups.adopt_retries(task)
                     await self._records.keep(replace(task, preparer=preparer, preparing=False))
                     lookup.task, lookup.continued = task.id, set(task.own_jobs)
-                # Now, or a row could settle there after this client has found it missing.
-                lookup.remarks += await self._stop_replaced(origin)
+                    halted = self.stopper.halted(lookup.continued.__contains__)
+                    await self.stopper.stop(halted, collect)
+                stopped = await self._replacer.stop(origin, collect)
+            # Now, or a row could settle there after this client has found it missing.
+            lookup.remarks += await self._replacer.collect(stopped, origin.model)
         return await self._lookups[preparer].find(entries)
+
+    def is_reading(self, record: Record) -> bool:
+        """Whether a client continues a task, and has not submitted its first rows yet."""
+        return record.preparer in self._lookups and not record.preparing and record.is_held()
 
     async def store_copies(self, origin: Origin, preparer: str, rows: CopiedRows) -> JobId:
         """Store results from other folders as a job, which stays as long as some task needs it."""
@@ -144,15 +163,15 @@ class TaskPublisher:
     ) -> Record | None:
         """Return the unfinished task whose input is mostly this one, judging by its first rows.
 
-        That saves the results that are not settled yet, and those that only volunteers have.
+        Its open parts then go on, and need not be stopped and uploaded again.
         """
-        wanted = terms_hash(request), origin.model, origin.limit
         best, most = None, 0
         is_local = request.resume_completed and request.own_cores
         least = SAME_SHARE_LOCAL if is_local else SAME_SHARE
         for record in self._records.values():
             before = record.origin
-            if (record.terms, before.model, before.limit) != wanted or not record.is_resumable():
+            is_alike = (before.model, before.limit) == (origin.model, origin.limit)
+            if not (is_alike and record.is_resumable() and self._has_terms(record, request)):
                 continue
             jobs = {part.id for part in record.parts}
             shared = sum(any(one.job in jobs for one in some) for some in entries)
@@ -166,29 +185,16 @@ class TaskPublisher:
                 best, most = record, shared
         return best
 
-    async def _stop_replaced(self, origin: Origin) -> list[Note]:
-        """Cancel the abandoned tasks for the same output, and say so."""
-        remarks = []
-        for task, record in list(self._records.items()):
-            if not origin.output or record.origin.output != origin.output or record.is_held():
-                continue
-            running = set(self.groups.own_members(task))
-            if running.isdisjoint(self.active()) and (record.prepared or record.cancelled):
-                continue
-            await self.groups.stop(task)
-            await self.groups.refresh(task)
-            rows = with_retries(self.groups.view(task))["rows"]
-            text = (
-                f"stopped the unfinished job {record.task[:12]}, which had the same output; it "
-                f"keeps {counted(rows['settled'] if rows else 0, 'finished row')} for reuse"
-            )
-            remarks.append(Note(text, STOPPED_JOB, job=record.task))
-        return remarks
+    def _has_terms(self, record: Record, request: SubmitRequest) -> bool:
+        if record.asked:
+            return record.terms == terms_hash(request)
+        return record.terms == terms_hash_before_0_7(request, self.groups.asked(record))
 
     def _others(self) -> list[Note]:
         """Name the jobs that this node computes too, although no task's client waits for them."""
-        remarks = []
-        firsts = (first_job(self._notes.parent, job.hex()) for job in self.active())
+        remarks, halted = [], self.stopper.halted()
+        running = (job for job in self.active() if job not in halted)
+        firsts = (first_job(self._notes.parent, job.hex()) for job in running)
         for job in self._records.folded(JobId(bytes.fromhex(one)) for one in firsts):
             if job not in self._records or not self._records[job].is_held():
                 text = (
@@ -207,43 +213,73 @@ class TaskPublisher:
             P2pfleetError: As ``Submitter.submit``; or the task was cancelled or removed.
         """
         async with self.groups.changing:
-            lookup = self._lookups.get(place.preparer)
-            task = place.task or (lookup.task.hex() if lookup and lookup.task else "")
-            record = self._continued(task, place) if task else _new_record(request, place)
-            job, drafts = "", list[PreparedJob]()
-            if request.inputs:
-                await self._free_inputs(record.own_jobs, place.origin.once)
-                record, job = await self._publish(request, place, record, drafts)
-            record = await self._append(request, place, record, job)
-            resumed = not drafts if job and (place.number or not task) else bool(task)
-            named = (place.number and job) or record.task
-            reply: SubmitReply = {"job": named, "resumed": resumed, **told_of(drafts)}
-            if lookup is not None:
-                await trio.to_thread.run_sync(lookup.pin_for, record.id)
-                reply["notes"] += lookup.remarks
-                lookup.remarks.clear()
-                if place.last:
-                    await trio.to_thread.run_sync(self._lookups.pop(place.preparer).close)
-            if not place.number:
-                for one in set(self.active()).intersection(record.own_jobs if task else ()):
-                    await self.submitter.resume_share(one, request)
-                reply["notes"] += await self._stop_replaced(place.origin) + self._others()
-                if not resumed and not drafts:
-                    reply["terms"] = await self._terms_of(record.parts[0].id, request)
+            reply = await self._submit(request, place)
+            stopped = {} if place.number else await self._replacer.stop(place.origin, place.collect)
+        if not place.number:
+            reply["notes"] += await self._replacer.collect(stopped) + self._others()
+        return reply
+
+    async def _submit(self, request: SubmitRequest, place: PartInfo) -> SubmitReply:
+        lookup = self._lookups.get(place.preparer)
+        task = place.task or (lookup.task.hex() if lookup and lookup.task else "")
+        record = self._continued(task, place) if task else _new_record(request, place)
+        if not place.number:
+            record = self._taken_over(record, request, place)
+        job, drafts = "", list[PreparedJob]()
+        if request.inputs:
+            await self._free_inputs(record.own_jobs, place.origin.once)
+            steered = replace(request, **record.steered)
+            record, job = await self._publish(steered, place, record, drafts)
+        record = await self._append(request, place, record, job)
+        if record.paused:  # the client had this part ready before it noticed
+            await self.stopper.stop(record.own_jobs)
+        self.on_change()
+        resumed = not drafts if job and (place.number or not task) else bool(task)
+        named = (place.number and job) or record.task
+        reply: SubmitReply = {"job": named, "resumed": resumed, **told_of(drafts)}
+        if lookup is not None:
+            await trio.to_thread.run_sync(lookup.pin_for, record.id)
+            reply["notes"] += lookup.remarks
+            lookup.remarks.clear()
             if place.last:
-                reply["notes"] += await self._drop_unused(record)
-            return reply
+                await trio.to_thread.run_sync(self._lookups.pop(place.preparer).close)
+        if not place.number:
+            for one in self.stopper.open_among(record.own_jobs if task else ()):
+                await self.submitter.resume_share(one, request)
+            if not resumed and not drafts:
+                reply["terms"] = await self._terms_of(record.parts[0].id, request)
+        if place.last:
+            reply["notes"] += await self._drop_unused(record)
+        return reply
+
+    def _taken_over(self, record: Record, request: SubmitRequest, place: PartInfo) -> Record:
+        """Apply the schedule and description of a run to its task, and end a pause.
+
+        What ``job set`` has chosen holds until the command itself gives another value.
+        """
+        asked, before = kept_terms(request), self.groups.asked(record) if record.parts else {}
+        changed = {name: asked[name] for name in SCHEDULE if before.get(name) != asked[name]}
+        # Rows may refer to a job that was halted, or closed, after the client had looked it up.
+        stopped = [one.job for one in record.parts] if record.paused else []
+        redo = dict.fromkeys((*record.redo, *stopped, *self.groups.outdated(record, changed)))
+        if record.task:
+            self.groups.trouble.pop(record.id, None)
+        return replace(
+            record, name=request.name, input=place.input, asked=asked, redo=tuple(redo),
+            steered={name: one for name, one in record.steered.items() if name not in changed},
+            paused=False,
+        )  # fmt: skip
 
     async def _drop_unused(self, record: Record) -> list[Note]:
-        """Cancel the parts whose rows have all left the input, and count such rows in the others.
+        """Stop the parts whose rows have all left the input, and count such rows in the others.
 
         Volunteers compute a whole part, since no message withdraws single units.
         """
         rows = 0
         for part in (one for one in record.parts if one.id in self.active()):
             if not part.uses:
-                await self.groups.cancel_job(part.id)
-            elif not (part.whole or part.reused):
+                await self.stopper.stop([part.id])
+            elif not (part.whole or part.reused or part.job in record.redo):
                 await self.outcomes.refresh(part.id)
                 states = self.outcomes.current_letters(part.id).decode()
                 used = unpacked(part.uses, part.items)[:, 1].tolist()

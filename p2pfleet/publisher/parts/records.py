@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.job_note import JobNote
+from p2pfleet.jobs.moves import with_uses_moved
 from p2pfleet.jobs.task_record import VERSION, Part, Record, Segment, stored_records
 from p2pfleet.jobs.usage import packed, unpacked
 from p2pfleet.tables.inputs.row_index import read_row_index, row_index_path
@@ -31,7 +32,10 @@ class TaskRecords(Mapping[JobId, Record]):
         self._owners: dict[JobId, JobId] = {}
         for record in stored_records(notes):
             # A part is recorded before it is published, and a crash may come between.
-            self._remember(_without(record, {p.job for p in record.parts if not is_stored(p.id)}))
+            found = _without(record, {p.job for p in record.parts if not is_stored(p.id)})
+            self._remember(
+                replace(found, parts=with_uses_moved(found.parts)) if found.redo else found
+            )
 
     def __getitem__(self, task: JobId) -> Record:
         return self._records[task]
@@ -92,7 +96,7 @@ class TaskRecords(Mapping[JobId, Record]):
             name = task.hex()
             record = record or Record("", "", (Part(name, 0),), version=VERSION, task=name)
             own = tuple(part for part in record.parts if not part.reused)
-            await self.keep(replace(record, parts=own, segments=(), removed=True))
+            await self.keep(replace(record, parts=own, segments=(), removed=True, redo=()))
             mine.update(record.own_jobs)
         free += [job for one in self._removed.values() for job in one.own_jobs if job not in needed]
         return free, [one.id for one in staying if any(part.id in mine for part in one.parts)]
@@ -139,4 +143,5 @@ def with_segment(record: Record, segment: Segment, notes: Path, sizes: Mapping[s
         whole = bool((counts == rows[:, None]).all())
         parts[job] = replace(parts[job], uses=packed(counts), whole=whole)
     used = replace(segment, sources=tuple(job if job in uses else "" for job in segment.sources))
-    return replace(record, parts=tuple(parts.values()), segments=(*record.segments, used))
+    counted = with_uses_moved(list(parts.values()))
+    return replace(record, parts=counted, segments=(*record.segments, used))

@@ -33,6 +33,7 @@ def used_view(view: JobView, letters: bytes, uses: Uses, reused: bool) -> tuple[
     """Count only the items of a job that a task ``uses``; also return the uses of settled ones.
 
     A job that was ``reused`` costs the task nothing, and the task does not wait for its end.
+    Nor does it wait for a halted job from which it needs no more.
     """
     import numpy as np
 
@@ -48,7 +49,8 @@ def used_view(view: JobView, letters: bytes, uses: Uses, reused: bool) -> tuple[
         "rows": {"total": int(uses[:, 0].sum()), "computed": computed, "settled": settled},
         "failures": [one for one in view["failures"] if used[one["unit"]]],
     }
-    if final == counts["units"] and (reused or not active) and view["state"] != "completed":
+    goes_on = active and not reused and not view["uncollected"]["halted"]
+    if final == counts["units"] and not goes_on and view["state"] != "completed":
         counts |= {"state": "completed", "reason": "", "waiting": None, "auditing": False}
     if reused:
         counts |= {"running": 0, "votes": 0, "volunteers": 0, "seconds": 0.0, "energy": None}

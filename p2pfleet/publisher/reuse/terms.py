@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Mapping
+from typing import Any, Final
+
 import msgspec
 from msgspec.structs import replace
 
@@ -10,13 +13,37 @@ from p2pfleet.core.rules import audit
 from p2pfleet.core.rules.terms import ASSUME_FAULTY, QUORUM, TASK_CONFIDENCE, TASK_FAULTY
 from p2pfleet.jobs.request import TERMS, SubmitRequest
 
+SCHEDULE: Final = ("priority", "expires_h")
+DESCRIPTION: Final = ("name", "purpose", "subject", "licence")
+"""Neither these nor the schedule can change a result, so a task stays the same when they change."""
+CHECKS: Final = (
+    "quorum", "confidence", "assume_faulty", "replicas_max", "weighted", "audit", "max_wrong",
+    "ringers", "strict", "model_class", "volunteers", "key_delegate", "deadline",
+)  # fmt: skip
+"""The terms that a task must impose on rows whose first job was another task's."""
+
 
 def terms_hash(request: SubmitRequest) -> str:
     """Hash the terms that must be equal for a client to continue a task's unfinished jobs."""
+    return _hash(request, {*SCHEDULE, *DESCRIPTION})
+
+
+def terms_hash_before_0_7(request: SubmitRequest, earlier: Mapping[str, Any]) -> str:
+    """Hash the terms as a task did that had the ``earlier`` schedule and description."""
+    return _hash(replace(request, **{name: earlier[name] for name in (*SCHEDULE, *DESCRIPTION)}))
+
+
+def _hash(request: SubmitRequest, without: Collection[str] = ()) -> str:
     given = request.params()
     names = {*TERMS, "name", "tolerances"} - {"own_cores", "resume", "tolerance", "window_s"}
-    terms = {name: given[name] for name in names & given.keys()} | {"exact": request.exact}
-    return sha256(msgspec.json.encode(terms, order="sorted")).hex()
+    terms = {name: given[name] for name in names.difference(without) & given.keys()}
+    return sha256(msgspec.json.encode(terms | {"exact": request.exact}, order="sorted")).hex()
+
+
+def kept_terms(request: SubmitRequest) -> dict[str, Any]:
+    """Return the terms that a task's record keeps, for the parts that the node publishes itself."""
+    names = *SCHEDULE, *DESCRIPTION, *CHECKS, "batch", "own_cores"
+    return {name: getattr(request, name) for name in names}
 
 
 def weaker_term(earlier: SubmitRequest, rows: int, audit_ppm: int, asked: SubmitRequest) -> str:

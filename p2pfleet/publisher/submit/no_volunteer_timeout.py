@@ -17,6 +17,11 @@ def is_over(job: JobView) -> bool:
     return job["state"] != "active"
 
 
+def is_held_up(job: JobView) -> bool:
+    """Whether nobody is meant to work on an active job, because its owner has stopped it."""
+    return bool(job.get("paused") or job.get("collecting"))
+
+
 def done_units(job: JobView) -> int:
     """Units that need no more work: settled or failed."""
     return job["settled"] + job["failed"]
@@ -107,7 +112,7 @@ class NoVolunteerTimeout:
             self._deadline = None
         if self._deadline is None or job.get("own_cores"):
             return
-        if self._joined and not _is_skipped(job):
+        if is_held_up(job) or (self._joined and not _is_skipped(job)):
             self.restart()
             return
         sent = upload["sent_bytes"] if (upload := job.get("upload")) else 0

@@ -12,6 +12,7 @@ from p2pfleet.core.model.job import PrivateTable, UnitTable
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.tables import decode_table, options_of
+from p2pfleet.jobs.job_note import RetryOf
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.publisher.submit.items import stored_items
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
@@ -34,6 +35,7 @@ class Retried:
         inputs: The fingerprint of the job's input files.
         sources: That job, or those of its parts that have some of ``units``.
         rows: The rows in each of ``units``, if the job counted them.
+        chained: The new job is a retry of ``job``. Otherwise it is a further part of that task.
     """
 
     job: JobId
@@ -42,6 +44,12 @@ class Retried:
     inputs: str
     sources: tuple[Source, ...]
     rows: RowLayout = NO_ROWS
+    chained: bool = True
+
+    @property
+    def link(self) -> RetryOf | None:
+        """What the new job's note says of the job that it retries."""
+        return RetryOf(self.job.hex(), self.units) if self.chained else None
 
 
 @dataclass(frozen=True)

@@ -39,7 +39,7 @@ from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.group import Member, unit_names
 from p2pfleet.jobs.input_files import input_files
-from p2pfleet.jobs.job_note import SUBMITTED, VERSION, JobNote, RetryOf
+from p2pfleet.jobs.job_note import SUBMITTED, VERSION, JobNote
 from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.ports.replies.jobs import Findings, SubmitReply
 from p2pfleet.publisher.project_terms import check_listed, project_warnings
@@ -384,11 +384,12 @@ class Submitter:
         announce: Announce | None,
         after: JobId | None = None,
         started_ms: int = 0,
+        chained: bool = True,
     ) -> JobId:
         """Publish these ``units`` of an ended job's ``parts`` again, with some terms changed.
 
         The model and the terms are ``like`` those of one part. Limits that neither its request nor
-        ``changes`` give are fitted again. In the chain of retries, the new job comes ``after`` one.
+        ``changes`` give are fitted again. A ``chained`` job joins the retries, ``after`` one.
 
         Raises:
             P2pfleetError: The stored inputs were evicted, and the files are gone or have changed.
@@ -418,11 +419,12 @@ class Submitter:
                 "This node no longer has the job's original request.",
                 suggest("Publish the failed units with '{}'.", "submit"),
             ) from error
-        retried = Retried(job, manifest, tuple(units), note.inputs, *found)
+        retried = Retried(job, manifest, tuple(units), note.inputs, *found, chained)
         made = await self.submit(
             request_of(asked), retried=retried, announce=announce, started_ms=started_ms
         )
-        await trio.to_thread.run_sync(partial(self._amend, after or job, retry=made.hex()))
+        if chained:
+            await trio.to_thread.run_sync(partial(self._amend, after or job, retry=made.hex()))
         return made
 
     def unlink_retries(self, chain: Iterable[JobId]) -> None:
@@ -463,7 +465,7 @@ class Submitter:
             fitted=[one for one in _FITTED if getattr(request, one) is None],
             fingerprint=draft.fingerprint,
             inputs=draft.inputs,
-            retry_of=None if retried is None else RetryOf(retried.job.hex(), retried.units),
+            retry_of=None if retried is None else retried.link,
             unit_names=msgspec.Raw(msgspec.json.encode(names.stored())),
             ringers=[(ringer.unit, ringer.digest.hex()) for ringer in draft.ringers],
             ringers_secret=draft.ringers_secret.hex(),

@@ -43,13 +43,15 @@ Texts = list[str | None]
 class IndexedPart(NamedTuple):
     """A part's ``row_index``, the job's number for its ``first`` item, and the ``task`` there.
 
-    ``sources`` has the number of the first item of each job that its rows refer to.
+    ``sources`` has the number of the first item of each job that its rows refer to. If later
+    parts have taken items over, ``places`` gives each item's last number.
     """
 
     row_index: Path
     first: int
     task: TaskResults | None
     sources: Sequence[int] = ()
+    places: Integers | None = None
 
     def rows(self) -> Iterator[IndexedRows]:
         """Read its rows, with the job's numbers for their items."""
@@ -58,7 +60,9 @@ class IndexedPart(NamedTuple):
         firsts = np.array([*self.sources, self.first])
         for rows in read_row_index(self.row_index):
             sources, items, _ = (rows if self.sources else replace(rows, references=())).places()
-            yield replace(rows, units=pa.array(items + firsts[sources], mask=items < 0))
+            numbers = items + firsts[sources]
+            numbers = numbers if self.places is None else self.places[numbers]
+            yield replace(rows, units=pa.array(numbers, mask=items < 0))
 
 
 @dataclass(frozen=True, slots=True)

@@ -132,6 +132,7 @@ SAMPLES: tuple[Any, ...] = (
     ms.TabsOffer(2, 2**30, 2**27, (ms.Skipped(SAMPLE.job, "it is private"),)),
     ms.VersionCount("0.6.1", "1.32.0", 2),
     ms.Leaving(SAMPLE.job),
+    ms.Halt(SAMPLE.job),
     ms.Named("Ann"),
     ms.NameDropped(),
     ms.MachineNamed("pc-07"),

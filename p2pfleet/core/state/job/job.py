@@ -13,6 +13,7 @@ from p2pfleet.core.model.job import PLAIN, RunOptions
 from p2pfleet.core.rules.shards import size_of
 from p2pfleet.core.state.job.aggregator import ShardAggregator
 from p2pfleet.core.state.job.anti_entropy import FrameSync
+from p2pfleet.core.state.job.collection import Collection
 from p2pfleet.core.state.job.frames import FrameLog
 from p2pfleet.core.state.job.outbox import Outbox, flush_ms
 from p2pfleet.core.state.job.participants import Participants
@@ -97,6 +98,8 @@ class Job(msgspec.Struct):
         archive: Its outputs, if its votes are only on disk. ``settlement`` then stays as it is.
         deferred: It is an own part whose votes stay at a host until earlier parts have ended.
         wanted_at: When its publisher last asked for further replicas.
+        halted_by: Who said that no further unit is to start: its publisher, or a host.
+        collection: In a halted own job, how far its results are collected.
         unit_ms: In an own job, the trial's time for a unit; ``output_bytes`` is its output.
     """
 
@@ -128,6 +131,8 @@ class Job(msgspec.Struct):
     archive: Archive | None = None
     deferred: bool = False
     wanted_at: Millis | None = None
+    halted_by: PeerId | None = None
+    collection: Collection | None = None
     unit_ms: int = 1
     output_bytes: int = 0
 
@@ -166,6 +171,12 @@ class Job(msgspec.Struct):
     def hosting(self) -> bool:
         """Whether this node keeps the job as one of the project's hosts."""
         return self.custody.host is not None
+
+    @property
+    def halted(self) -> bool:
+        """Whether no further unit starts. A host's word counts only while it is a host."""
+        by = self.halted_by
+        return by is not None and (by == self.manifest.publisher or by in self.participants.hosts)
 
     @property
     def kept_bytes(self) -> int:
@@ -462,6 +473,8 @@ class Job(msgspec.Struct):
             joined = self.volunteer.open
             if self.private is not None and joined and not paused:
                 times.append(self.private.deadline())
+        if self.collection is not None:
+            times.append(self.collection.ask_at)
         if self.deferred:
             joined = True
         elif self.publisher is not None:

@@ -36,7 +36,8 @@ def gateway_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     is_host = node.is_host
     kept = is_host and not node.membership.here(terms.publisher)
     served = job.own or kept or terms.publisher in visitors.told
-    wanted = served and terms.effort.budget is None and (deadline_at is None or now < deadline_at)
+    is_over = job.halted or (deadline_at is not None and now >= deadline_at)
+    wanted = served and terms.effort.budget is None and not is_over
     blocks, wall_ms, counting = node.blocks, node.wall_ms(now), counts(job, node.standing)
     for peer in job.settlement.excluded:
         if peer in visitors.workers and peer not in job.participants.banned:

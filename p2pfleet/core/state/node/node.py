@@ -38,6 +38,7 @@ from p2pfleet.core.state.node.handlers import (
     directory,
     figures,
     frames,
+    halts,
     hosts,
     jobs,
     peers,
@@ -284,7 +285,7 @@ class Node(NodeState):
                 effects.append(Gossip(job.sealed.sealed))
             if job.joined and job.frame_sync.due_at is not None and job.frame_sync.due_at <= now:
                 wants: tuple[int, ...] = ()
-                if job.publisher is not None and not job.deferred:
+                if job.publisher is not None and not (job.deferred or job.halted):
                     counting, cursor = counts(job, self.standing), job.frame_sync.cursor
                     wants = job.publisher.wants(job.settlement, cursor, now, counting)
                 if job.private is not None:
@@ -407,6 +408,8 @@ _HANDLERS: dict[type, Callable[[Node, Any, Millis], list[Effect]]] = {
     ev.HealthMeasured: hosts.on_health_measured,
     ev.DiskMeasured: hosts.on_disk_measured,
     ev.BlocksReceived: bans.on_blocks,
+    ev.HaltRequested: halts.on_requested,
+    ev.HaltReceived: halts.on_received,
     ev.CancelRequested: jobs.on_cancel,
     ev.RemovalRequested: jobs.on_remove,
     ev.ClosureReceived: jobs.on_closure,

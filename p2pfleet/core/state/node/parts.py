@@ -129,7 +129,7 @@ class PartQueue(msgspec.Struct):
     def rests(self, job: Job) -> bool:
         """Whether a job is a part that waits for earlier ones, or only for its publisher."""
         if job.own:
-            return job.deferred and job.id in self.deferred
+            return job.deferred and job.id in self.deferred and not job.halted
         if job.hosting:
             untouched = not (job.settlement.units or job.archive or job.visitors)
             is_part = PART_LABEL in job.manifest.name

@@ -91,7 +91,9 @@ def publisher_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
     effects = _update_reputations(job, around, now)
     effects += rows(job, decision.due(settlement, now, counting))
     deserted = partial(job.participants.deserted, settlement, around.visiting)
-    judge.stalls.look(settlement, now, counting, publisher.lost_units, deserted, judge.left_over)
+    if not job.halted:  # there, taking a unit over would be new work
+        lost = publisher.lost_units
+        judge.stalls.look(settlement, now, counting, lost, deserted, judge.left_over)
     effects.extend(rows(job, _ended_early(job, around, now, counting)))
     for _ in range(ROUNDS_MAX):
         touched = sorted(settlement.touched)
@@ -151,12 +153,17 @@ def _context(job: Job, around: RoundContext, now: Millis) -> Context:
     me, present, class_of = job.manifest.publisher, around.present, around.numeric_class
     assert job.publisher is not None
     overdue = partial(job.publisher.undelivered, job.settlement, now)
-    late = around.deadline_at is not None and now >= around.deadline_at
+    late = _starts_no_unit(job, around, now)
     sources, crowd = around.sources, len(around.willing)
     return Context(
         me, now, counting, present, class_of, sources, checks, keeper_away, overdue, late, crowd,
-        earned,
+        earned, job.publisher.lost_units if job.halted else None,
     )  # fmt: skip
+
+
+def _starts_no_unit(job: Job, around: RoundContext, now: Millis) -> bool:
+    """Whether the job is halted, or its deadline has passed."""
+    return job.halted or (around.deadline_at is not None and now >= around.deadline_at)
 
 
 def _ended_early(job: Job, around: RoundContext, now: Millis, counting: Counts) -> Outcome:
@@ -294,14 +301,14 @@ def volunteer_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
         custody.table, custody.copies, custody_context(job, around, now)
     ):
         permission = msgspec.structs.replace(permission, takes_units=False)
-    if around.deadline_at is not None:
-        if volunteer.mean_ms is not None:  # else no node would begin a job that ends soon
-            permission = until(permission, around.deadline_at)
-        if now >= around.deadline_at:
-            permission = msgspec.structs.replace(permission, takes_units=False)
-            given, withdrawn = volunteer.leases.give_back(settlement, volunteer.held)
-            job.write(given, now)
-            effects.extend(withdrawn)
+    # Without a measured time, no node would begin a job that ends soon.
+    if around.deadline_at is not None and volunteer.mean_ms is not None:
+        permission = until(permission, around.deadline_at)
+    if _starts_no_unit(job, around, now):
+        permission = msgspec.structs.replace(permission, takes_units=False)
+        given, withdrawn = volunteer.leases.give_back(settlement, volunteer.held)
+        job.write(given, now)
+        effects.extend(withdrawn)
     if job.private is not None:
         job.private.keeper = job.private.who_has_keys(job.manifest.publisher, around.present)
         here = job.private.keeper is not None

@@ -31,7 +31,8 @@ class Membership(msgspec.Struct):
     - ``described``: present peers of version 1.4 or later, and how often each was sent the
       project's description.
     - ``empowered``: present peers of version 1.5 or later.
-    - ``host_aware``: present peers of version 1.6 or later; ``fleet_aware``: of 1.7 or later.
+    - ``host_aware``: present peers of version 1.6 or later; ``fleet_aware``: of 1.7 or later;
+      ``halt_aware``: of 1.8 or later.
     - ``untimely``: connected peers' last Hellos that were ignored because of clock skew.
     - ``listed*``: caches of the methods that list peers.
     """
@@ -49,6 +50,7 @@ class Membership(msgspec.Struct):
     empowered: dict[PeerId, bool] = {}
     host_aware: dict[PeerId, bool] = {}
     fleet_aware: dict[PeerId, bool] = {}
+    halt_aware: dict[PeerId, bool] = {}
     untimely: dict[PeerId, HelloReceived] = {}
     listed: tuple[PeerId, ...] | None = None
     listed_after: dict[PeerId, tuple[PeerId, ...]] = {}
@@ -68,6 +70,7 @@ class Membership(msgspec.Struct):
         self.empowered.pop(peer, None)
         self.host_aware.pop(peer, None)
         self.fleet_aware.pop(peer, None)
+        self.halt_aware.pop(peer, None)
         if self.terms.votes_a_subnet:
             if len(self.subnets) >= RECORDS_MAX and peer not in self.subnets:
                 self.subnets.pop(self._oldest(self.subnets))
@@ -94,6 +97,7 @@ class Membership(msgspec.Struct):
         self.empowered.pop(peer, None)
         self.host_aware.pop(peer, None)
         self.fleet_aware.pop(peer, None)
+        self.halt_aware.pop(peer, None)
         self.older.pop(peer, None)
         self._changed()
 

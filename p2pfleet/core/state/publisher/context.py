@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sized
 
 import msgspec
 
@@ -19,9 +19,10 @@ class Context(msgspec.Struct, frozen=True):
         checks: A peer's current record, which the trust snapshot follows only after a while.
         keeper_away: Returns whether a peer that keeps blobs of the job is not connected.
         undelivered: Returns the certified units whose output is overdue.
-        late: Whether the job's deadline has passed.
+        late: Whether the job is halted, or its deadline has passed.
         volunteers: How many volunteers are connected.
         earned: The publisher's own checks of a peer, halved for each time that it was caught.
+        lost: Only in a halted job: returns the certified units whose output nobody delivers.
     """
 
     me: PeerId
@@ -36,6 +37,7 @@ class Context(msgspec.Struct, frozen=True):
     late: bool = False
     volunteers: int = 0
     earned: Callable[[PeerId], int] = lambda peer: 0
+    lost: Callable[[], Sized] | None = None
 
     def is_foreign(self, peer: PeerId) -> bool:
         """Whether a peer declares another numeric class than this node's."""

@@ -105,6 +105,14 @@ class Judge(JudgeState):
         if cores:
             self.share.charge(settlement)
 
+    def halt(self, settlement: Settlement) -> list[Effect]:
+        """Stop the executions that check no result: the own share, and those of stalled units."""
+        self.stalls.queue = []
+        stopped = tuple(n for n in sorted(self.share.taken) if self.executions.cancel(n))
+        for number in stopped:
+            del self.share.taken[number]
+        return [Withdraw(settlement.job, stopped, kill=False)] if stopped else []
+
     def executed(self, number: int, digest: Digest, length: int, wall_ms: int = 0) -> None:
         """Note an execution's answer, whose bytes are durably here."""
         if self.executions.executed(number, digest):
@@ -389,9 +397,7 @@ class Judge(JudgeState):
 
     def _sample(self, settlement: Settlement, context: Context) -> list[Effect]:
         settling = self.settling
-        # Stranded units may never come, and must not hold up the others.
-        unsettled = sum(map(settlement.count, ("open", "contested", "certified")))
-        last = len(settling.listed) + len(self.stalls.stranded) == unsettled
+        last = self._has_last_results(settlement, context)
         while len(settling.drawn) < AUDITS_A_SLOT * self.executions.slots:
             number = settling.draw(settlement, last)
             if number is None:
@@ -405,6 +411,17 @@ class Judge(JudgeState):
             else:
                 self.executions.start(number, fetch=False)
         return self.settle_lot(settlement, context, last and settling.lots.sampled)
+
+    def _has_last_results(self, settlement: Settlement, context: Context) -> bool:
+        """Whether no further result is expected, so that the last block and lot may be short.
+
+        Stranded units and lost outputs may never come, and must not hold up the others.
+        """
+        listed = len(self.settling.listed)
+        if context.lost is not None:
+            return listed + len(context.lost()) >= settlement.count("certified")
+        unsettled = sum(map(settlement.count, ("open", "contested", "certified")))
+        return listed + len(self.stalls.stranded) == unsettled
 
     def _take_over(self, settlement: Settlement, context: Context) -> list[Effect]:
         """Execute stalled units, or fail those that cannot be executed here either."""

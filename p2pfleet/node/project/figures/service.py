@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -16,7 +17,9 @@ from p2pfleet.adapters.store.figures import FigureStore
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Malformed, P2pfleetError
-from p2pfleet.core.model.ids import JobId, PeerId, parse_peer
+from p2pfleet.core.model.amounts import TIMED
+from p2pfleet.core.model.ids import JobId, PeerId, parse_peer, peer_text
+from p2pfleet.core.state.node.job_registry import JOBS_MAX
 from p2pfleet.core.wire.messages import (
     Amounts,
     JobAmount,
@@ -29,10 +32,11 @@ from p2pfleet.core.wire.messages import (
     WorkStatement,
 )
 from p2pfleet.node.project.figures.page import PublicFigures, progress_of
-from p2pfleet.node.project.figures.reporter import WorkReporter
+from p2pfleet.node.project.figures.reporter import OPEN_MAX, WorkReporter
 from p2pfleet.node.project.figures.withdrawal import NameHolders, page_servers
 from p2pfleet.node.project.owner.names import Names
 from p2pfleet.node.rpc import rpc
+from p2pfleet.ports.replies.jobs import OthersJob
 from p2pfleet.ports.replies.public import NameLeft, Progress, PublicView, Tabs
 from p2pfleet.runtime.driver import Driver, FiguresEffect
 
@@ -111,7 +115,16 @@ class FiguresService:
         for peer, record in self._greeted.items():
             if before.get(peer) != record:
                 await self.reporter.greet(peer)
+                await self._tell_owner(peer)
         await self.reporter.send()
+
+    async def _tell_owner(self, peer: PeerId) -> None:
+        """As a host, tell the owner of the other publishers' tasks, which she can orphan."""
+        node = self._node
+        if node.is_host and peer == node.consent.signer and peer in node.membership.halt_aware:
+            others = node.consent.name_readers - {peer}
+            for one in await trio.to_thread.run_sync(self.store.newest, others, "active", OPEN_MAX):
+                self.driver.tell([peer], TaskProgress(one.figures))
 
     async def _logged(self, step: Awaitable[None]) -> None:
         try:
@@ -156,7 +169,8 @@ class FiguresService:
                 mine = [(node.me, one) for one in jobs]
                 await trio.to_thread.run_sync(self.store.keep_amounts, mine)
             case ef.KeepFigures(message=TaskProgress(figures=task)):
-                self._tasks = {job: one for job, one in self._tasks.items() if job in node.jobs}
+                if len(self._tasks) >= 2 * JOBS_MAX:  # a host's may come before their manifests
+                    self._tasks = {job: one for job, one in self._tasks.items() if job in node.jobs}
                 self._tasks |= {part.job: task for part in task.open}
 
     # ---- for people --------------------------------------------------------------------------
@@ -182,6 +196,23 @@ class FiguresService:
         """Return what this node did in other publishers' jobs, and its volunteers in its own."""
         await self._recount()
         return await trio.to_thread.run_sync(self.store.job_amounts)
+
+    @rpc
+    async def others_jobs(self) -> list[OthersJob]:
+        """Count, by publisher, what the open jobs of others may have waiting at other nodes."""
+        node, amounts = self._node, Counter[tuple[PeerId, str]]()
+        for job in (one for one in node.jobs.values() if not one.own):
+            publisher, units = job.manifest.publisher, job.manifest.units
+            finished = units - min(node.parts.open_units(job.id), default=0)
+            task = self._tasks.get(job.id)
+            if task is None or task.kind in TIMED:
+                amounts[publisher, "unit"] += finished
+            elif finished:
+                amounts[publisher, "row"] += sum(p.total for p in task.open if p.job == job.id)
+        return [
+            {"publisher": peer_text(publisher), "amount": amount, "noun": noun}
+            for (publisher, noun), amount in sorted(amounts.items())
+        ]
 
     @rpc
     async def public(self, publishers: tuple[str, ...]) -> PublicView:

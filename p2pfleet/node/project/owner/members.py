@@ -57,6 +57,13 @@ def remove_members(file: Path, folder: Path, who: Sequence[str]) -> Change:
     return _change(file, folder, removals)
 
 
+def removed_peers(network: NetworkFile, folder: Path, who: Sequence[str]) -> set[str]:
+    """Return the peers that :func:`remove_members` would remove. It raises the same errors."""
+    rows, invitations = known_members(network, folder), issued_invitations(network, folder)
+    keys = {peer_text(_removal(text, rows, invitations).peer) for text in who}
+    return keys | {row["peer"] for row in rows if row.get("invitation_key") in keys}
+
+
 def known_members(network: NetworkFile, folder: Path) -> list[Member]:
     """Return the owner, the listed keys, and the invited peers that the folder's node knows."""
     from p2pfleet.node.project.owner.names import machine_names_file

@@ -8,7 +8,7 @@ from p2pfleet.core.model.job import Confidence
 from p2pfleet.core.rules.terms import trusted_checks
 from p2pfleet.core.state.job import neighbours
 from p2pfleet.core.state.job.job import Job
-from p2pfleet.core.state.node import input_routes
+from p2pfleet.core.state.node import collecting, input_routes
 from p2pfleet.core.state.node.bans import enforce_bans
 from p2pfleet.core.state.node.gateway import gateway_round
 from p2pfleet.core.state.node.handlers import models
@@ -58,7 +58,8 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
             job.settlement.active_at = now
         job.deferred = job.id in parts.deferred
         if job.deferred:
-            return enforce_bans(node, job, now) + deferred_round(job, around, now)
+            effects = enforce_bans(node, job, now) + deferred_round(job, around, now)
+            return effects + _collect(node, job, now)
         share, awake = job.publisher.judge.share, parts.awake(node.jobs)
         share.waits = bool(share.cores) and any(_goes_first(o, job) for o in awake)
         behind = job.publisher.judge.repeats.behind = _is_behind(node, awake)
@@ -81,7 +82,7 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
         if job.publisher.complete(job.settlement) and not (waits and waits(now)):
             effects.extend(job.flush(node.me, node.incarnation))
             effects.extend(close(node, job, completed=True, now=now))
-        return effects
+        return effects + _collect(node, job, now)
     job.note_presence(around.present, now)
     volunteer = job.volunteer
     if volunteer is None:
@@ -92,7 +93,7 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
         # Commitments from before a restart must be revealed even so.
         counting = counts(job, node.standing)
         job.write(volunteer.answers.reveal(job.settlement, now, counting), now)
-        if job.dormant:
+        if job.dormant or (job.halted and not job.hosting and not volunteer.opening):
             volunteer.open_at = None
             return []
         if (reason := parts.reason(job.id)) and not volunteer.opening:
@@ -129,6 +130,31 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
             node.openings.end(publisher, job.id)
         return begun
     return volunteer_round(job, around, now)
+
+
+def _collect(node: NodeState, job: Job, now: Millis) -> list[Effect]:
+    """Take the next step of a halted own job, and close it once its results are settled."""
+    if job.collection is None:
+        return []
+    effects = collecting.advance(node, job, now)
+    if collecting.is_complete(node, job, now):
+        return effects + job.flush(node.me, node.incarnation) + close(node, job, False, now)
+    if job.collection.obstacle:  # it may stay open for days, and the next job samples after it
+        effects += continue_series(node, job, now)
+    return effects
+
+
+def continue_series(node: NodeState, ended: Job, now: Millis) -> list[Effect]:
+    """Let the job that follows an own job, which samples no more, start sampling."""
+    assert ended.publisher is not None
+    earlier = ended.publisher.judge.settling
+    effects: list[Effect] = []
+    for job in node.jobs_of(node.me):
+        if job.publisher is not None and job.publisher.judge.settling.follows == ended.id:
+            job.publisher.judge.settling.take_over(earlier.tally)
+            job.publisher.judge.settling.follows = earlier.follows  # it was cancelled while waiting
+            effects += advance(node, job, now)
+    return effects
 
 
 def _is_behind(node: NodeState, jobs: list[Job]) -> bool:

@@ -6,7 +6,6 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Millis
-from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.state import NodeState
 
@@ -67,16 +66,3 @@ def on_series_continued(node: NodeState, event: ev.SeriesContinued, now: Millis)
         ended = node.ended.get(event.follows)
         settling.take_over(AuditTally() if ended is None else ended.audits)
     return advance(node, job, now)
-
-
-def continue_series(node: NodeState, ended: Job, now: Millis) -> list[Effect]:
-    """Let the job that follows an own job, which has just ended, start sampling."""
-    assert ended.publisher is not None
-    earlier = ended.publisher.judge.settling
-    effects: list[Effect] = []
-    for job in node.jobs_of(node.me):
-        if job.publisher is not None and job.publisher.judge.settling.follows == ended.id:
-            job.publisher.judge.settling.take_over(earlier.tally)
-            job.publisher.judge.settling.follows = earlier.follows  # it was cancelled while waiting
-            effects += advance(node, job, now)
-    return effects

@@ -33,6 +33,11 @@ def on_statements(node: NodeState, event: ev.StatementsReceived, now: Millis) ->
     return [KeepStatements(peer, event.after, event.statements)]
 
 
+def _is_hosts_report(node: NodeState, peer: PeerId) -> bool:
+    """Whether a host speaks to the owner, whom it tells of the tasks of absent publishers."""
+    return peer in node.consent.hosts and node.me == node.consent.signer
+
+
 def on_figures(node: NodeState, event: ev.FiguresReceived, now: Millis) -> list[Effect]:
     """Pass on what a peer says of its own jobs, and its answers."""
     peer, message = event.peer, event.message
@@ -47,7 +52,7 @@ def on_figures(node: NodeState, event: ev.FiguresReceived, now: Millis) -> list[
     if isinstance(message, Amounts):
         jobs = tuple(one for one in message.jobs if theirs(one.job) and node.book.worked(one.job))
         return [KeepFigures(peer, Amounts(jobs))] if jobs else []
-    if isinstance(message, TaskProgress):
+    if isinstance(message, TaskProgress) and not _is_hosts_report(node, peer):
         parts = tuple(one for one in message.figures.open if theirs(one.job))
         message = TaskProgress(replace(message.figures, open=parts))
     return [KeepFigures(peer, message)]

@@ -27,8 +27,7 @@ from p2pfleet.core.state.job import archiving
 from p2pfleet.core.state.job.job import REMOVED, Ended, Job
 from p2pfleet.core.state.node import eviction, job_registry
 from p2pfleet.core.state.node.handlers import hosts, models, shards
-from p2pfleet.core.state.node.handlers.advance import advance, close, sign_snapshot
-from p2pfleet.core.state.node.handlers.audits import continue_series
+from p2pfleet.core.state.node.handlers.advance import advance, close, continue_series, sign_snapshot
 from p2pfleet.core.state.node.handlers.trust import weigh
 from p2pfleet.core.state.node.rounds import counts, rows
 from p2pfleet.core.state.node.state import NodeState

@@ -7,7 +7,7 @@ from p2pfleet.core.effects import Effect, Leave, Report, Send
 from p2pfleet.core.errors import Accept, Ignore
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.rules.admission import judge_record
-from p2pfleet.core.state.node.handlers import bans, hosts, places, project
+from p2pfleet.core.state.node.handlers import bans, halts, hosts, places, project
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.handlers.departures import gone
 from p2pfleet.core.state.node.state import NodeState
@@ -72,6 +72,8 @@ def _greet(node: NodeState, event: ev.HelloReceived, now: Millis) -> list[Effect
         node.membership.host_aware[event.peer] = True
     if event.fleets:
         node.membership.fleet_aware[event.peer] = True
+    if event.halts:
+        node.membership.halt_aware[event.peer] = True
     effects = project.tell_all(node, (event.peer,)) + bans.tell(node, (event.peer,))
     effects += hosts.tell(node, (event.peer,), now) + places.tell(node, (event.peer,))
     if node.roster.closed and project.readers(node, (event.peer,)):
@@ -85,6 +87,7 @@ def _greet(node: NodeState, event: ev.HelloReceived, now: Millis) -> list[Effect
     effects.extend(node.ledger.greet(event.peer, now))
     effects.extend(node.directory.greet(event.peer))
     for job in node.jobs.values():
+        effects.extend(halts.greet(node, job, event.peer))
         collects = event.peer in (job.manifest.publisher, *job.participants.hosts)
         if job.joined or (job.archive is not None and collects):
             effects.extend(job.frame_sync.introduce(job, (event.peer,), now))

@@ -6,6 +6,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Send
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.needs import known_before_1_7
+from p2pfleet.core.state.node.handlers import halts
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.node.tab_offer import own_skips, possible_gateways, tabs_offer
@@ -23,7 +24,7 @@ def on_frames_summary(
 ) -> list[Effect]:
     if not node.membership.here(event.peer):
         return []
-    return node.repair.answer_frames(node.book, event, now)
+    return node.repair.answer_frames(node.book, event, now) + halts.on_summary(node, event, now)
 
 
 def on_sync(node: NodeState, event: ev.SyncRequested, now: Millis) -> list[Effect]:

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from p2pfleet.cli.node.identity_renew import renew
+from p2pfleet.cli.identity.renew import renew
+from p2pfleet.cli.jobs.collection import collect_first, no_collect_option
 from p2pfleet.cli.options import FILE, located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
@@ -26,6 +27,8 @@ if TYPE_CHECKING:
 
 IDENTITY_FILE = "identity.key"
 LEAST_PASSPHRASE = 10
+_MOVED = "Another machine gets them without the names and the order of their rows."
+_UNCOLLECTED = "Only the present identity can collect them, until the jobs expire."
 ONE_PLACE = (
     "An identity must not run in two places: only one of the nodes can take part, and what both "
     "sign can, rarely, prove a fault, after which no peer trusts the identity."
@@ -75,10 +78,16 @@ def show(output: Output, place: DataDir) -> None:
     help="Remove the key from this data folder; no node can start there until it is imported "
     "again.",
 )  # fmt: skip
+@no_collect_option
 @_passphrase_file
 @located
 def export(
-    output: Output, place: DataDir, file: Path, move: bool, passphrase_file: str | None
+    output: Output,
+    place: DataDir,
+    file: Path,
+    move: bool,
+    no_collect: bool,
+    passphrase_file: str | None,
 ) -> None:
     """Write the identity to FILE, encrypted with a passphrase, for a backup or another machine.
 
@@ -94,6 +103,7 @@ def export(
     peer = peer_text(peer_of(load_identity(key)))
     passphrase = _passphrase(passphrase_file, new=True)
     if move:
+        collect_first(output, folder, no_collect, _MOVED)
         with lock_data_dir(folder):  # fails while a node is running
             write_export(file, _export_of(folder), passphrase)
             if peer_of(read_export(file, passphrase).seed) != peer_of(load_identity(key)):
@@ -135,10 +145,16 @@ def _export_of(folder: Path) -> Export:
 @identity.command("import", epilog=exit_codes(ExitCode.DAMAGED))
 @click.argument("file", type=FILE)
 @click.option("--replace", is_flag=True, help="Replace an existing identity and archive its files.")
+@no_collect_option
 @_passphrase_file
 @located
 def import_(
-    output: Output, place: DataDir, file: Path, replace: bool, passphrase_file: str | None
+    output: Output,
+    place: DataDir,
+    file: Path,
+    replace: bool,
+    no_collect: bool,
+    passphrase_file: str | None,
 ) -> None:
     """Import the identity in FILE into this machine's data folder.
 
@@ -148,6 +164,7 @@ def import_(
     from p2pfleet.adapters.store.identity import peer_of, put_identity
     from p2pfleet.adapters.store.identity_export import read_export
     from p2pfleet.adapters.store.machine_file import MACHINE_FILE
+    from p2pfleet.node.renewal import current_peer
     from p2pfleet.runtime.crypto.membership import ADMISSION_FILE
 
     found = read_export(file, _passphrase(passphrase_file, new=False))
@@ -159,6 +176,8 @@ def import_(
     peer = peer_of(found.seed)
     network, folder = _network_of(found, place)
     _check_network(folder, network, peer)
+    if replace and current_peer(folder) not in (None, peer_text(peer)):
+        collect_first(output, folder, no_collect, _UNCOLLECTED, ends_jobs=True)
     with lock_data_dir(folder):
         aside = _archive_identity(folder, peer_text(peer), replace)
         put_identity(folder / IDENTITY_FILE, found.seed)

@@ -1,0 +1,30 @@
+"""The publisher's record of collecting the results of a halted job."""
+
+from __future__ import annotations
+
+import msgspec
+
+from p2pfleet.core.model.ids import Millis, PeerId
+from p2pfleet.core.wire.messages import AuthorPosition
+
+
+class Collection(msgspec.Struct):
+    """What the publisher of a halted job has heard from the peers that hold its results.
+
+    Attributes:
+        since: When the job was halted, or its holders were last out of reach or sending in bulk.
+        reached_at: When it was halted, or its holders were last within reach.
+        busy_at: When outputs were last on their way, or being checked.
+        ask_at: When to repeat the Halt to the holders.
+        summaries: By peer and shard, the frames that the peer has listed since the last vote.
+        votes: The number of votes at that time.
+        obstacle: Why the collection cannot go on; empty while it can.
+    """
+
+    since: Millis
+    reached_at: Millis
+    busy_at: Millis
+    ask_at: Millis
+    summaries: dict[PeerId, dict[int, tuple[AuthorPosition, ...]]] = {}
+    votes: int = 0
+    obstacle: str = ""

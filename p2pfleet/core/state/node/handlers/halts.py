@@ -1,0 +1,63 @@
+"""Handle the halt of a job, at its publisher and at the nodes that hold its results."""
+
+from __future__ import annotations
+
+from p2pfleet.core import events as ev
+from p2pfleet.core.effects import Effect, Send
+from p2pfleet.core.model.ids import Millis, PeerId
+from p2pfleet.core.state.job.job import Job
+from p2pfleet.core.state.node import collecting
+from p2pfleet.core.state.node.handlers.advance import advance
+from p2pfleet.core.state.node.state import NodeState
+
+
+def on_requested(node: NodeState, event: ev.HaltRequested, now: Millis) -> list[Effect]:
+    job = node.jobs.get(event.job)
+    if job is None or job.publisher is None or job.collection is not None:
+        return []
+    node.parts.resting.discard(job.id)
+    effects = collecting.begin(node, job, now) + job.publisher.judge.halt(job.settlement)
+    return effects + advance(node, job, now)
+
+
+def on_received(node: NodeState, event: ev.HaltReceived, now: Millis) -> list[Effect]:
+    """Stop working, and list the frames for the publisher. A host passes the Halt on."""
+    job, peer = node.jobs.get(event.job), event.peer
+    if job is None or job.own or not node.membership.here(peer):
+        return []
+    from_publisher = peer == job.manifest.publisher
+    if not (from_publisher or peer in job.participants.hosts):
+        return []
+    effects: list[Effect] = []
+    if job.hosting and not job.halted:
+        others = tuple(one for one in node.membership.present() if one != job.manifest.publisher)
+        effects += collecting.tell(node, job, others)
+    if from_publisher or not job.halted:
+        job.halted_by = peer
+    effects += advance(node, job, now)
+    if from_publisher:
+        shards = range(job.manifest.shards) if job.hosting else sorted(job.logs) or [0]
+        effects += [Send((peer,), job.summary(shard, whole=False)) for shard in shards]
+    return effects
+
+
+def greet(node: NodeState, job: Job, peer: PeerId) -> list[Effect]:
+    """Repeat a Halt on a new connection, and forget one that ``peer`` has sent on the last.
+
+    A publisher that was restored from a backup may know nothing of it, and would wait for ever.
+    """
+    if peer in (job.halted_by, job.manifest.publisher):
+        job.halted_by = None
+    return collecting.tell(node, job, (peer,)) if job.halted and job.oversees else []
+
+
+def on_summary(node: NodeState, event: ev.FramesSummaryReceived, now: Millis) -> list[Effect]:
+    """As the publisher, note what a peer holds. As a host, halt a volunteer that came late."""
+    job = node.jobs.get(event.job)
+    if job is None or not job.halted or event.shard >= job.manifest.shards:
+        return []
+    if job.collection is not None:
+        job.collection.summaries.setdefault(event.peer, {})[event.shard] = event.positions
+        return advance(node, job, now)
+    is_volunteer = event.peer not in (job.manifest.publisher, *job.participants.hosts)
+    return collecting.tell(node, job, (event.peer,)) if job.hosting and is_volunteer else []

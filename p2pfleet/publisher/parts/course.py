@@ -1,0 +1,82 @@
+"""Add to a job's view what its owner has made of it: paused, being collected, or cancelled."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final, cast
+
+from p2pfleet.evidence.row_text import at_stake_text
+from p2pfleet.jobs.task_record import Record
+from p2pfleet.ports.replies.jobs import JobView, UncollectedView, with_retries
+
+PAUSED: Final = "its owner has paused it"
+COLLECTING: Final = "its work is stopped, and the finished rows are being collected"
+REPUBLISHING: Final = "its missing rows are being published again"
+
+
+def with_course(
+    view: JobView, record: Record | None, members: Sequence[JobView], trouble: str = ""
+) -> JobView:
+    """Complete the ``view`` of a job, given those of its own parts and retries.
+
+    A job whose results cannot be collected now stays open, so that nobody deletes them. For its
+    owner it has ended all the same, and nothing waits for it.
+    """
+    open_ones = [one["uncollected"] for one in members if "uncollected" in one]
+    found: dict[str, Any] = {} if record is None else _described(record)
+    if open_ones:
+        found["uncollected"] = left = _joint(open_ones)
+        if left["halted"] and not left["obstacle"]:
+            found["collecting"] = True
+    if with_retries(view)["state"] == "completed" and not (record and record.redo):
+        found.pop("paused", None)
+        return cast("JobView", {**view, **found})
+    course = _course(found, all(one["halted"] for one in open_ones)) or (
+        {"reason": trouble} if trouble else {}
+    )
+    if "with_retries" in view:
+        found["with_retries"] = {**view["with_retries"], **course}
+        course = course if view["state"] == "active" else {}
+    return cast("JobView", {**view, **found, **course})
+
+
+def _described(record: Record) -> dict[str, Any]:
+    terms = {**record.asked, **record.steered}
+    found = {
+        "input": record.input,
+        "output": record.origin.output,
+        "paused": record.paused,
+        "republishing": bool(record.redo),
+        "priority": terms.get("priority"),
+        "expires_h": terms.get("expires_h"),
+    }
+    return {name: value for name, value in found.items() if value}
+
+
+def _joint(each: Sequence[UncollectedView]) -> UncollectedView:
+    obstacles = [one["obstacle"] for one in each if one["halted"]]
+    return {
+        "rows": sum(one["rows"] for one in each),
+        "at_stake": sum(one["at_stake"] for one in each),
+        "out_of_reach": max(one["out_of_reach"] for one in each),
+        "halted": bool(obstacles),
+        "obstacle": min(obstacles, default=""),
+    }
+
+
+def _course(found: dict[str, Any], is_stopped: bool) -> dict[str, Any]:
+    """Return the state and reason of a job on which nobody works; nothing for any other."""
+    if not is_stopped:
+        return {}
+    left = found.get("uncollected")
+    blocked = ""
+    if left and left["obstacle"]:
+        blocked = f"{at_stake_text(left['at_stake'])}, because {left['obstacle']}"
+    if found.get("collecting"):
+        return {"state": "active", "reason": COLLECTING}
+    if found.get("paused"):
+        return {"state": "active", "reason": "; ".join(filter(None, (PAUSED, blocked)))}
+    if found.get("republishing"):
+        waits = f"it goes on once its earlier parts are collected; {blocked}"
+        return {"state": "active", "reason": waits if blocked else REPUBLISHING}
+    return {"state": "cancelled", "reason": blocked} if blocked else {}
