@@ -21,6 +21,7 @@ from p2pfleet.evidence.failures import VOID
 from p2pfleet.jobs.job_note import JobNote
 from p2pfleet.ports.replies.jobs import JOB, with_retries
 from p2pfleet.publisher.submit import submitter
+from p2pfleet.publisher.submit.no_volunteer_timeout import is_over
 from p2pfleet.tasks.medium import TEXTS as MEDIUM
 from p2pfleet.tasks.text.encoder import TextEncoder
 from tests.e2e.local import affine_model, finished, node, publisher, running_testnet
@@ -61,7 +62,7 @@ class Fleet:
         steps = list(steps)
 
         async def call(link, job):
-            if steps:
+            if steps and is_over(await JOB.call(link, job=job)):
                 await trio.to_thread.run_sync(steps.pop(0))
             return await JOB.call(link, job=job)
 
@@ -174,8 +175,8 @@ def test_rows_are_repeated_for_each_key_that_is_caught(fleet, batch):
     assert "of 32 rows rest only" in done["said"]
     assert "of 17 rows rest only" in done["said"]
     job = verified(done["job"]["id"], "folder")
-    assert (len(job["retries"]), job["one_signature"], done["reused"]) == (2, 49, 0)
-    assert not list(Path("folder/outputs").glob("*"))
+    assert (job.get("retries"), job["one_signature"], done["reused"]) == (None, 49, 0)
+    assert len(list(Path("folder/outputs").glob("*"))) == 24, "none of the 24 void ones"
     command("job", "report", job["id"], "--html", "report.html")
     verified(job["id"], "report.html")
     assert embed(texts, *UNCHECKED)["reused"] == 49
@@ -244,7 +245,7 @@ def test_answers_of_a_private_task_are_generated_again(fleet):
     assert [list(one.tokens) for one in found] == [
         tiny_model.expected(model, one, 3) for one in ROWS[:4]
     ]
-    assert any(job.get("retries") for job in fleet.publisher.client.call("jobs"))
+    assert any(len(job.get("parts", ())) == 2 for job in fleet.publisher.client.call("jobs"))
 
 
 def test_a_changed_input_is_not_read_again(fleet):

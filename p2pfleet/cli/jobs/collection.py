@@ -172,6 +172,14 @@ def collect_first(
         )
 
 
+def count_unchecked(output: Output, folder: Path, why: str, then: str) -> None:
+    """Say what is at stake in a change that must not wait for any results, such as a ban."""
+    from p2pfleet.adapters.store.sqlite_store import active_own_jobs
+
+    if active_own_jobs(folder / "node.sqlite"):
+        Stake.of(with_job_node(output, DataDir(folder, None), _own_jobs), why).warn(output, then)
+
+
 def _may_know_others(folder: Path) -> bool:
     """Whether a node has ever run in ``folder``, or a host can tell it of others' jobs."""
     from p2pfleet.node.project.description import read_project

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.cli.jobs.collection import count_unchecked
 from p2pfleet.cli.options import owners_folder
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.cli.project.servers import DELIVER_S
@@ -87,6 +88,8 @@ def ban(output: Output, folder: Path, who: str, reason: str) -> None:
     else:
         made = _edit(folder, lambda old: with_ban(old, who, reason, _names(folder), me, now_ms))
     undo = f"p2pfleet project unban {made['peer'] or made['block']}{folder_option(folder)}"
+    why = "unchecked results that rest on the banned votes no longer count"
+    count_unchecked(output, folder, why, "They are computed again.")
     waiting = _pass_on(output, folder)
     output.result(
         {"banned": made, "hosts_waiting": waiting},

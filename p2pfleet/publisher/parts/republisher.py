@@ -200,8 +200,8 @@ class Republisher:
         asked = {**record.asked, **record.steered}
         if not like.part.reused:  # its job has the task's checks, and keeps the rule that it had
             asked = {name: value for name, value in asked.items() if name not in CHECKS}
-        if (deadline_ms := like.manifest.effort.deadline_ms) and not like.part.reused:
-            asked["deadline"] = datetime.fromtimestamp(deadline_ms / 1000, UTC).isoformat()
         own, waits = record.own_jobs, len(self.stopper.open_among(record.own_jobs))
+        if deadline_ms := self.manifest_of(own[0]).effort.deadline_ms if own else None:
+            asked["deadline"] = datetime.fromtimestamp(deadline_ms / 1000, UTC).isoformat()
         series = Series(record.distinct_rows, own[-1].hex() if own else None, waits=waits)
         return {**asked, "name": part_name(record.name, len(own) + 1), "series": series}

@@ -1,0 +1,182 @@
+"""The owner pauses, changes, replaces and cancels a task while its rows wait at a host."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pyarrow.parquet as pq
+import pytest
+
+from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.core.state.node import collecting
+from p2pfleet.tasks.text.encoder import TextEncoder
+from tests.e2e.hosted_locally import LocalProject
+from tests.reuse.commands import TEXTS, assert_right, command, vectors
+from tests.support.e2e.hosted_jobs import await_line, collected, start_task
+from tests.support.waiting import wait_until
+from tests.tasks import tiny
+
+pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore:model has no modules")]
+
+ROWS, ROWS_A_UNIT, ROOT = TEXTS[:768], 8, Path(__file__).parents[3]
+UNITS = len(ROWS) // ROWS_A_UNIT
+TASK = "embed", "model", "in.txt", "--batch", 1, "--own-cores", 0, "--wait-for-peers"
+
+
+class Fleet(LocalProject):
+    """A project whose two volunteers compute only as many units as they are allowed."""
+
+    def __enter__(self):
+        super().__enter__()
+        self.host, self.workers = self.hosts[0], []
+        return self
+
+    def allow(self, units):
+        for name in ("ann", "bob"):
+            (self.folder / f"{name}.units").write_text(str(units))
+            if len(self.workers) < 2:
+                self._start(self.join(name, slots=1))
+
+    def _start(self, folder):
+        script = ROOT / "tests" / "support" / "e2e" / "rationed.py"
+        with folder.with_suffix(".log").open("w") as log:
+            words = sys.executable, "-P", script, "run", "--data-dir", folder
+            process = subprocess.Popen(words, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
+        self.enter_context(process)
+        self.callback(process.terminate)
+        self.workers.append(ControlClient(folder, timeout_s=60))
+
+    def do(self, *words, code=0):
+        return command(*words, "--data-dir", self.laptop, code=code)
+
+    def at_host(self, state=None):
+        return [job for job in self.host.client.call("jobs") if state in (None, job["state"])]
+
+    def night(self, units):
+        """Let each volunteer compute ``units``, until the host has half as many results."""
+        self.allow(units)
+
+        def has_results():
+            jobs = self.at_host("active")
+            stored = sum(job["custody"]["outputs_kept"] for job in jobs)
+            return stored >= max(units // 2, sum(job["certified"] for job in jobs))
+
+        wait_until("the host has results", has_results)
+
+    def finished_rows(self):
+        """Count the rows that were certified at the host, also in jobs that have ended."""
+        return ROWS_A_UNIT * sum(job["certified"] + job["settled"] for job in self.at_host())
+
+
+@pytest.fixture
+def fleet(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(TextEncoder, "window", 256)
+    monkeypatch.setattr(TextEncoder, "rows_per_unit", lambda *_: ROWS_A_UNIT)
+    monkeypatch.setattr("p2pfleet.client.task_request.DETACHED_PART_UNITS", 1)
+    monkeypatch.setattr("p2pfleet.cli.jobs.reattach.SETTLE_S", 0.5)
+    tiny.text_model(Path("model"))
+    Path("in.txt").write_text("\n".join(ROWS))
+    with Fleet(tmp_path) as project:
+        yield project
+
+
+def test_a_task_of_several_parts_is_paused_changed_and_resumed(fleet):
+    job = fleet.do(*TASK, "--detach")["job"]
+    assert len(job["parts"]) == 3
+    fleet.night(UNITS // 2)
+
+    paused = fleet.do("job", "pause", job["id"])
+    wait_until("the host has heard of it", lambda: not fleet.at_host("active"))
+    finished = fleet.finished_rows()
+    assert (paused["state"], paused["paused"], "at_stake" in paused) == ("active", True, False)
+    assert len(ROWS) > paused["rows"]["settled"] >= finished >= len(ROWS) // 4
+
+    changed = fleet.do("job", "set", job["id"], "--priority", "high", "--expires-h", 600)
+    assert (changed["paused"], changed["priority"], fleet.at_host("active")) == (True, "high", [])
+
+    resumed = fleet.do("job", "resume", job["id"])
+    again = fleet.at_host("active")
+    assert ROWS_A_UNIT * sum(one["units"] for one in again) <= len(ROWS) - finished
+    assert {one["priority"] for one in again} == {"high"}
+    assert (resumed["expires_ms"] - job["expires_ms"]) / 3_600_000 > 250
+    assert (resumed["rows"]["total"], resumed["custody"]["hosted"]) == (len(ROWS), True)
+
+    fleet.allow(10 * UNITS)
+    fleet.do("job", "watch", job["id"], "--wait-for-peers")
+    done = fleet.do("job", "results", job["id"], "--output", "folder")
+    assert_right(vectors("folder.table.parquet"), ROWS)
+    assert (done["basis"]["own"], done["basis"]["rows"]["settled"]) == (0, len(ROWS))
+    for results in ("folder", "folder.table.parquet"):
+        assert fleet.do("verify", results)["basis"] == done["basis"]
+    assert fleet.do(*TASK, "--output", "out.parquet")["reused"] == len(ROWS)
+    assert_right(vectors(), ROWS)
+
+
+def test_the_same_command_with_other_terms_continues_and_a_trial_stops_nothing(fleet, monkeypatch):
+    with monkeypatch.context() as patch:  # it leaves like a detached task, but has an output
+        patch.setattr("p2pfleet.cli.jobs.publication._Publication._wait", _leave)
+        job = fleet.do("embed", "model", "in.txt", *TASK[3:], "--output", "out.parquet")["job"]
+    fleet.night(UNITS // 2)
+    options = "--output", "out.parquet", "--limit", 20, "--own-cores", 1
+    assert fleet.do("embed", "model", "in.txt", "--batch", 1, *options)["rows"]["failed"] == 0
+    assert job["id"] in [one["id"] for one in fleet.at_host("active")]
+
+    described = "--name", "birds", "--purpose", "To sort them.", "--licence", "MIT"
+    same = fleet.do(*TASK, "--detach", *described)
+    assert (same["job"]["id"], same["job"]["name"]) == (job["id"], "birds")
+    assert [one["id"] for one in fleet.at_host("active")] == [job["id"]]
+
+    urgent = fleet.do(*TASK, "--detach", "--priority", "high", "--expires-h", 500)["job"]
+    wait_until("the first part has ended", lambda: len(fleet.at_host("active")) == 1)
+    (part,) = fleet.at_host("active")
+    assert (urgent["id"], part["priority"]) == (job["id"], "high")
+    assert part["units"] <= UNITS - UNITS // 4
+
+    fleet.allow(10 * UNITS)
+    done = fleet.do(*TASK, "--priority", "high", "--expires-h", 500, "--output", "out.parquet")
+    assert (done["job"]["id"], len(done["job"]["parts"]), done["basis"]["own"]) == (job["id"], 2, 0)
+    assert_right(vectors(), ROWS)
+
+
+async def _leave(*_):
+    return None
+
+
+def test_a_cancel_that_cannot_collect_deletes_nothing_and_a_later_command_collects(
+    fleet, monkeypatch
+):
+    job = fleet.do(*TASK, "--detach")["job"]["id"]
+    fleet.night(UNITS // 2)
+    for worker in fleet.workers:
+        worker.call("pause")
+    finished = fleet.finished_rows()
+    fleet.host.stop()
+    with monkeypatch.context() as patch:
+        patch.setattr(collecting, "CONNECT_MS", 0)
+        cancelled = fleet.do("job", "cancel", job)
+        assert (cancelled["state"], cancelled["at_stake"]) == ("cancelled", len(ROWS))
+        assert f"{len(ROWS)} rows are at stake" in cancelled["said"]
+        assert fleet.do("job", "remove", job, code=1)["unfetched"] == [job]
+
+    fleet.host.start()
+    done = fleet.do("job", "results", job, "--output", "out.parquet", code=1)
+    assert done["rows"]["total"] - done["rows"]["failed"] >= finished
+    errors = pq.read_table("out.parquet")["error"].to_pylist()
+    kept = [at for at, error in enumerate(errors) if not error]
+    assert_right([vectors()[at] for at in kept], [ROWS[at] for at in kept])
+    wait_until("the host may delete it now", lambda: not fleet.at_host("active"))
+
+
+def test_a_waiting_command_sits_out_a_pause(fleet):
+    Path("in.txt").write_text("\n".join(TEXTS[:992]))
+    task = start_task(fleet, "--batch", "1")
+    await_line("all rows are published")
+    fleet.night(4)
+    (job,) = fleet.do("job", "list", "--own")
+    assert fleet.do("job", "pause", job["id"])["rows"]["settled"] > 0
+    await_line("paused")
+    assert task.poll() is None
+    fleet.do("job", "resume", job["id"])
+    fleet.allow(10 * UNITS)
+    assert collected(task)["id"] == job["id"]
