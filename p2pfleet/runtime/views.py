@@ -29,6 +29,7 @@ from p2pfleet.core.wire.versions import upgrade_sentence
 from p2pfleet.ports.network import Ban
 from p2pfleet.ports.replies.energy import DecisionView
 from p2pfleet.ports.replies.jobs import (
+    CLOSED,
     CoreView,
     CustodyView,
     DelegateView,
@@ -50,6 +51,10 @@ from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.waiting import waiting_view
 
 HALTED = "its work is stopped, and its publisher collects the results"
+CLOSED_ELSEWHERE = (
+    "another copy of this data folder collected the job's results, as happens after a backup is "
+    "restored; to compute the missing ones again, repeat the task's command or use 'job retry'"
+)
 MEANINGS = {
     "matched": "its answer was certified",
     "confirmed": "its answer was certified, and would have been without its vote",
@@ -181,9 +186,8 @@ def custody_view(node: Node, job: Job, now: Millis) -> CustodyView:
 def ended_view(job: Ended) -> CoreView:
     """Describe a job that has ended."""
     units, settled = job.manifest.units, job.counts.get("settled", 0)
-    seen, completed = sum(job.counts.values()), job.state == "completed"
-    # An own job that was recalled into a new data folder can end before its votes have arrived.
-    counted = job.own and (seen == units or not completed)
+    state, reason = (CLOSED, CLOSED_ELSEWHERE) if job.closed_elsewhere else (job.state, job.reason)
+    seen, completed = sum(job.counts.values()), state == "completed"
     decided = seen - job.counts.get("contested", 0)
     rows = job.audits.rows
     items = settled if rows is None else max(settled, rows.items)  # more than units, in batches
@@ -191,12 +195,12 @@ def ended_view(job: Ended) -> CoreView:
         "id": job.id.hex(),
         "name": job.manifest.name,
         **label_view(job.manifest.labels),
-        "state": job.state,
+        "state": state,
         "own": job.own,
         "publisher": peer_text(job.manifest.publisher),
         "units": units,
-        "counted": counted,
-        "done": units if completed else decided if counted else None,
+        "counted": job.own,
+        "done": units if completed else decided if job.own else None,
         "open": 0 if completed else units - seen,
         "certified": job.counts.get("certified", 0),
         "settled": settled,
@@ -210,7 +214,7 @@ def ended_view(job: Ended) -> CoreView:
         **effort_view(job.manifest.effort),
         "replicas_max": job.manifest.stop.replicas_max,
         "seconds": round(job.lasted_ms / 1000, 3),
-        "reason": job.reason,
+        "reason": reason,
         "waiting": None,
         "failures": [{"unit": unit, "reason": reason} for unit, reason in job.failures],
         "basis": basis_view(job.manifest, job.audits, items) if job.own else None,

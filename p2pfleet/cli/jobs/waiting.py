@@ -124,7 +124,7 @@ def succeeded(job: JobView) -> bool:
     job = with_retries(job)
     if not job.get("prepared", True) or job.get("postponed"):
         return False
-    if not job["counted"]:
+    if not job["counted"]:  # another publisher's job
         return job["state"] == "completed"
     pending = 0 if is_over(job) else job["certified"]  # nothing settles after the end
     return pending + job["settled"] == job["units"] and not job["failed"]

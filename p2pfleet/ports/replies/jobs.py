@@ -30,6 +30,9 @@ class EffortView(TypedDict):
     budget: int | None
 
 
+CLOSED = "closed"
+"""The state of an own job that another copy of the data folder has completed."""
+
 TABS, NOT_FOR_TABS = "tabs", "not_for_tabs"
 """The causes of browser tabs that can compute a job, and of those that skip it."""
 

@@ -81,6 +81,16 @@ class Ended(msgspec.Struct, frozen=True):
     failures: tuple[tuple[int, str], ...]
     audits: AuditTally = AuditTally()
 
+    @property
+    def closed_elsewhere(self) -> bool:
+        """Whether another copy of this data folder completed the job, and has its results.
+
+        A publisher completes a job only when every unit is final, so with other counts its closure
+        came from a peer. Both are stored, so this also holds after a restart.
+        """
+        final = self.counts.get("settled", 0) + self.counts.get("failed", 0)
+        return self.own and self.state == "completed" and final < self.manifest.units
+
 
 class Job(msgspec.Struct):
     """An open job.
