@@ -537,6 +537,10 @@ class PublishedJob:
         column. An array file gets one array per output ``y``, and ``y.unit`` with each row's unit.
         A file gets signed evidence beside it, in ``FILE.evidence``, so ``verify`` checks it too.
 
+        An earlier output is renamed if it has results that the new one lacks, and stays in place if
+        the new one would have none. A :class:`JobWarning` says so, and counts what has no result
+        once the job has ended.
+
         Args:
             to: A results folder, or a ``.parquet``, ``.csv``, ``.tsv``, ``.jsonl``, ``.npz``
                 or ``.safetensors`` file.
@@ -548,6 +552,7 @@ class PublishedJob:
             The path written.
 
         Raises:
+            UnitFailed: The job has ended without a result, so an earlier output stays in place.
             P2pfleetError: The destination is unusable, or no volunteer joined in time.
         """
         return self._call(partial(self._job.save, to, format=format, stack=stack, wait=wait))

@@ -74,8 +74,9 @@ class Progress:
     """A snapshot of a job's progress.
 
     Attributes:
-        state: ``active``, ``completed``, ``cancelled``, ``expired`` or ``refused``; or
-            ``interrupted``, for a task whose last rows were never published.
+        state: ``active``, ``completed``, ``cancelled``, ``expired`` or ``refused``;
+            ``interrupted``, for a task whose last rows were never published; or ``closed``, if
+            another copy of the data folder has collected the results.
         units: Total number of units.
         open: Units without a result.
         certified: Units on which enough volunteers agree, but which still wait for audits.
@@ -287,13 +288,21 @@ class TrioJob:
             await self._ended()
         view = await JOB.call(self._link, job=self.id)
 
-        def saved_all(results: JobResults) -> bool:
-            results.save(path, form, self._files.folder, stack)
-            return is_over(with_retries(view)) and not results.lacks_table
+        def save(results: JobResults) -> JobResults:
+            _, rows = results.save(path, form, self._files.folder, stack)
+            if wait and not results.written:
+                raise UnitFailed(
+                    f"the job {self.id[:12]} has no result, so {path} is left as it is.",
+                    suggest("See why: {}", f"job show {self.id[:12]}"),
+                )
+            if wait and results.missing:
+                some = counted(results.missing, results.noun if rows else "unit")
+                results.warnings.append(f"{path} has no result for {some}.")
+            return results
 
-        whole = await self._joined(saved_all)
+        saved = await self._joined(save)
         await trio.to_thread.run_sync(remember_publisher, view["publisher"])
-        if whole:
+        if is_over(with_retries(view)) and saved.written and not saved.lacks_table:
             await self._link.call("fetched", job=self.id)
         return path
 

@@ -64,6 +64,7 @@ class TaskRows:
         self._asked, self._parts, self._answer = asked, parts, answer
         self._scratch, self._alone, self._data_dir = scratch, alone, job._files.data_dir
         self._frame: Any = None
+        self._written = False
         first, (to, form) = parts.first, asked.output or (self._data_dir, None)
         needs = disk_needs(answer["terms"], self._data_dir, to, form, first, not first.last)
         movable = ("output",) * bool(asked.output) + ("data_dir",) * (not alone)
@@ -140,7 +141,7 @@ class TaskRows:
             self.tell((), [Note(worded(basis, status.noun), VOTING)])
         if single := view.get("one_signature"):
             status.note(one_signature_text(single, status.noun))
-        if self._asked.output:
+        if self._asked.output and self._written:
             status.note(f"results: {self._asked.output[0]}")
         for one in (job.id, *view.get("retries", ())):
             await job._link.call("fetched", job=one)
@@ -161,7 +162,9 @@ class TaskRows:
             saved, check = reader(), trio.from_thread.check_cancelled
             _, rows = saved.save(*asked.output, job._files.folder, check=check)
             remember_publisher(saved.views[0]["publisher"])
-            self._parts.earlier.remember(job.id, rows[0] - rows[1] if rows else 0)
+            self._written = saved.written
+            if saved.written:
+                self._parts.earlier.remember(job.id, rows[0] - rows[1] if rows else 0)
         table = reader().table() if asked.as_frame else None
         self._warnings += remarks  # such as a renamed column, which only a table has
         self.batches = _read(results := reader())
@@ -190,7 +193,9 @@ class TaskRows:
         advice = f"While its data folder exists, see: p2pfleet job show {job.id[:12]}"
         advice += folder_option(self._data_dir)
         if not results.counts.items:
-            raise UnitFailed(f"no row has a result: {reason}.", advice)
+            output = self._asked.output
+            left = f" {output[0]} is left as it is." if output and not self._written else ""
+            raise UnitFailed(f"no row has a result: {reason}.{left}", advice)
         if (whole := with_retries(results.views[0]))["settled"] < whole["units"]:
             anew = "" if self._parts.request.resume else " without resume=False"
             advice = f"The same call{anew} computes only the missing ones. {advice}"

@@ -14,8 +14,9 @@ import numpy as np
 from p2pfleet.api.job import warn_caller
 from p2pfleet.tables.inputs import Array
 from p2pfleet.tables.inputs.row_index import ROW_ERROR
+from p2pfleet.tables.outputs.coverage import ANSWERED, FAULTY, MISSING, Coverage
 from p2pfleet.tables.outputs.output_guard import OutputGuard
-from p2pfleet.tables.outputs.result_rows import FILE, Rows
+from p2pfleet.tables.outputs.result_rows import FILE, NONE, Rows
 from p2pfleet.tasks.openai_batch import CHOICE, CUSTOM_ID
 from p2pfleet.tasks.sound import windows
 from p2pfleet.tasks.sound.recordings import Recording, listen_warnings, recordings
@@ -140,6 +141,7 @@ def segments(batches: Batches, subtitles: str | None, folder: str | os.PathLike[
     if subtitles:
         notes: list[str] = []
         guard = OutputGuard(notes.append)
+        guard.expect(Path(folder), _coverage(batches))
         try:
             write_subtitles(subtitles, Path(folder), (rows.values for rows in batches), guard)
         except OSError as error:  # the transcript is not lost for that
@@ -151,6 +153,18 @@ def segments(batches: Batches, subtitles: str | None, folder: str | os.PathLike[
     found.recordings = list(recordings(rows.values for rows in batches))
     warn_caller(listen_warnings(found.recordings))
     return found
+
+
+def _coverage(batches: Batches) -> Coverage:
+    """Describe the segments of a transcript. A window without a result is one segment."""
+    sent = (item != NONE for rows in batches for item in rows.items.tolist())
+    states = [
+        ANSWERED if text else MISSING if was_sent and error and not flag else FAULTY
+        for was_sent, (text, flag, error) in zip(
+            sent, cells(batches, "text", "flag", ROW_ERROR), strict=True
+        )
+    ]
+    return Coverage.of(cells(batches, windows.NAME, windows.START), states)
 
 
 def embeddings(batches: Batches, chunk: bool = False) -> Array:

@@ -22,7 +22,7 @@ from p2pfleet.evidence.folder import (
     destination,
     unsupported_format,
 )
-from p2pfleet.evidence.folder_swap import carry_removed_retry, swapping
+from p2pfleet.evidence.folder_swap import carry_removed_retry, items_with_outputs, swapping
 from p2pfleet.evidence.row_text import counted
 from p2pfleet.evidence.writer import RowCounts, evicted
 from p2pfleet.jobs.group import JobGroup, Member, read_retries, unit_names
@@ -32,19 +32,22 @@ from p2pfleet.jobs.output_names import (
     FORMATS,
     SUBTITLES,
     evidence_path,
+    job_name,
     recordings_path,
     subtitles_path,
     table_path,
 )
+from p2pfleet.jobs.part_messages import split_part_name
 from p2pfleet.jobs.task_record import Record, segments_of
 from p2pfleet.ports.control import BlockingLink, Link
-from p2pfleet.ports.replies.jobs import RESULTS, SCAN, JobView
+from p2pfleet.ports.replies.jobs import CLOSED, RESULTS, SCAN, JobView, with_retries
 from p2pfleet.publisher.results.answers import AnswerStream, Value
 from p2pfleet.publisher.results.outcomes import CHANGES
 from p2pfleet.tables.inputs import Array
 from p2pfleet.tables.inputs.evidence import stated_of
 from p2pfleet.tables.inputs.row_index import read_row_index, row_index_path
-from p2pfleet.tables.outputs.joined import Written, joined_table, joining, write_joined
+from p2pfleet.tables.outputs.coverage import ANSWERED, MISSING, Coverage
+from p2pfleet.tables.outputs.joined import NoResults, Written, joined_table, joining, write_joined
 from p2pfleet.tables.outputs.output_guard import OutputGuard, sha256_of
 from p2pfleet.tables.outputs.result_rows import IndexedPart, JobInputs, Join, Rows
 from p2pfleet.tables.outputs.row_digests import Columns, FileDigests, digest_file
@@ -97,6 +100,9 @@ class JobResults:
         counts: What :meth:`batches` has yielded, once it has ended.
         beside: What :meth:`save` also wrote, by kind: ``evidence``, a task's ``table``,
             ``subtitles`` and ``recordings``, and the ``error_file`` of an OpenAI batch.
+        written: :meth:`save` has written the results. If there are none, it leaves an earlier
+            output that may have some.
+        missing: The rows, or else items, that :meth:`save` has found unfinished or failed.
         heard: The line that sums up a saved transcript.
         lacks_table: It wrote a folder without its table, so the job is still needed.
         noun: What the counted rows are.
@@ -115,6 +121,8 @@ class JobResults:
         self.heard, self._listen = "", list[str]()
         self.beside: dict[str, Path] = {}
         self.counts, self.noun, self.lacks_table = Written(0, None), "row", False
+        self.written, self.missing = False, 0
+        self._has_coverage = self._lacks_index = False
         self._link, self._data_dir, self._job, self._note = link, data_dir, job, note
         self._group, self._used = JobGroup(()), b""
         self._names = lru_cache(1)(partial(unit_names, data_dir))  # of one part at a time
@@ -163,11 +171,22 @@ class JobResults:
         If only the evidence cannot be written, a note says so and the results are kept.
         """
         save = partial(self._save_file, path, form, scratch, stack, check)
-        if form is not None:
-            return save()
+        try:
+            self.counts = self._save_folder(path, save) if form is None else save()
+            self.written = True
+        except NoResults:
+            if (earlier := self._earlier_results(path)) is None:
+                raise
+            self.guard.leave(earlier)
+            self.beside = {}
+        return self.counts
+
+    def _save_folder(self, path: Path, save_table: Callable[[], Written]) -> Written:
         folder, written = check_results_folder(path, self._job), Written(0, None)
         try:
-            written = save() if self.about() else written
+            written = save_table() if self.about() else written
+        except NoResults:
+            raise
         except P2pfleetError as error:  # a folder is the way out for outputs that fit no table
             self._note(f"Files beside the folder are missing: {error.message}")
             self.lacks_table, self.beside = True, {}
@@ -176,7 +195,41 @@ class JobResults:
             parts = [one.job for one in self._group.parts]
             carry_removed_retry(folder, new, [self._job, *(one.job for one in retries)], parts)
             self.write_folder(new, written, outputs=True)
+            if not self._has_coverage:
+                whole = with_retries(self.views[0])  # a task may not use all items of its jobs
+                self.missing = whole["units"] - whole["settled"]
+                self._expect(path, self._folder_coverage(new))
         return written
+
+    def _folder_coverage(self, folder: Path) -> Coverage:
+        """Describe the items of a new results folder that has no table beside it."""
+        self._group = JobGroup.read(self._data_dir, self.views[0])
+        done = items_with_outputs(folder, sum(len(part.items) for part in self._group.parts))
+        states = [ANSWERED if one else MISSING for one in done]
+        return Coverage.of(map(self._name, range(len(done))), states, self._is_partial())
+
+    def _is_partial(self) -> bool:
+        """Whether rows of the user's input are not in these results, or cannot be found there."""
+        view = self.views[0]
+        unpublished = not view.get("prepared", True) or view.get("postponed")
+        is_part = split_part_name(view["name"])[1] and "parts" not in view
+        return bool(unpublished or is_part or self._noted.retry_of or self._lacks_index)
+
+    def _expect(self, output: Path, coverage: Coverage, errors: int = 0) -> None:
+        """Tell the guard what is about to be written; raise if that would only hide results."""
+        self._has_coverage = True
+        self.guard.expect(output, coverage, errors)
+        if not coverage.count(ANSWERED) and self._earlier_results(output):
+            raise NoResults(f"There is no result to write to {output}.")
+
+    def _earlier_results(self, output: Path) -> Path | None:
+        """Return ``output``, or else the table beside it, if it may have results."""
+        for path in (output, self.beside.get("table", output)):
+            exists = path.stat().st_size if path.is_file() else job_name(path) is not None
+            own = path.resolve() if path.is_dir() else path
+            if exists and stated_of(path).units != 0 and self.guard.may_have_results(own):
+                return path
+        return None
 
     @cached_property
     def guard(self) -> OutputGuard:
@@ -205,7 +258,7 @@ class JobResults:
         check: Callable[[], None],
     ) -> Written:
         self.check(path, form)
-        about = self.about() or {}
+        about, output = self.about() or {}, path
         extras = partial(self._write_beside_transcript, path, form, about.get("subtitles"))
         if form is None or form in SUBTITLES:
             form = _table_format(about)
@@ -213,16 +266,18 @@ class JobResults:
         hashed: list[tuple[Columns, FileDigests]] = []
         evidence, faults, digest = evidence_path(path), list[str](), ""
 
-        def inspect(file: Path, columns: Columns) -> None:
+        def inspect(file: Path, columns: Columns, join: Join) -> None:
             nonlocal digest
+            stated, self.counts = stated_of(path), Written(0, join.row_counts())
+            coverage = Coverage.of_join(join, self._is_partial())
+            self.missing = coverage.count(MISSING)
+            self._expect(output, coverage, stated.failed)
             try:
                 hashed.append((columns, digest_file(file, form, columns, check)))
             except P2pfleetError as error:
                 faults.append(error.message.replace(str(file), str(path)))
             digest = hashed[0][1].sha256 if hashed else sha256_of(file)
-            states = [view["state"] for view in self.views[-1:]]
-            self.guard.unfinished = states in (["cancelled"], ["expired"])
-            copy = self.guard.make_room(path, digest, stated_of(path).sha256)
+            copy = self.guard.make_room(path, digest, stated)
             with suppress(OSError):  # it is of the file that is about to be replaced
                 if copy:
                     evidence.rename(evidence_path(copy))
@@ -262,7 +317,7 @@ class JobResults:
         form: str,
         stack: bool = False,
         check: Callable[[], None] = lambda: None,
-        inspect: Callable[[Path, Columns], None] = lambda file, columns: None,
+        inspect: Callable[[Path, Columns, Join], None] = lambda file, columns, join: None,
         then: Callable[[Join], None] = lambda join: None,
     ) -> Written:
         """Write one file in input order; see :func:`write_joined`."""
@@ -342,6 +397,7 @@ class JobResults:
             inputs = replace(inputs, row_index=index, task=task, indexes=indexes)
             return self._restricted(inputs) if record and record.usage else inputs
         elif noted.request.get("rows") if noted.request else not names:
+            self._lacks_index = True
             self._note(
                 "This data folder has no record of the job's inputs, so their names and columns "
                 "are missing. Rows are in the order of the units. That is not the input's order "
@@ -423,8 +479,9 @@ class JobResults:
     def _error(self, item: int) -> str:
         reason = self._rejected.get(item, self._reasons.get(item))
         if reason is None:
-            state = self.views[-1]["state"]
-            why = "it has no checked result yet" if state == "active" else f"the job is {state}"
+            view = self.views[-1]
+            whys = {"active": "it has no checked result yet", CLOSED: view["reason"]}
+            why = whys.get(view["state"], f"the job is {view['state']}")
             return f"unit {item} is not finished: {why}"
         return failure_text(item, self._name(item), reason)
 

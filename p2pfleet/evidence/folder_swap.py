@@ -76,6 +76,25 @@ def carry_removed_retry(
         shutil.copytree(folder / inner, new / inner)
 
 
+def items_with_outputs(folder: Path, count: int) -> list[bool]:
+    """Return whether each of ``count`` items has an output in the results ``folder``.
+
+    The retries are those of the folder, which may have one that the node has removed.
+    """
+    done = [False] * count
+    items: Sequence[int] = range(count)
+    last = ""
+    while True:
+        for output in (folder / "outputs").glob("[0-9]*.npz"):
+            done[items[int(output.stem)]] = True
+        report = read_report(folder := folder / RETRY).fields
+        if not (retried := report.get("retry_of")):
+            return done
+        units = retried["units"]
+        items = [items[unit] for unit in units] if retried["job"] == last else units
+        last = report["job"]["id"]
+
+
 def _entries(folder: Path) -> list[str]:
     return [name for name in dict.fromkeys((REPORT, *OWN_NAMES)) if os.path.lexists(folder / name)]
 

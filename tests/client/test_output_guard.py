@@ -16,6 +16,7 @@ from p2pfleet.evidence import folder_swap
 from p2pfleet.evidence.folder import check_results_folder
 from p2pfleet.jobs.output_names import FORMATS
 from p2pfleet.node.scratch import scratch_folder
+from p2pfleet.tables.inputs.evidence import Stated
 from p2pfleet.tables.outputs import output_guard
 from p2pfleet.tables.outputs.output_guard import OutputGuard, sha256_of
 from p2pfleet.tasks.openai_batch import write_error_file
@@ -38,7 +39,7 @@ def reasons(guard):
     return [one.reason for one in guard.kept]
 
 
-def save(path, value, state="completed", **about):
+def save(path, value, **about):
     def unsigned(**_):
         raise P2pfleetError("no key.", "None.")
 
@@ -47,8 +48,6 @@ def save(path, value, state="completed", **about):
     job.node.results = unsigned
     job.units({"embedding": np.float32([[value, 0]])})
     job.rows(("in.csv", {"id": [1]}, [(0, 0)]), task={"kind": "embed", **about})
-    scan = job.node.scan
-    job.node.scan = lambda job: scan(job) | {"state": state}
     results = job.results()
     results.save(path, path.suffix[1:], partial(scratch_folder, root))
     assert all(one.copy.name in " ".join(job.notes) for one in results.guard.kept)
@@ -66,16 +65,11 @@ def test_a_table_is_replaced_only_if_nothing_is_lost(home, form):
     assert [one.read_bytes() for one in sorted(home.glob("*kept*"))] == [b"mine", b"edited", full]
 
 
-def test_an_unfinished_job_does_not_replace_a_complete_table(home):
-    states = enumerate(("completed", "cancelled", "expired", "completed"))
-    assert [save(home / "out.csv", *one) for one in states] == [[], ["unfinished"], [], []]
-
-
 def test_evidence_or_equal_content_stands_in_for_a_record(home):
     (path := home / "out.csv").write_text("rows")
-    assert OutputGuard().make_room(path, "new", sha256_of(path)) is None
+    assert OutputGuard().make_room(path, "new", Stated(sha256_of(path))) is None
     assert OutputGuard().make_room(path, sha256_of(path)) is None
-    assert OutputGuard(limit=1).make_room(path, "new", sha256_of(path))
+    assert OutputGuard(limit=1).make_room(path, "new", Stated(sha256_of(path)))
 
 
 @pytest.mark.parametrize("line", ['{"error": null}\n', '{"error": 2}\n'])

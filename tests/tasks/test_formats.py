@@ -68,7 +68,7 @@ def test_each_field_is_a_typed_column_in_every_format():
     for form in ("csv", "jsonl", "parquet", "npz", "safetensors"):
         notes, signed = [], []
 
-        def inspect(file, columns, form=form, signed=signed):
+        def inspect(file, columns, _, form=form, signed=signed):
             signed += [columns, digest_file(file, form, columns)]
 
         written = write_joined(
@@ -106,7 +106,9 @@ def test_no_answer_reserves_more_tokens_than_its_schema_allows(schema, given, li
 def test_a_changed_nested_value_changes_the_digest_of_a_jsonl_file():
     job, columns = inputs(1, prepare(["a"], schema=Review, hint=False).rows), {}
     outputs, file = [(0, answer(json.dumps(GOOD), END))], Path("out.jsonl")
-    write_joined(file, "jsonl", outputs, False, job, inspect=lambda _, some: columns.update(some))
+    write_joined(
+        file, "jsonl", outputs, False, job, inspect=lambda _, some, __: columns.update(some)
+    )
     before = digest_file(file, "jsonl", columns).tags
     file.write_bytes(file.read_bytes().replace("é".encode(), b"e"))
     assert digest_file(file, "jsonl", columns).tags != before

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-import shutil
+import re
 import tempfile
 from contextlib import suppress
 from pathlib import Path
@@ -12,7 +12,6 @@ from urllib.parse import quote, unquote_to_bytes
 from p2pfleet.cli.jobs.publication import Outcome, Submission
 from p2pfleet.cli.jobs.saving import Saved, saved_lines
 from p2pfleet.cli.jobs.session import with_job_node
-from p2pfleet.cli.jobs.waiting import succeeded
 from p2pfleet.cli.output import Output
 from p2pfleet.client.destination import Destination, unused_path
 from p2pfleet.core.errors import P2pfleetError
@@ -38,22 +37,25 @@ def rescue_results(
         found = with_retries(await JOB.call(link, job=made.job))
         if not found["settled"] or ((interrupted or asked.is_preparing) and is_finished(found)):
             return []
-        _delete_earlier(kept, to.path)
+        earlier = _earlier(kept, to.path)
         stem, parent = to.path.name if to.form is None else to.path.stem, to.path.parent
         choices = [
-            Destination(unused_path(f"{stem}-results", "", folder))
+            Destination(_free_path(folder, stem, "results", "", earlier))
             for folder in (parent, Path(tempfile.gettempdir()))
         ]
         if not is_finished(found):
             suffix = "" if to.form is None else to.path.suffix
-            choices.insert(0, Destination(unused_path(f"{stem}-partial", suffix, parent), to.form))
+            path = _free_path(parent, stem, "partial", suffix, earlier)
+            choices.insert(0, Destination(path, to.form))
         for choice in choices:
             with suppress(P2pfleetError):
                 saved = await made.save(link, output, asked, choice)
+                if not saved.written:
+                    return []
                 _remember(kept, to.path, saved)
                 # Only a task's results folder has the table beside it.
                 lacks_table = saved.lacks_table or (to.form and found["rows"])
-                whole = is_finished(found) and succeeded(saved.job) and not lacks_table
+                whole = is_finished(found) and saved.complete and not lacks_table
                 if whole and asked.task is None:
                     kept.release()
                 return [saved]
@@ -81,17 +83,24 @@ def _remember(kept: KeptFolder, output: Path, saved: Saved) -> None:
         kept.save()
 
 
-def _delete_earlier(kept: KeptFolder, output: Path) -> None:
-    """Delete the files that last stood in for ``output``, unless the user changed or moved any."""
-    stamps = kept.record.partials.pop(key_of(str(output)), {})
+def _free_path(folder: Path, stem: str, kind: str, suffix: str, earlier: list[Path]) -> Path:
+    """Return an ``earlier`` path of this ``kind``, or else an unused one.
+
+    Saving to an earlier path keeps what is there if the new results lack some of it.
+    """
+    ending = re.compile(rf"-{kind}(-\d+)?{re.escape(suffix)}$")
+    same = (one for one in earlier if one.parent == folder and ending.search(one.name))
+    return next(same, None) or unused_path(f"{stem}-{kind}", suffix, folder)
+
+
+def _earlier(kept: KeptFolder, output: Path) -> list[Path]:
+    """Return the files that last stood in for ``output``, unless the user changed or moved any."""
+    stamps = kept.record.partials.get(key_of(str(output)), {})
     files = {Path(os.fsdecode(unquote_to_bytes(name))): stamp for name, stamp in stamps.items()}
     with suppress(OSError):
         if all(_stamp(path) == stamp for path, stamp in files.items()):
-            for path in files:
-                if path.is_dir():
-                    shutil.rmtree(path)
-                else:
-                    path.unlink()
+            return list(files)
+    return []
 
 
 def _stamp(path: Path) -> str:

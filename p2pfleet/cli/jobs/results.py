@@ -16,7 +16,7 @@ from p2pfleet.cli.jobs.saving import (
     saved_lines,
 )
 from p2pfleet.cli.jobs.session import with_job_node
-from p2pfleet.cli.jobs.waiting import outcome, succeeded
+from p2pfleet.cli.jobs.waiting import outcome
 from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.client.destination import checked_destination
@@ -57,7 +57,8 @@ def results(
 ) -> int:
     """Write a job's results to a folder, or its outputs to one file.
 
-    Works at any time. If some units have no result yet, the exit code is 1.
+    Works at any time. If some units have no result yet, the exit code is 1. An earlier output is
+    kept if it has results that the new one lacks.
 
     A folder contains outputs, certificates and a report. A table has the rows in input order, with
     the input's columns or file name and the column error. An array file has one array per output y,
@@ -91,7 +92,7 @@ def results(
     with claimed(target.path):
         saved = with_job_node(output, place, body, advice)
     over = is_over(with_retries(saved.job))
-    complete = over and succeeded(saved.job)
+    complete = over and saved.complete
     if not over:
         output.note("The job is still active: ask again later for the remaining results.")
     if split_part_name(saved.job["name"])[1] and "parts" not in saved.job:
@@ -107,7 +108,7 @@ def results(
         lines += [f"retried as {one['id'][:12]}: {outcome(one)[0]}" for one in saved.retries]
         lines = lines[:1] if brief else lines
     document = {
-        "output": str(saved.path), "complete": complete, "job": saved.job,
+        "output": saved.output, "complete": complete, "job": saved.job,
         "retries": saved.retries, "basis": with_retries(saved.job)["basis"], **file_fields(saved),
         "warnings": saved.warnings,
     }  # fmt: skip

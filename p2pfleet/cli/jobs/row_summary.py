@@ -34,7 +34,7 @@ def row_summary(
     if saved is not None and saved.rows is not None:  # these include the rows that were not sent
         count.total += saved.rows[0] - rows["total"]
         done = saved.rows[0] - saved.rows[1]
-        why = "; the column 'error' says why" if job.get("prepared", True) else ""
+        why = "; the column 'error' says why" if job.get("prepared", True) and saved.written else ""
     state = "" if job["state"] == "completed" else f" (the job is {job['state']})"
     lines = [f"{done:,} of {count.size} {verb}{state}"]
     if done < count.total and job["state"] != "active":

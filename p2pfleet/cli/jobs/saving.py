@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pfleet.cli.hints import command
-from p2pfleet.cli.jobs.waiting import verify_command
+from p2pfleet.cli.jobs.waiting import succeeded, verify_command
 from p2pfleet.cli.output import Output
 from p2pfleet.client.destination import Destination
 from p2pfleet.core.errors import P2pfleetError
@@ -19,18 +19,19 @@ from p2pfleet.node.scratch import scratch_folder
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import JOB, JobView, with_retries
 from p2pfleet.publisher.submit.no_volunteer_timeout import is_over
+from p2pfleet.tables.outputs.output_guard import OutputGuard
 
 
 @dataclass(frozen=True)
 class Saved:
-    """The results that were written to ``path``.
+    """The results for ``path``.
 
     Attributes:
         job: The job's state.
         retries: The states of its retries, in order.
         units: Number of units in a file; ``None`` for a folder.
         rows: The rows of a task or of an input table, and those without a result.
-        beside: As in ``JobResults``, like ``noun``, ``lacks_table``, ``warnings`` and ``heard``.
+        beside: As in ``JobResults``, like the others that follow.
     """
 
     path: Path
@@ -43,6 +44,22 @@ class Saved:
     lacks_table: bool = False
     warnings: list[str] = field(default_factory=list)
     heard: str = ""
+    written: bool = True
+    missing: int = 0
+
+    @property
+    def output(self) -> str | None:
+        """The JSON field ``output``."""
+        return str(self.path) if self.written else None
+
+    @property
+    def complete(self) -> bool:
+        """Whether the output has the result of every row that can get one, and of at least one.
+
+        The job's counts are not enough: only reading an output shows that it fits its rows.
+        """
+        no_row = self.rows is not None and self.rows[0] == self.rows[1]
+        return self.written and not (self.missing or no_row) and succeeded(self.job)
 
 
 async def check_for_job(link: Link, data_dir: Path, job: str, to: Destination) -> None:
@@ -75,14 +92,22 @@ async def save_results(
     if is_over(with_retries(found)):  # otherwise it may have ended since, with more results
         found = await JOB.call(link, job=job)
     with suppress(P2pfleetError):  # the data then stays on disk, which is no reason to fail
-        for one in () if lacks_table or not final else filter(is_over, (found, *retries)):
+        has_all = final and results.written and not lacks_table
+        for one in filter(is_over, (found, *retries)) if has_all else ():
             await link.call("fetched", job=one["id"])
     for text in results.warnings:
         output.note(f"warning: {text}")
     return Saved(
         to.path, found, retries, units, rows, results.beside, results.noun, lacks_table,
-        results.warnings, results.heard,
+        results.warnings, results.heard, results.written, results.missing,
     )  # fmt: skip
+
+
+def tell_left(output: Output, to: Destination) -> None:
+    """Say that an earlier file at ``to`` does not hold this job's results, which are none."""
+    if to.path.is_file():
+        (guard := OutputGuard(lambda text: output.note(f"note: {text}"))).leave(to.path)
+        output.fields |= guard.fields()
 
 
 def file_fields(saved: Saved | None) -> dict[str, Any]:
@@ -97,6 +122,8 @@ def file_fields(saved: Saved | None) -> dict[str, Any]:
 
 def missing_lines(saved: Saved) -> list[str]:
     """Say how many rows or units of a results file have no result."""
+    if not saved.written:
+        return []
     if saved.rows is not None:
         rows, failed = saved.rows
         if failed:
@@ -113,6 +140,8 @@ def saved_lines(saved: Saved, place: DataDir | None, checks: bool = True) -> lis
 
     ``place`` is ``None`` if it is deleted.
     """
+    if not saved.written:
+        return []
     lines, evidence = [f"results: {saved.path}"], saved.beside.get("evidence")
     if not saved.job.get("prepared", True):
         lines.append("they end with the last published row, so verify calls them incomplete")

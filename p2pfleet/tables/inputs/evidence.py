@@ -15,10 +15,15 @@ _MAX_REPORT_BYTES = 256 * 2**20
 
 
 class Stated(NamedTuple):
-    """The hash and the result columns of a file when it was saved; empty without evidence."""
+    """A file when it was saved; empty without evidence.
+
+    It had results of so many ``units``, and an error in the ``failed`` rows.
+    """
 
     sha256: str = ""
     columns: frozenset[str] = frozenset()
+    units: int | None = None
+    failed: int = 0
 
 
 def stated_of(file: Path) -> Stated:
@@ -30,5 +35,7 @@ def stated_of(file: Path) -> Stated:
         archive.open("report.json") as report,
     ):
         signed = msgspec.json.decode(report.read(_MAX_REPORT_BYTES))["file"]
-        return Stated(str(signed["sha256"]), frozenset(one["name"] for one in signed["columns"]))
+        columns = frozenset(one["name"] for one in signed["columns"])
+        counts = signed.get("units"), int(signed.get("failed", 0))
+        return Stated(str(signed["sha256"]), columns, *counts)
     return Stated()

@@ -44,6 +44,10 @@ class Written(NamedTuple):
     rows: tuple[int, int] | None
 
 
+class NoResults(P2pfleetError):
+    """There is no result to write."""
+
+
 def write_joined(
     path: Path,
     form: str,
@@ -52,7 +56,7 @@ def write_joined(
     job: JobInputs | None = None,
     note: Callable[[str], None] = lambda text: None,
     check: Callable[[], None] = lambda: None,
-    inspect: Callable[[Path, Columns], None] = lambda file, columns: None,
+    inspect: Callable[[Path, Columns, Join], None] = lambda file, columns, join: None,
     then: Callable[[Join], None] = lambda join: None,
 ) -> Written:
     """Write the results of a job to one file, which replaces an earlier one atomically.
@@ -65,7 +69,8 @@ def write_joined(
         job: The job's inputs and failures, if they are known.
         note: Receives remarks for the user, such as a renamed column.
         check: Called before each write to the disk. It may raise, which leaves no file.
-        inspect: Receives the finished file under its temporary name, and its result columns.
+        inspect: Receives the finished file under its temporary name, its result columns and its
+            rows. It may raise, which leaves the earlier file.
         then: Receives the joined rows once the file is written, to make further files of them.
 
     Raises:
@@ -75,14 +80,14 @@ def write_joined(
         require("pyarrow", f"writing {path.name}")
     with joining(path.parent, items, job, note, str(path), stack, form == "parquet") as join:
         if not join.outputs and not join.by_input_row and (form in ARRAY_FORMATS or not join.count):
-            raise P2pfleetError(
+            raise NoResults(
                 "No unit has a final answer, so there is nothing to write.",
                 suggest("Check the job's progress with: {}", "job list"),
             )
         with replacing(path) as part:
             with io.BufferedWriter(_CheckedFile(part, check)) as stream:
                 _write(stream, form, join, path.parent)
-            inspect(part, _result_columns(form, join))
+            inspect(part, _result_columns(form, join), join)
         then(join)
         if join.unusable:
             first = min(join.unusable)

@@ -1,8 +1,8 @@
-"""Replace earlier outputs without losing what the user has made of them.
+"""Replace earlier outputs without losing their results, or what the user has made of them.
 
 The cache folder has a small record of each path that was written. Whatever does not match its
 record is renamed instead of replaced, so a lost record costs at most a needless copy. Beside a
-record lie the lock of its path, the names of its inputs, and which run wrote it.
+record lie the lock of its path, the names of its inputs, which run wrote it, and its coverage.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import unicodedata
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
@@ -23,12 +23,16 @@ from p2pfleet.core.errors import option, usage_error
 from p2pfleet.durable_file import make_folder, replacing
 from p2pfleet.system.files import after_fork, cache_folder, open_file, replace, try_lock
 
+if TYPE_CHECKING:
+    from p2pfleet.tables.inputs.evidence import Stated
+    from p2pfleet.tables.outputs.coverage import Coverage
+
 NOTES_MAX = 5
 _REASONS = {
     "changed": "was changed after p2pfleet wrote it",
     "unknown": "was already there, and p2pfleet has no record of writing it",
     "limit": "may have had more rows than this run with {limit}",
-    "unfinished": "may have had more results than this unfinished job",
+    "unfinished": "may have results that this job lacks",
     "other_job": "had the results of another task or model",
 }
 
@@ -44,7 +48,8 @@ class Kept(NamedTuple):
 class _Record(msgspec.Struct, frozen=True):
     digest: str
     limit: int | None = None
-    unfinished: bool = False
+    coverage: str = ""
+    """The hash of the coverage of the results that the file was made from."""
 
 
 class OutputGuard:
@@ -53,17 +58,22 @@ class OutputGuard:
     Args:
         note: Is told of what was kept.
         limit: The new results have at most so many of the input's rows.
-
-    Attributes:
-        unfinished: Whether their job was cancelled or has expired.
+        temporary: Nothing will replace the outputs, so they get no records.
     """
 
     def __init__(
-        self, note: Callable[[str], None] = lambda text: None, limit: int | None = None
+        self,
+        note: Callable[[str], None] = lambda text: None,
+        limit: int | None = None,
+        temporary: bool = False,
     ) -> None:
         self.kept: list[Kept] = []
-        self.unfinished = False
-        self._note, self._limit = note, limit
+        self._note, self._limit, self._temporary = note, limit, temporary
+        self._coverage, self._unsaved = "", dict[Path, bytes]()
+        # By the hash of an earlier coverage: whether the new results lack some of its results.
+        self._worse_than: dict[str, bool] = {}
+        self._worse_than_unknown = False
+        self._without_results: set[str] = set()
         self._written: set[Path] = set()
         self._folder: tuple[Path, Path] | None = None
 
@@ -72,14 +82,37 @@ class OutputGuard:
         kept = [{key: str(value) for key, value in one._asdict().items()} for one in self.kept]
         return {"kept": kept} if kept else {}
 
-    def reason(self, path: Path, digest: str, signed: str = "") -> str:
-        """Say why the content ``digest`` must be kept, if so. Its evidence may have ``signed``."""
+    def expect(self, output: Path, new: Coverage, errors: int = 0) -> None:
+        """Compare the ``new`` results for ``output`` and its side files with the earlier ones.
+
+        The number of ``errors`` that those had stands in for a coverage that was not recorded.
+        """
+        from p2pfleet.tables.outputs.coverage import ANSWERED
+
+        file, data = record_path(output).with_suffix(".rows"), new.encode()
+        self._coverage, self._unsaved = hashlib.sha256(data).hexdigest(), {file: data}
+        self._worse_than, self._worse_than_unknown = {}, new.may_lack_results(errors)
+        with suppress(OSError):
+            old = new.decode(data := file.read_bytes())
+            self._worse_than[name := hashlib.sha256(data).hexdigest()] = new.lacks_results_of(old)
+            self._without_results = set() if old.count(ANSWERED) else {name}
+        self._worse_than[self._coverage] = False
+
+    def may_have_results(self, path: Path) -> bool:
+        """Whether the output at ``path``, which exists, is not recorded as one without results."""
         record = _recorded(path)
+        return record is None or record.coverage not in self._without_results
+
+    def reason(self, path: Path, digest: str, stated: Stated | None = None) -> str:
+        """Say why the content ``digest`` must be kept, if so. Its evidence may have ``stated``."""
+        record, signed = _recorded(path), stated.sha256 if stated else ""
         if record is None or record.digest != digest:
             if digest != signed:
                 return "changed" if record or signed else "unknown"
             record = _Record(digest)
-        if self.unfinished and not record.unfinished:
+        if stated and digest == signed and stated.units == 0:
+            return ""
+        if self._worse_than.get(record.coverage, self._worse_than_unknown):
             return "unfinished"
         is_cut = self._limit and (record.limit is None or record.limit > self._limit)
         return "limit" if is_cut else ""
@@ -87,9 +120,18 @@ class OutputGuard:
     def remember(self, path: Path, digest: str) -> None:
         """Record what was just written to ``path``."""
         self._written.add(path)
+        if self._temporary:
+            return
         with suppress(OSError):
             make_folder((record := record_path(path)).parent)
-            record.write_bytes(msgspec.json.encode(_Record(digest, self._limit, self.unfinished)))
+            record.write_bytes(msgspec.json.encode(_Record(digest, self._limit, self._coverage)))
+            while self._unsaved:
+                Path.write_bytes(*self._unsaved.popitem())
+
+    def leave(self, path: Path) -> None:
+        """Report that ``path`` stays in place, because there is no result to replace it with."""
+        self.kept.append(Kept(path, path, "unfinished"))
+        self._note(f"this job has no result, so nothing is written, and {path} is left as it is")
 
     def tell(self, kept: Kept) -> None:
         """Report something that was kept."""
@@ -101,14 +143,14 @@ class OutputGuard:
         elif len(self.kept) == NOTES_MAX + 1:
             self._note(f"further files are kept too; the next is {kept.copy}")
 
-    def make_room(self, path: Path, new: str = "", signed: str = "") -> Path | None:
+    def make_room(self, path: Path, new: str = "", stated: Stated | None = None) -> Path | None:
         """Rename the file at ``path`` if the content ``new`` must not replace it; say where to."""
         if not path.is_file() or not path.stat().st_size:
             return None
         old = "unreadable"
         with suppress(PermissionError):
             old = sha256_of(path)
-        if old == new or not (reason := self.reason(path, old, signed)):
+        if old == new or not (reason := self.reason(path, old, stated)):
             return None
         if self._folder:
             copy = self._folder[1] / path.relative_to(self._folder[0])

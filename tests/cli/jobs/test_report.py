@@ -150,8 +150,8 @@ def test_results_are_complete_when_the_last_retry_is(
     node.answers["job"] = lambda _: broken
     assert invoke("job", "results", JOB, "--output", "a").exit_code == ExitCode.FAILED
     retried = job(id=OTHER_JOB, state="completed", units=2, settled=2, open=0)
-    node.answers["results"] = lambda _: {"job": broken, "retry": {"job": retried}}
     node.answers["job"] = lambda _: retried_view(broken, [Member(OTHER_JOB, (8, 9))], [retried])
+    node.answers["results"] = lambda _: {"job": node.answers["job"]({}), "retry": {"job": retried}}
     shown = invoke("job", "results", JOB, "--output", "b")
     assert shown.exit_code == 0
     assert "retried as cdcdcdcdcdcd: 2 of 2 units done (completed)" in shown.stdout

@@ -33,7 +33,7 @@ def test_the_outputs_of_a_job_are_one_file(
 ) -> None:
     result = invoke("job", "results", JOB[:8], "--output", *arguments, "--json")
 
-    assert result.exit_code == 0, result.stderr
+    assert (result.exit_code, document(result)["complete"]) == (ExitCode.FAILED, False)
     assert document(result)["output"] == str(tmp_path / arguments[0])
     assert "1 of 10 units have no final result" in result.stderr
     with np.load(tmp_path / arguments[0]) as archive:
@@ -47,9 +47,35 @@ def test_submit_waits_and_writes_one_file(invoke: Invoke, served: Served, tmp_pa
 
     result = invoke("submit", "model.onnx", "in.npz", "--output", "out.safetensors", "--json")
 
-    assert result.exit_code == 0, result.stderr
+    assert result.exit_code == ExitCode.FAILED, "the file lacks a unit, whatever the job counts"
     assert document(result)["output"] == str(tmp_path / "out.safetensors")
     assert load_file(tmp_path / "out.safetensors")["y"].shape == (18,)
+
+
+def test_a_job_without_results_leaves_the_file_and_is_not_saved(
+    invoke: Invoke, node: FakeNode, served: Served, tmp_path: Path
+) -> None:
+    served.add(JOB, [{"y": [unit]} for unit in range(10)], [f"{n}" for n in range(10)])
+    path = tmp_path / "out.csv"
+    command = "job", "results", JOB, "--output", path
+    assert invoke(*command).exit_code == ExitCode.OK
+    table, saves = path.read_bytes(), len(node.of("fetched"))
+    served.add(JOB, [None] * 10, [f"{n}" for n in range(10)])
+    for options, code in (((), ExitCode.FAILED), (("--so-far",), ExitCode.OK)):
+        result = invoke(*command, *options, "--json")
+        found = document(result)
+        assert (result.exit_code, found["output"], found["complete"]) == (code, None, False)
+        assert found["kept"] == [{"path": str(path), "copy": str(path), "reason": "unfinished"}]
+    said = invoke(*command).output
+    assert "left as it is" in said
+    assert "results:" not in said
+    assert (path.read_bytes(), len(node.of("fetched"))) == (table, saves)
+
+    node.answers["job"] = lambda _: {**DONE, "state": "cancelled", "settled": 0}
+    for name in ("model.onnx", "in.npz"):
+        (tmp_path / name).write_bytes(b"x")
+    result = invoke("submit", "model.onnx", "in.npz", "--output", path, "--json")
+    assert (result.exit_code, document(result)["kept"]) == (ExitCode.FAILED, found["kept"])
 
 
 def test_without_a_node_there_is_no_file(invoke: Invoke, tmp_path: Path) -> None:
@@ -60,7 +86,9 @@ def test_without_a_node_there_is_no_file(invoke: Invoke, tmp_path: Path) -> None
 
 def test_stacking_is_for_files(invoke: Invoke, served: Served, tmp_path: Path) -> None:
     assert "--stack" in invoke("job", "results", JOB, "--output", "out", "--stack").stderr
-    assert invoke("job", "results", JOB, "--output", "out.npz", "--stack").exit_code == 0
+    assert (
+        invoke("job", "results", JOB, "--output", "out.npz", "--stack", "--so-far").exit_code == 0
+    )
     with np.load(tmp_path / "out.npz") as archive:
         assert archive["y"].shape == (9, 2)
 

@@ -376,6 +376,28 @@ def test_partial_results_are_replaced_unless_the_user_changed_them(
     assert Path("out-partial/report.json").read_text() == "mine"
 
 
+def test_partial_results_are_kept_if_the_next_ones_lack_some(
+    invoke: Invoke, local: FakeApp, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupted(*units: int) -> list[str]:
+        def write_folder(results: JobResults, folder: Path, *more: object, **named: bool) -> None:
+            write(results, folder, *more, **named)
+            (folder / "outputs").mkdir()
+            for unit in units:
+                (folder / "outputs" / f"{unit:06d}.npz").touch()
+
+        monkeypatch.setattr(JobResults, "write_folder", write_folder)
+        local.states = [job(settled=len(units))]
+        signal_once(local, signal.SIGINT)
+        invoke("submit", "model.onnx", "in.npz", "--local", "--output", "out")
+        return sorted(map(str, Path().glob("out*")))
+
+    write = JobResults.write_folder
+    assert interrupted(0) == interrupted(0, 1) == ["out-partial"]
+    assert interrupted(1, 2, 3) == ["out-partial", "out-partial.kept-1"]
+    assert Path("out-partial.kept-1/outputs/000000.npz").exists()
+
+
 def test_a_local_job_with_missing_units_is_kept_for_a_retry(invoke: Invoke, local: FakeApp) -> None:
     local.states = [job(state="expired", settled=4)]
     result = invoke("submit", "model.onnx", "in.npz", "--local", "--output", "out")

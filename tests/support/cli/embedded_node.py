@@ -97,6 +97,7 @@ class EmbeddedNode:
             return app.states.pop(0) if len(app.states) > 1 else app.states[0]
         if method == "results":
             (Path(params["output"]) / "report.json").write_text(json.dumps({"job": {"id": JOB}}))
+            (Path(params["output"]) / "certificates.jsonl").touch()
             return {"job": DONE}
         if method == "jobs":
             return app.others
