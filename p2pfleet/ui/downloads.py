@@ -58,12 +58,14 @@ class Downloads:
 def _write(reader: NodeReader, job: str, kind: str, folder: Path) -> Path:
     from p2pfleet.client.job_report import page_of_job
     from p2pfleet.client.single_file import JobResults
+    from p2pfleet.tables.outputs.output_guard import OutputGuard
 
     path = folder.with_suffix(f".{kind}")
     results = JobResults(reader, reader.folder, job)
     if kind == "html":
         path.write_bytes(page_of_job(reader, reader.folder, job, folder).encode())
     elif kind == "zip":  # a task's table lies beside its results folder
+        results.guard = OutputGuard(temporary=True)
         results.save(folder / folder.name, None, partial(scratch_folder, reader.folder))
         shutil.make_archive(str(folder), "zip", folder)
     else:

@@ -20,6 +20,7 @@ from p2pfleet.cli.jobs.saving import (
     results_command,
     save_results,
     saved_lines,
+    tell_left,
 )
 from p2pfleet.cli.jobs.session import Stopped, with_embedded_node, with_running_node
 from p2pfleet.cli.jobs.waiting import outcome, poll, succeeded, wait_for_job
@@ -35,6 +36,7 @@ from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.own_publishers import remember_publisher
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import (
+    CLOSED,
     JOB,
     JobView,
     SubmitReply,
@@ -147,7 +149,7 @@ class Outcome:
                 error.suggestion += f"   The results are kept: {results_command(asked.place, job)}"
             raise
         self.unfinished.discard(to.path.absolute())
-        if asked.task is not None and saved.rows is not None and to is asked.to:
+        if asked.task is not None and saved.rows is not None and saved.written and to is asked.to:
             asked.task.earlier.remember(job, saved.rows[0] - saved.rows[1])
         if asked.local:  # verify does not know its data folder
             remember_publisher(saved.job["publisher"])
@@ -349,7 +351,7 @@ def finish(output: Output, found: JobView, asked: Submission, made: Outcome) -> 
     whole = with_retries(found if saved is None else saved.job)
     document = {
         "job": found,
-        "output": None if saved is None else str(saved.path),
+        "output": None if saved is None else saved.output,
         "warnings": made.warnings + (saved.warnings if saved else []),
         "notes": [note.as_json() for note in made.notes],
         "terms": made.terms,
@@ -392,15 +394,17 @@ def finish(output: Output, found: JobView, asked: Submission, made: Outcome) -> 
             output.note(line)
     elif found["settled"] and not asked.local:
         output.note(f"get the results: {made.fetch_command(asked)}")
+    if saved is None and asked.to is not None:
+        tell_left(output, asked.to)
     if asked.task is not None and not succeeded(whole):
         output.note(asked.again)
     elif asked.task is not None and saved is not None and saved.rows and saved.rows[1]:
         output.note(f"Once you have corrected the rows with an error, {asked.again.lower()}")
-    if (whole["failed"] or whole["state"] == "expired") and not asked.local:
+    if (whole["failed"] or whole["state"] in ("expired", CLOSED)) and not asked.local:
         again = () if asked.suggested is None else ("--output", asked.suggested)
         retry = command(place, "job", "retry", (made.first or found["id"])[:12], *again)
         which = "failed" if whole["state"] == "completed" else "missing"
         output.note(f"to try the {which} {noun or 'unit'}s again: {retry}")
     output.result(document, [])
-    no_row = saved is not None and saved.rows is not None and saved.rows[0] == saved.rows[1]
-    return ExitCode.OK if succeeded(whole) and not no_row else ExitCode.FAILED
+    complete = succeeded(whole) if saved is None else saved.complete
+    return ExitCode.OK if complete else ExitCode.FAILED

@@ -189,7 +189,8 @@ class Submitter:
         node = self._driver.node
         own = [job.id for job in node.jobs.values() if job.own] if request.resume else []
         if request.resume and (request.resume_completed or request.rows):
-            ended = [job.id for job in node.ended.values() if job.own and job.state == "completed"]
+            completed = (job for job in node.ended.values() if job.own and job.state == "completed")
+            ended = [job.id for job in completed if not job.closed_elsewhere]
             if ended:
                 await self._driver.durable()  # the store must know that they have ended
                 own[:0] = await trio.to_thread.run_sync(self._unfetched, ended)

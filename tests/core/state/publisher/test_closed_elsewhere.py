@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
+import trio
 
 from p2pfleet.cli.jobs.waiting import succeeded
+from p2pfleet.publisher.submit.submitter import Submitter
 from p2pfleet.runtime.views import ended_view
 from tests.core.cluster import Cluster
 
@@ -13,6 +17,12 @@ from tests.core.cluster import Cluster
 def test_a_job_that_another_copy_completed_is_closed_also_after_a_restart(settled):
     def view():
         return ended_view(paula.node.ended[job])
+
+    def resumable():
+        driver = SimpleNamespace(node=paula.node, durable=trio.lowlevel.checkpoint)
+        request = SimpleNamespace(resume=True, resume_completed=True)
+        submitter = SimpleNamespace(_driver=driver, _unfetched=list)
+        return trio.run(Submitter.resumable, submitter, request)
 
     def restart():
         cluster.kill("paula")
@@ -29,6 +39,7 @@ def test_a_job_that_another_copy_completed_is_closed_also_after_a_restart(settle
     cluster.run(lambda: cluster.closed(job))
     restart()
     assert (view()["state"], succeeded(view())) == ("completed", True)
+    assert resumable() == [job]
 
     paula.disk = backup
     restart()
@@ -38,5 +49,6 @@ def test_a_job_that_another_copy_completed_is_closed_also_after_a_restart(settle
         assert (found["state"], found["counted"], succeeded(found)) == ("closed", True, False)
         assert settled <= found["done"] == 30 - found["open"] < 30
         assert "job retry" in found["reason"]
+        assert resumable() == [], "the same submit would get no result, every time"
         paula.disk.sync()
         restart()
