@@ -10,7 +10,6 @@ import hashlib
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import repeat
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -38,8 +37,9 @@ class Coverage:
     @classmethod
     def of(cls, names: Iterable[object], states: ArrayLike, partial: bool = False) -> Coverage:
         """Describe the rows that have these ``names``, which may repeat."""
-        hashes = (hashlib.blake2b(ascii(one).encode(), digest_size=_KEY.itemsize) for one in names)
-        keys = np.fromiter((int.from_bytes(one.digest()) for one in hashes), _KEY)
+        encoded = (one if isinstance(one, bytes) else ascii(one).encode() for one in names)
+        hashes = (hashlib.sha256(one).digest()[: _KEY.itemsize] for one in encoded)
+        keys = np.fromiter(map(int.from_bytes, hashes), _KEY)
         order = np.argsort(keys, kind="stable")
         ordered = keys[order]
         rows = np.empty(len(keys), _ROW)
@@ -96,16 +96,20 @@ class Coverage:
         return keys
 
 
-def _names(batch: IndexedRows) -> Iterator[object]:
-    """Yield each row's table and cells. Pictures, vectors and the like would take too long."""
+def _names(batch: IndexedRows) -> list[bytes]:
+    """Return each row's table and cells. Pictures, vectors and the like would take too long."""
     import pyarrow as pa
+    import pyarrow.compute as pc
 
     from p2pfleet.tables.outputs.cell_text import plain_text
 
-    columns = []
+    columns = [pa.repeat(batch.source, len(batch.units))]
     for array in batch.columns.columns:
         kind = getattr(array.type, "storage_type", array.type)
         if not pa.types.is_nested(kind) and "binary" not in str(kind):
             with suppress(pa.ArrowException, ValueError):  # Parquet holds types that have no text
-                columns.append(plain_text(array).to_pylist())
-    return zip(repeat(batch.source, len(batch.units)), *columns, strict=True)
+                columns.append(plain_text(array).fill_null(""))
+    wide = (one.cast(pa.large_binary()) for one in columns)
+    separator = pa.scalar(b"\xff", pa.large_binary())  # no text has it
+    names: list[bytes] = pc.binary_join_element_wise(*wide, separator).to_pylist()
+    return names
