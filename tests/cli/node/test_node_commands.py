@@ -233,7 +233,13 @@ def test_results_of_a_job_that_goes_on_are_not_complete(invoke: Invoke, node: Fa
 def test_results_never_mix_with_anything_else(
     invoke: Invoke, node: FakeNode, tmp_path: Path
 ) -> None:
-    node.answers["job"] = lambda _: DONE
+    def results(params: dict[str, str]) -> object:
+        (outputs := Path(params["output"], "outputs")).mkdir()
+        for unit in range(DONE["units"]):
+            (outputs / f"{unit:06d}.npz").touch()
+        return {"job": DONE}
+
+    node.answers |= {"job": lambda _: DONE, "results": results}
     folder = tmp_path / "out"
     folder.mkdir()
     (folder / "thesis.tex").write_text("")
@@ -241,7 +247,7 @@ def test_results_never_mix_with_anything_else(
     (folder / "report.json").write_text(json.dumps({"job": {"id": "cd" * 32}}))
     (folder / "certificates.jsonl").write_text("")
     assert invoke("job", "results", JOB, "--output", folder).exit_code == 0
-    assert [one.name for one in folder.iterdir()] == ["thesis.tex"]
+    assert sorted(one.name for one in folder.iterdir()) == ["outputs", "thesis.tex"]
     assert (tmp_path / "out.kept-1" / "certificates.jsonl").exists()
     file = tmp_path / "file"
     file.write_text("")
