@@ -1,8 +1,8 @@
 """The client's side of a task's end: publish the rows without a settled result, until none is left.
 
-Rows can be left because the task has expired during a long sleep, because their volunteers were
-caught, or because they are long and were put off. The node publishes the first two kinds from its
-stored inputs. For the third, and if those inputs are gone, the user's input is read again.
+Rows can be left because the task has expired during a long sleep or was closed by another copy of
+the data folder, or because their volunteers were caught. The node publishes those from its stored
+inputs. For long rows that were put off, and if those inputs are gone, the input is read again.
 """
 
 from __future__ import annotations
@@ -18,10 +18,11 @@ from p2pfleet.core.errors import P2pfleetError, option
 from p2pfleet.core.rules.terms import FIRST_PART_ANSWERS
 from p2pfleet.evidence.row_text import counted
 from p2pfleet.ports.control import Link
-from p2pfleet.ports.replies.jobs import JOB, JobView, SubmitReply, with_retries
+from p2pfleet.ports.replies.jobs import CLOSED, JOB, JobView, SubmitReply, with_retries
 from p2pfleet.publisher.submit.no_volunteer_timeout import done_units, is_over
 from p2pfleet.tasks.builder import PreparedTask
 
+CLOSED_MEANWHILE = "another copy of this data folder has collected the job; rows are missing here"
 RENEWED = "the job has expired meanwhile; its unfinished rows are published again"
 
 
@@ -68,6 +69,9 @@ class Completion:
     def _lacks_published_rows(self, view: JobView) -> bool:
         """Whether rows have expired or were withdrawn, and may be computed again. Says which."""
         whole = with_retries(view)
+        if whole["state"] == CLOSED:
+            self.note(CLOSED_MEANWHILE)
+            return not _spent_limit(self.task, view)
         if whole["state"] == "expired" and done_units(whole) < whole["units"]:
             request = self.task.request
             is_limited = "expires_h" in view or request.deadline or request.budget

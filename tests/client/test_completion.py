@@ -44,6 +44,8 @@ def run(terms, fields, stored=True, repeatable=True):
     ("terms", "fields", "ways"),
     [
         ({}, {}, ["stored"]),
+        ({}, {"state": "closed"}, ["stored"]),
+        ({"budget": 9}, {"state": "closed"}, []),
         ({"expires_h": 24.0}, {"expires_h": 24.0}, []),
         ({}, {"expires_h": 24.0}, []),
         ({"deadline": "6h"}, {}, []),
