@@ -8,11 +8,14 @@ import time
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from click.testing import CliRunner
 
 from p2pfleet.cli.main import cli
 from tests.archives import extract
+from tests.compat.interrupted import COLOURS
+from tests.tasks.tiny import STEPS, softmax
 
 DATA = Path(__file__).parent / "data"
 WORDING = {"sentence"}
@@ -50,6 +53,12 @@ def machine_paths(folder: Path) -> list[Path]:
     """Return the files in ``folder`` that name a path of the machine that wrote them."""
     files = filter(Path.is_file, folder.rglob("*"))
     return [file for file in files if re.search(rb"/(tmp|root|work)/", file.read_bytes())]
+
+
+def check_scores(found: list[float]) -> None:
+    """Compare the scores of the pictures of ``interrupted.py`` with NumPy's."""
+    logits = (np.array(COLOURS) / 255 - STEPS["image_mean"]) / STEPS["image_std"]
+    np.testing.assert_allclose(found, [softmax(row).max() for row in logits], atol=1e-3)
 
 
 def folder_of(job: str) -> str:

@@ -6,6 +6,7 @@ RELEASES = {
     "0.3.0": "645a7a3",
     "0.4.0": "150d2d1",
     "0.5.0": "bfcd60c",
+    "0.6.0": "745e8d8",
 }
 PREVIOUS = list(RELEASES)[-1]
 
@@ -14,3 +15,8 @@ def since(first: str) -> list[str]:
     """Return a release and all later ones."""
     names = list(RELEASES)
     return names[names.index(first) :]
+
+
+def before(first: str) -> list[str]:
+    """Return the releases that ``since`` leaves out."""
+    return [name for name in RELEASES if name not in since(first)]

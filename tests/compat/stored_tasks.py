@@ -4,6 +4,7 @@
 
 The archive has a working folder for each of ``CASES``, with the model, the input, the user's cache,
 any data folders, and ``facts.json``. ``test_stored_tasks.py`` goes on there with today's code.
+The archive of 0.5.0 lacks the cases of ``SINCE_0_6``.
 """
 
 from __future__ import annotations
@@ -28,7 +29,13 @@ from typing import Any
 from unittest.mock import patch
 
 from p2pfleet import Client, __version__
-from tests.compat.interrupted import PLACEHOLDER, computed_units, environment
+from tests.compat.interrupted import (
+    CLASSIFY,
+    PLACEHOLDER,
+    computed_units,
+    environment,
+    write_inputs,
+)
 from tests.e2e.hosted_locally import LocalProject, configure
 from tests.e2e.local import STARTER, node
 from tests.generation import tiny
@@ -51,6 +58,8 @@ PORTS = (9741, 9742, 9743)
 EMBED = "embed model input.csv --column text"
 GENERATE = f"generate model input.csv --column text --max-tokens {MAX_TOKENS}"
 OUTPUT = "--output rows.jsonl"
+DESCRIBED = "--priority high --expires-h 100 --name owls --purpose counting --licence CC0-1.0"
+"""The options that cannot change a result."""
 
 Facts = dict[str, Any]
 
@@ -122,13 +131,24 @@ def interrupted(option: str) -> Facts:
     write_decoder(MANY_PROMPTS)
     if option != "--local":
         new_project()
-    with computed_units(len(MANY_PROMPTS) // 2) as computed:
-        run(line := f"{GENERATE} {OUTPUT} --batch 1 {option}", code=130)
-    (home,) = Path().glob("cache/*/local/*/node-0" if option == "--local" else "data")
+    return interrupt(f"{GENERATE} {OUTPUT} --batch 1 {option}", len(MANY_PROMPTS) // 2)
+
+
+def interrupted_parts(options: str) -> Facts:
+    write_inputs("classify")
+    facts = interrupt(f"{CLASSIFY} {options}", 250)
+    assert facts["parts"] > 1
+    return facts
+
+
+def interrupt(line: str, units: int) -> Facts:
+    with computed_units(units) as computed:
+        run(line, code=130)
+    (home,) = Path().glob("cache/*/local/*/node-0" if "--local" in line else "data")
     with computed_units(limit=0):
         (job,) = run(f"job list --data-dir {home}")
     counts = {"computed": len(computed), "finished": job["settled"]}
-    return {"command": line, "job": job["id"], **counts}
+    return {"command": line, "job": job["id"], "parts": len(job.get("parts", [job])), **counts}
 
 
 def hosted() -> Facts:
@@ -151,6 +171,11 @@ def hosted() -> Facts:
     return {"job": job}
 
 
+SINCE_0_6: dict[str, Callable[[], Facts]] = {
+    "interrupted-described": partial(interrupted, f"--own-cores 1 {DESCRIBED}"),
+    "parts": partial(interrupted_parts, "--own-cores 1"),
+    "parts-described": partial(interrupted_parts, f"--own-cores 1 {DESCRIBED}"),
+}
 CASES: dict[str, Callable[[], Facts]] = {
     "local-embed": local_embed,
     "local-generate": partial(local_generate, TEMPLATE),
@@ -160,6 +185,7 @@ CASES: dict[str, Callable[[], Facts]] = {
     "interrupted-local": partial(interrupted, "--local"),
     "interrupted-project": partial(interrupted, "--own-cores 1"),
     "hosted": hosted,
+    **SINCE_0_6,
 }
 
 
@@ -188,7 +214,7 @@ def relocate(folder: Path, old: str, new: str) -> None:
         changes |= {was[:length]: now[:length] for length in (64, 32, 12)}
     moved = partial(re.compile("|".join(map(re.escape, changes))).sub, lambda x: changes[x[0]])
     for path in sorted(folder.rglob("*"), reverse=True):
-        if path.suffix in (".json", ".parts", ".toml"):
+        if path.suffix in (".inputs", ".json", ".parts", ".toml"):
             path.write_text(moved(path.read_text()))
         path.rename(path.with_name(moved(path.name)))
 

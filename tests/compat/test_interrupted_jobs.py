@@ -15,10 +15,10 @@ import pytest
 from p2pfleet.local.cache import KeptFolder
 from tests.archives import extract
 from tests.compat import interrupted
-from tests.compat.interrupted import CASES, COLOURS, PLACEHOLDER, PROMPTS, TEXTS
-from tests.compat.released import DATA, command, machine_paths, set_clock
+from tests.compat.interrupted import CASES, PLACEHOLDER, PROMPTS, TEXTS
+from tests.compat.released import DATA, check_scores, command, machine_paths, set_clock
 from tests.generation.tiny_model import expected, tokenizer
-from tests.tasks.tiny import STEPS, softmax, tokens_of, unit
+from tests.tasks.tiny import tokens_of, unit
 
 pytestmark = pytest.mark.e2e
 
@@ -39,9 +39,7 @@ def read_facts() -> dict[str, Any]:
 def check_rows(task: str, rows: list[dict[str, Any]]) -> None:
     assert not any(row["error"] for row in rows)
     if task == "classify":
-        logits = (np.array(COLOURS) / 255 - STEPS["image_mean"]) / STEPS["image_std"]
-        scores = [softmax(row).max() for row in logits]
-        np.testing.assert_allclose([row["score"] for row in rows], scores, atol=1e-3)
+        check_scores([row["score"] for row in rows])
     elif task == "embed":
         vectors = [unit(tokens_of(text).mean(0)) for text in TEXTS]
         np.testing.assert_allclose([row["embedding"] for row in rows], vectors, atol=1e-4)

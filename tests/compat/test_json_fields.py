@@ -62,7 +62,7 @@ def test_no_released_field_is_missing(group: str, tmp_path: Path) -> None:
     today = json.loads((tmp_path / "fields.json").read_text())[group]
     files = {file: json.loads(file.read_text()) for file in HERE.glob("data/*/fields.json")}
     groups = {file: found[group] for file, found in files.items() if group in found}
-    assert len(groups) >= {"host": 1, "tasks": 2, "project": 3}.get(group, 5)
+    assert len(groups) >= {"host": 2, "tasks": 3, "project": 4}.get(group, 6)
     for file, released in sorted(groups.items()):
         found = {line: compare(fields, today[line]) for line, fields in released.items()}
         assert {line: missing for line, (missing, _) in found.items() if missing} == {}, file

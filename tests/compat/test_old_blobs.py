@@ -11,7 +11,7 @@ import pytest
 from p2pfleet.core.model.ids import cid_text
 from p2pfleet.runtime.crypto.signing import stored_manifest
 from tests.archives import extract
-from tests.compat.conftest import RELEASES
+from tests.compat.releases import before
 from tests.support.node.stored_jobs import Node
 
 DATA = Path(__file__).with_name("data")
@@ -26,7 +26,7 @@ def execute(file, statement):
         return connection.execute(statement).fetchall()
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", before("0.6.0"))
 @pytest.mark.parametrize("rebuilt", [False, True])
 def test_a_publisher_keeps_every_blob(tmp_path, release, rebuilt):
     extract((DATA / release / "data-folder.tar.xz").read_bytes(), tmp_path)

@@ -1,6 +1,7 @@
-"""A task in parts, with a host or volunteers of release 0.5.0."""
+"""A task in parts, with a host, volunteers or a first command of a release."""
 
 import os
+import signal
 import subprocess
 import sys
 from contextlib import closing
@@ -10,20 +11,29 @@ import pytest
 from p2pfleet import Client, JobWarning, P2pfleetError
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.adapters.store.database import read_only
+from tests.compat.releases import since
+from tests.compat.stored_tasks import DESCRIBED
 from tests.e2e.hosted_locally import LocalProject
 from tests.e2e.local import p2pfleet
 from tests.support.e2e.hosted_jobs import PARTS, await_line, collected, start_task
 from tests.support.waiting import wait_until
 from tests.tasks.tiny import WORDS, text_model
 
-pytestmark = [
-    pytest.mark.e2e, pytest.mark.long, pytest.mark.parametrize("old", ["0.5.0"], indirect=True),
-]  # fmt: skip
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
+
+
+def releases(*versions):
+    return pytest.mark.parametrize("old", versions, indirect=True)
+
+
+def delete_databases(folder):
+    """Today's may be too new for a release."""
+    for file in [*folder.glob("node.sqlite*"), *folder.glob("packs/packs.sqlite*")]:
+        file.unlink()
 
 
 def run_released(project, old, folder):
-    for file in [*folder.glob("node.sqlite*"), *folder.glob("packs/packs.sqlite*")]:  # too new
-        file.unlink()
+    delete_databases(folder)
     main = "from p2pfleet.cli.main import main; main()"
     node = subprocess.Popen(
         [sys.executable, "-c", main, "run", "--data-dir", folder],
@@ -32,10 +42,35 @@ def run_released(project, old, folder):
     project.enter_context(node)
     project.callback(node.terminate)
     wait_until("it answers", (client := ControlClient(folder)).alive)
-    assert "0.5.0" in str(client.call("status"))
+    assert f'"{client.call("status")["version"]}"' in (old / "p2pfleet/__init__.py").read_text()
     return client
 
 
+def publish_and_leave(task):
+    await_line("all rows are published")
+    task.send_signal(signal.SIGINT)
+    assert task.wait(120) == 130
+
+
+def collect_from_the_host(project, host, volunteers, *options):
+    """Let the volunteers compute all parts and leave, and then repeat the task's command."""
+
+    def has_all(job):
+        view = host.call("job", job=job)
+        return (
+            view["votes"] >= 2 * view["units"] and view["custody"]["outputs_kept"] >= view["units"]
+        )
+
+    jobs = {one["id"] for one in host.call("jobs")}
+    assert len(jobs) == PARTS
+    wait_until("the host has all votes and outputs", lambda: all(map(has_all, jobs)), 300)
+    for one in volunteers:
+        one.call("stop")
+        wait_until("it has left", lambda one=one: not one.alive())
+    assert {part["job"] for part in collected(start_task(project, *options))["parts"]} == jobs
+
+
+@releases("0.5.0")
 def test_a_released_host_gets_two_parts_at_a_time(old, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with LocalProject(tmp_path) as project:
@@ -51,6 +86,35 @@ def test_a_released_host_gets_two_parts_at_a_time(old, tmp_path, monkeypatch):
         assert len(collected(task)["parts"]) == PARTS
 
 
+@releases(*since("0.6.0"))
+def test_a_released_host_and_released_volunteers_finish_a_task_while_its_publisher_is_away(
+    old, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    with LocalProject(tmp_path) as project:
+        project.hosts[0].stop()
+        host = run_released(project, old, project.hosts[0].data_dir)
+        publish_and_leave(start_task(project))
+        nodes = [run_released(project, old, project.join(one, slots=1)) for one in ("ann", "bob")]
+        collect_from_the_host(project, host, nodes)
+
+
+@releases(*since("0.6.0"))
+@pytest.mark.parametrize("options", ["", DESCRIBED], ids=["plain", "described"])
+def test_the_same_command_collects_what_a_released_one_left_with_a_host(
+    old, options, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    with LocalProject(tmp_path) as project:
+        delete_databases(project.laptop)
+        with monkeypatch.context() as released:
+            released.setenv("PYTHONPATH", str(old))
+            publish_and_leave(start_task(project, *options.split()))
+        nodes = [project.volunteer(name).client for name in ("ann", "bob")]
+        collect_from_the_host(project, project.hosts[0].client, nodes, *options.split())
+
+
+@releases(*since("0.5.0"))
 def test_released_volunteers_compute_parts_that_were_published_ahead(old, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with LocalProject(tmp_path) as project:
@@ -61,6 +125,7 @@ def test_released_volunteers_compute_parts_that_were_published_ahead(old, tmp_pa
         assert sum(node.call("status")["executed"] for node in nodes) >= job["units"]
 
 
+@releases("0.5.0")
 def test_released_nodes_carry_a_requirement_and_obey_only_its_runtime(old, tmp_path):
     with LocalProject(tmp_path) as project:
         (host,) = project.hosts
@@ -93,6 +158,7 @@ def test_released_nodes_carry_a_requirement_and_obey_only_its_runtime(old, tmp_p
         wait_until("both go on", lambda: not any(stopped()))
 
 
+@releases("0.5.0")
 def test_the_owner_is_told_that_a_released_host_is_outdated(old, tmp_path):
     with LocalProject(tmp_path) as project:
         (host,) = project.hosts

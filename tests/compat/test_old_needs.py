@@ -6,8 +6,7 @@ import numpy as np
 import pytest
 
 from p2pfleet.adapters.control import client as control
-from tests.compat.conftest import RELEASES
-from tests.compat.releases import since
+from tests.compat.releases import before, since
 from tests.e2e.local import finished, inputs
 from tests.hostile import building
 from tests.support.e2e.releases import model, net, released_volunteer  # noqa: F401
@@ -40,7 +39,7 @@ def test_a_released_publisher_reads_a_current_offer_and_gives_work(net, old, tmp
     assert client.call("bans") == current.client.call("bans") == []
 
 
-@pytest.mark.parametrize("old", RELEASES, indirect=True)
+@pytest.mark.parametrize("old", before("0.6.0"), indirect=True)
 def test_a_released_volunteer_skips_a_job_with_a_new_need(net, old, tmp_path):  # noqa: F811
     owner, released = net.owner.client, released_volunteer(net, old, contrib_ops=True)
     norm = building.model(

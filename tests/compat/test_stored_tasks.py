@@ -1,4 +1,4 @@
-"""The rows, interrupted tasks and uncollected results that 0.5.0 kept are not computed again."""
+"""The rows, interrupted tasks and uncollected results of a release are not computed again."""
 
 from __future__ import annotations
 
@@ -19,8 +19,9 @@ import pytest
 from p2pfleet import Client
 from p2pfleet.adapters.control.client import ControlClient
 from tests.archives import extract
-from tests.compat.interrupted import PLACEHOLDER, computed_units, environment
-from tests.compat.released import DATA, machine_paths, set_clock
+from tests.compat.interrupted import COLOURS, PLACEHOLDER, computed_units, environment
+from tests.compat.released import DATA, check_scores, machine_paths, set_clock
+from tests.compat.releases import PREVIOUS, since
 from tests.compat.stored_tasks import (
     CASES,
     EMBED,
@@ -30,6 +31,7 @@ from tests.compat.stored_tasks import (
     MAX_TOKENS,
     OUTPUT,
     PROMPTS,
+    SINCE_0_6,
     TEXTS,
     Facts,
     read_rows,
@@ -58,17 +60,27 @@ main()
 Enter = Callable[[str], Facts]
 
 
+@pytest.fixture(
+    scope="module",
+    params=[
+        pytest.param(x, marks=() if x == PREVIOUS else pytest.mark.long) for x in since("0.5.0")
+    ],
+)
+def release(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def unpacked(release: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("stored")
-    extract((DATA / "0.5.0" / "tasks" / "stored.tar.xz").read_bytes(), folder)
+    extract((DATA / release / "tasks" / "stored.tar.xz").read_bytes(), folder)
     for path in filter(Path.is_dir, folder.rglob("*")):
         path.chmod(0o700)
     return folder
 
 
 @pytest.fixture
-def enter(unpacked: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Enter:
+def enter(release: str, unpacked: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Enter:
     """Give a function that moves into a copy of a case's folder, a day after it was written."""
 
     def enter(case: str) -> Facts:
@@ -78,7 +90,7 @@ def enter(unpacked: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> En
         monkeypatch.delenv("P2PFLEET_TEST_RECORDS")
         relocate(folder, PLACEHOLDER, os.getcwd())
         facts = json.loads(Path("facts.json").read_text())
-        assert facts["version"] == "0.5.0.dev0"
+        assert facts["version"].removesuffix(".dev0") == release
         set_clock(monkeypatch, facts["written_ns"] + DAY_NS)
         return facts
 
@@ -105,12 +117,25 @@ def check_answers(rows: Sequence[dict[str, Any]], max_tokens: int = MAX_TOKENS) 
         assert row["finish_reason"] == ("stop" if tokens[-1] in ENDS else "length")
 
 
+def check_that_it_goes_on(facts: Facts, total: int) -> None:
+    """Repeat an interrupted command of ``total`` units."""
+    with computed_units() as computed:
+        done = run(facts["command"])
+    assert 0 < facts["finished"] <= facts["computed"] < total
+    assert total - facts["computed"] <= len(computed) <= total - facts["finished"]
+    assert (done["resumed"], done["job"]["id"]) == (True, facts["job"])
+    assert run("verify rows.jsonl")["verified"]
+
+
 def column(name: str) -> list[Any]:
     return [row[name] for row in read_rows()]
 
 
-def test_the_archive_names_no_path_of_the_machine_that_wrote_it(unpacked: Path) -> None:
-    assert sorted(path.name for path in unpacked.iterdir()) == sorted(CASES)
+def test_the_archive_names_no_path_of_the_machine_that_wrote_it(
+    release: str, unpacked: Path
+) -> None:
+    lacking = set(SINCE_0_6 if release == "0.5.0" else ())
+    assert {path.name for path in unpacked.iterdir()} == CASES.keys() - lacking
     assert machine_paths(unpacked) == []
 
 
@@ -149,15 +174,23 @@ def test_python_embeds_only_a_new_text(
 
 @pytest.mark.parametrize("case", ["interrupted-local", "interrupted-project"])
 def test_an_interrupted_task_computes_no_finished_row_again(enter: Enter, case: str) -> None:
-    facts, total = enter(case), len(MANY_PROMPTS)
-    with computed_units() as computed:
-        done = run(facts["command"])
-    assert 0 < facts["finished"] <= facts["computed"] < total
-    assert total - facts["computed"] <= len(computed) <= total - facts["finished"]
-    assert (done["resumed"], done["job"]["id"]) == (True, facts["job"])
+    check_that_it_goes_on(enter(case), len(MANY_PROMPTS))
     assert column("text") == MANY_PROMPTS
     check_answers(read_rows()[::19])
-    assert run("verify rows.jsonl")["verified"]
+
+
+@pytest.mark.parametrize("release", since("0.6.0"), indirect=True)
+def test_a_task_with_a_priority_and_a_description_goes_on(enter: Enter) -> None:
+    check_that_it_goes_on(enter("interrupted-described"), len(MANY_PROMPTS))
+    assert column("text") == MANY_PROMPTS
+    check_answers(read_rows()[::19])
+
+
+@pytest.mark.parametrize("release", since("0.6.0"), indirect=True)
+@pytest.mark.parametrize("case", ["parts", "parts-described"])
+def test_an_interrupted_task_in_parts_goes_on(enter: Enter, case: str) -> None:
+    check_that_it_goes_on(enter(case), len(COLOURS))
+    check_scores(column("score"))
 
 
 @contextmanager
