@@ -30,10 +30,12 @@ def joint_summary(members: Sequence[Member], summaries: Sequence[JobSummary]) ->
     if len(summaries) == 1:
         return summaries[0]
     replicas, votes, against = Counter[int](), Counter[str](), Counter[str]()
+    unjudged = Counter[str]()
     for summary in summaries:
         replicas.update(summary.replicas)
         votes.update({share.peer: share.votes for share in summary.shares})
         against.update({share.peer: share.against for share in summary.shares})
+        unjudged.update({share.peer: share.unjudged for share in summary.shares})
     peers = sorted(votes, key=lambda peer: (-votes[peer], against[peer], peer))
     disputes = [
         replace(dispute, unit=member.items[dispute.unit])
@@ -42,7 +44,7 @@ def joint_summary(members: Sequence[Member], summaries: Sequence[JobSummary]) ->
     ]
     return JobSummary(
         replicas=dict(sorted(replicas.items())),
-        shares=tuple(Share(peer, votes[peer], against[peer]) for peer in peers),
+        shares=tuple(Share(peer, votes[peer], against[peer], unjudged[peer]) for peer in peers),
         disputed=sum(summary.disputed for summary in summaries),
         disputes=tuple(disputes[:DISPUTES_TOLD]),
     )

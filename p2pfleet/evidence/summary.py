@@ -1,15 +1,15 @@
 """Summarise a job: votes per peer, disagreements, and progress over time.
 
-Everything except times is derived from certificates and their frames, so the publisher's node and a
-reader of the results folder compute the same summary. All counts are items: a vote for a batch is a
-vote for each item in it.
+Everything except times is derived from certificates, their frames and the publisher's verdicts, so
+the publisher's node and a reader of the results folder compute the same summary. All counts are
+items: a vote for a batch is a vote for each item in it.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
 from collections import Counter
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate
 from typing import TypedDict
 
@@ -17,7 +17,6 @@ import msgspec
 
 from p2pfleet.core.model.ids import Digest, FrameHash, JobId, PeerId, peer_text
 from p2pfleet.core.model.job import MAX_UNITS
-from p2pfleet.core.rules.reputation import EXECUTED
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import (
     Certificate,
@@ -33,6 +32,7 @@ from p2pfleet.core.wire.messages import (
 )
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.evidence.batches import Batching
+from p2pfleet.evidence.verdicts import Verdicts, recorded
 from p2pfleet.ports.control import ControlMethod
 from p2pfleet.ports.store import Store, StoredJob
 
@@ -42,11 +42,15 @@ _PLAIN = Batching(MAX_UNITS)
 
 
 class Share(msgspec.Struct, frozen=True):
-    """One peer's ``votes`` for certified results, and its votes ``against`` them."""
+    """One peer's ``votes`` for certified results, and its votes ``against`` them.
+
+    Its ``unjudged`` answers have other bytes, which may or may not be within the job's tolerance.
+    """
 
     peer: str
     votes: int
     against: int
+    unjudged: int = 0
 
 
 class Dispute(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -64,7 +68,7 @@ class Dispute(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class JobSummary(msgspec.Struct, frozen=True):
-    """``replicas``: how many certified units have so many answers that count for or against them.
+    """``replicas``: how many certified units have so many answers in their certificate.
     ``shares`` are sorted by votes; ``disputes`` are the first hundred of ``disputed``."""
 
     replicas: dict[int, int]
@@ -99,24 +103,27 @@ Decided = tuple[str, Certificate]
 def account_of(
     decided: Iterable[Decided],
     frames: Mapping[FrameHash, Frame],
-    batching: Batching = _PLAIN,
-    right: Container[tuple[int, PeerId]] = (),
+    batching: Batching,
+    verdicts: Verdicts,
 ) -> JobSummary:
-    """Summarise these units. Votes whose frames are missing are left out.
-
-    The publisher has found the votes ``right``, by unit and peer, even if their bytes differ.
-    """
+    """Summarise these units. Votes whose frames are missing are left out."""
     replicas: Counter[int] = Counter()
     votes: Counter[PeerId] = Counter()
     against: Counter[PeerId] = Counter()
+    unjudged: Counter[PeerId] = Counter()
     disputes: list[Dispute] = []
     disputed = 0
     for state, certificate in decided:
         agreed = _voters(certificate.votes, frames)
         others = _voters(certificate.against, frames)
-        agreed |= {one: others.pop(one) for one in [*others] if (certificate.unit, one) in right}
         span = batching.span(certificate.unit)
         replicas[len(agreed) + len(others)] += len(span)
+        for peer in [*others]:
+            if (verdict := verdicts.on(certificate.unit, peer)) == "right":
+                agreed[peer] = others.pop(peer)
+            elif verdict == "unjudged":
+                unjudged[peer] += len(span)
+                del others[peer]
         votes.update(dict.fromkeys(agreed, len(span)))
         against.update(dict.fromkeys(others, len(span)))
         if not others:
@@ -134,8 +141,8 @@ def account_of(
                     len(span),
                 )
             )
-    peers = sorted({*votes, *against}, key=lambda peer: (-votes[peer], against[peer], peer))
-    shares = (Share(peer_text(peer), votes[peer], against[peer]) for peer in peers)
+    peers = sorted({*votes, *against, *unjudged}, key=lambda one: (-votes[one], against[one], one))
+    shares = (Share(peer_text(peer), votes[peer], against[peer], unjudged[peer]) for peer in peers)
     return JobSummary(dict(sorted(replicas.items())), tuple(shares), disputed, tuple(disputes))
 
 
@@ -239,8 +246,8 @@ def account_at(store: Store, job: JobId, batching: Batching = _PLAIN) -> Account
         for _, state, detail in rows
         if state in ("certified", "settled") and detail
     )
-    right = {(move.unit, move.peer) for move in store.moves(job) if move.kind in EXECUTED}
-    made = account_of(decided, frames, batching, right)
+    manifest: Manifest = decode(stored.manifest.body, Manifest, MAX_FRAME_BYTES)
+    made = account_of(decided, frames, batching, Verdicts.of(manifest, recorded(store.moves(job))))
     by_peer = executed(frames.values(), batching)
     counts = {peer_text(peer): by_peer[peer] for peer in sorted(by_peer)}
     course = course_at(store, stored, frames.values(), batching)

@@ -56,6 +56,7 @@ from p2pfleet.evidence.batches import NOT_A_BATCH, Batching, Failure, failures_a
 from p2pfleet.evidence.failures import VOID
 from p2pfleet.evidence.screening import Expected, opened_items, screened
 from p2pfleet.evidence.summary import course_at, opened
+from p2pfleet.evidence.verdicts import VerdictRow, recorded
 from p2pfleet.jobs.usage import each_once, packed
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.replies.jobs import JobView
@@ -92,6 +93,7 @@ USAGE = "usage"
 WITHDRAWN = "withdrawn"
 """The field that counts a job's void items. It needs format 5 too."""
 ITEM_ROWS = "unit_rows"
+VERDICTS = "verdicts"
 RETRIES_MAX = 64
 
 
@@ -369,7 +371,7 @@ def write_results(
     if job.void:
         report["format"] = USAGE_FORMAT
     if "file" in fields:
-        left_out = ("course", "unit_names", "keys_given", "key_delegate")
+        left_out = ("course", "unit_names", "keys_given", "key_delegate", VERDICTS)
         report = {key: value for key, value in report.items() if key not in left_out}
         report["job"] = {"id": job.stored.job.hex()}
     # The standard library's indenting encoder would keep a string for each of a million names.
@@ -469,6 +471,7 @@ def _report(
     settled = sum(map(len, spans)) - len(decided.failures) + void  # the sample was of them all
     basis = restated(job.view.get("basis"), stored_manifest(stored.manifest), batching, settled)
     form = BATCH_FORMAT if batching.size else FORMAT if job.signer else UNSIGNED_FORMAT
+    verdicts = _verdicts(job, decided.certificates, frames)
     return {
         "format": ROWS_FORMAT if basis["rows"] and job.signer else form,
         **({"batch": batching.size} if batching.size else {}),
@@ -476,6 +479,7 @@ def _report(
         "basis": basis,
         **({WITHDRAWN: void} if job.void else {}),
         **({ITEM_ROWS: msgspec.to_builtins(packed(each_once(job.rows)))} if job.rows else {}),
+        **({VERDICTS: verdicts} if verdicts else {}),
         "network": msgspec.to_builtins(NetworkText.of(job.network)),
         "course": course_at(store, stored, map(opened, frames.values()), batching),
         "retry_of": None,
@@ -485,6 +489,20 @@ def _report(
         "keys_given": _readers(store, stored.job, batching) if private else None,
         "key_delegate": job.delegate and _delegated(store, stored.job, job.delegate),
     }
+
+
+def _verdicts(
+    job: PublishedJob, certificates: Iterable[Certificate], frames: Mapping[FrameHash, Sealed]
+) -> list[VerdictRow]:
+    """Return the publisher's verdicts on the votes that these certificates list as against."""
+    against = {
+        (one.unit, peer_text(frames[ref.frame].signer))
+        for one in certificates
+        for ref in one.against
+        if ref.frame in frames
+    }
+    moves = job.store.moves(job.stored.job) if against else []
+    return [row for row in recorded(moves) if row[:2] in against]
 
 
 def keyless(lines: Iterable[UnitLine]) -> bytes:

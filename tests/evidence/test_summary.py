@@ -40,7 +40,7 @@ def test_votes_count_for_who_gave_the_certified_answer_and_the_others_are_told()
     found = account(made)
     assert found["replicas"] == {"2": 1, "4": 1}
     assert list(cast("tuple[object, ...]", found["shares"])) == [
-        {"peer": peer_text(peer), "votes": votes, "against": against}
+        {"peer": peer_text(peer), "votes": votes, "against": against, "unjudged": 0}
         for peer, votes, against in sorted(
             ((ALICE, 2, 0), (BOB, 2, 0), (CAROL, 1, 0), (MALLORY, 0, 1)),
             key=lambda row: (-row[1], row[0]),
@@ -64,7 +64,7 @@ def test_an_endorsement_is_no_other_answer_and_the_publishers_word_decides() -> 
     (own,) = made.booth.vote([BOB], 0, CLOSE, attempt=1)
     made.certify(0, (first, made.booth.endorse(BOB, 0, own, digest_of(GOOD))))
     made.certify(1, (), made.booth.vote([MALLORY], 1, BAD), made.word(1))
-    found = account(made)
+    found = account(made, [ReputationUpdate(1, MALLORY, "failed audit")])
     assert found["replicas"] == {"1": 1, "2": 1}
     (dispute,) = cast("tuple[dict[str, object]]", found["disputes"])
     assert (dispute["unit"], dispute["votes"], dispute["by_word"]) == (1, 0, True)

@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import msgspec
 
-from p2pfleet.core.effects import KeyGiven
+from p2pfleet.core.effects import KeyGiven, ReputationUpdate
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import Cid, Digest, PeerId, cid_of, sha256
 from p2pfleet.core.model.job import Exact, FixedQuorum, Limits, StopRule, Trust
@@ -107,6 +107,7 @@ class Folder:
         self.job = job_id(self.sealed)
         self.booth = Booth(network, self.job, self._seal)
         self.rows: dict[int, tuple[str, bytes]] = {}
+        self.updates: list[ReputationUpdate] = []
         self.outputs: dict[Cid, bytes] = {cid_of(table): table}
 
     @staticmethod
@@ -174,6 +175,10 @@ class Folder:
         assert job == self.job
         return list(self.saved)
 
+    def moves(self, job: bytes) -> list[ReputationUpdate]:
+        assert job == self.job
+        return list(self.updates)
+
     def keys_given(self, job: bytes) -> list[KeyGiven]:
         assert job == self.job
         return [KeyGiven(0, ALICE), KeyGiven(0, BOB), KeyGiven(1, ALICE)]
@@ -202,6 +207,25 @@ class Folder:
         """Written, and verified."""
         self.write(folder)
         return verify_results(folder, trust)
+
+
+def with_other_bytes(comparison: Exact | Tolerance) -> Folder:
+    """Alice and Bob settle five units, and in four a third answer has other bytes.
+
+    The publisher found Carol's right in unit 0 and Mallory's wrong in unit 1. It did not execute
+    units 2 and 3, which Dave answered. With a tolerance, his vote in unit 3 is an endorsement.
+    """
+    made = Folder(comparison=comparison)
+    others = (CAROL, CLOSE), (MALLORY, BAD), (DAVE, CLOSE), (DAVE, output("closer"))
+    for unit, (peer, answer) in enumerate(others):
+        against = made.booth.vote([peer], unit, answer)
+        if unit == 3 and isinstance(comparison, Tolerance):
+            against = (made.booth.endorse(peer, unit, against[0], digest_of(CLOSE)),)
+        made.settle(unit, against=against, audit=made.word(unit) if unit < 2 else None)
+    made.settle(4)
+    kinds = (0, CAROL, "audited"), (0, ALICE, "audited"), (1, MALLORY, "failed audit")
+    made.updates = [ReputationUpdate(*one) for one in kinds]
+    return made
 
 
 def sealed_snapshot(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from p2pfleet.cli.output import table
 from p2pfleet.evidence.report.markup import moment, span
+from p2pfleet.evidence.row_text import counted
 from p2pfleet.evidence.summary import Account, Course
 
 OWN = "only the publisher's"
@@ -33,12 +34,12 @@ def _course_lines(course: Course) -> list[str]:
 
 
 def _replica_lines(account: Account, units: int) -> list[str]:
-    counted = ", ".join(
+    answers = ", ".join(
         f"{count or OWN} for {number} unit{'s' if number != 1 else ''}"
         for count, number in account.replicas.items()
     )
     executions = account.course["executions"]
-    lines = [f"{'answers':<14}{counted}"] if counted else []
+    lines = [f"{'answers':<14}{answers}"] if answers else []
     if executions:
         lines.append(
             f"{'executions':<14}{executions}, {executions / units:.3g} a unit, by volunteers"
@@ -75,4 +76,9 @@ def _dispute_lines(account: Account) -> list[str]:
         )
     if account.disputed > shown:
         lines.append(f"and {account.disputed - shown} more units with different answers")
+    if unjudged := sum(share.unjudged for share in account.shares):
+        lines.append(
+            f"not judged: {counted(unjudged, 'answer')} with other bytes, which may be within the "
+            "job's tolerance"
+        )
     return lines

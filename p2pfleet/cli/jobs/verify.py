@@ -96,7 +96,7 @@ def verify(
         problems += file.problems
     elif results_dir.is_file():
         from p2pfleet.evidence.report.build import check_page
-        from p2pfleet.evidence.report.page import FORMAT as REPORT_FORMAT
+        from p2pfleet.evidence.report.page import WHOLE_FORMAT
 
         page = check_page(results_dir, outputs, own_trust)
         found = page.verification
@@ -147,7 +147,7 @@ def verify(
         output.result(document, file_lines(file, problems, root))
     for doubt in doubts:
         output.note(doubt)
-    if page is not None and page.format < REPORT_FORMAT:
+    if page is not None and page.format < WHOLE_FORMAT:
         output.note(
             f"A report of format {page.format} covers only a job's first part, without retries. "
             "If the job has more, make the report again."

@@ -17,7 +17,15 @@ from p2pfleet.evidence.file_evidence import unpacked
 from p2pfleet.evidence.reader import newer_format, read_bounded, read_report
 from p2pfleet.evidence.report import evidence, format_1, format_2
 from p2pfleet.evidence.report.facts import facts_of
-from p2pfleet.evidence.report.page import FIRST_FORMAT, FORMAT, FORMAT_TAG, GENERATOR, page
+from p2pfleet.evidence.report.page import (
+    FIRST_FORMAT,
+    FORMAT,
+    FORMAT_TAG,
+    GENERATOR,
+    VERDICTS_FORMAT,
+    WHOLE_FORMAT,
+    page,
+)
 from p2pfleet.evidence.verify import ExaminedGroup, Verification, examine
 from p2pfleet.evidence.writer import REPORT
 
@@ -85,11 +93,12 @@ def check_page(
         if form > FORMAT:
             raise newer_format(file, form, FORMAT)
         element, found = evidence.find(text)
+        alone = form < WHOLE_FORMAT
         if isinstance(found, str):
-            examined = examine(_named(file, found, results), results, trust, form < FORMAT)
+            examined = examine(_named(file, found, results), results, trust, alone)
         else:
             with unpacked(io.BytesIO(found)) as folder:
-                examined = examine(folder, results, trust, form < FORMAT)
+                examined = examine(folder, results, trust, alone)
         written = _written(examined, element, version, form)
     except Malformed as error:
         raise usage_error(
@@ -111,7 +120,7 @@ def _written(
         form == format_2.FORMAT and format_2.can_state(examined.jobs[0].report.fields["basis"])
     ):
         form = max(form, format_2.FORMAT + 1)  # an earlier one would leave out some of the basis
-    return page(facts_of(examined), element, version, form)
+    return page(facts_of(examined, judged=form >= VERDICTS_FORMAT), element, version, form)
 
 
 def _named(file: Path, report_sha256: str, results: Path | None) -> Path:

@@ -12,8 +12,9 @@ from p2pfleet.core.model.ids import Digest
 from p2pfleet.core.wire.messages import Manifest, Snapshot
 from p2pfleet.evidence.joint_summary import joint_course, joint_energy, joint_summary
 from p2pfleet.evidence.summary import POINTS_MAX, JobSummary, account_of
+from p2pfleet.evidence.verdicts import VerdictRow, Verdicts
 from p2pfleet.evidence.verify import Examined, ExaminedGroup, Verification
-from p2pfleet.evidence.writer import RowCounts
+from p2pfleet.evidence.writer import VERDICTS, RowCounts
 from p2pfleet.jobs.group import JobGroup
 from p2pfleet.jobs.job_note import RetryOf
 from p2pfleet.jobs.usage import Usage
@@ -58,13 +59,14 @@ class Noted(msgspec.Struct, frozen=True):
 class Facts(msgspec.Struct, frozen=True):
     """All that the page tells of a job's parts and retries together.
 
-    ``jobs`` are those of the group's members. ``newest`` is the newest trust snapshot that weighed
-    votes.
+    ``jobs`` and ``verdicts`` are those of the group's members. ``newest`` is the newest trust
+    snapshot that weighed votes.
     """
 
     verification: Verification
     group: JobGroup
     jobs: Sequence[Examined]
+    verdicts: Sequence[Verdicts]
     account: JobSummary
     noted: Noted
     newest: Snapshot | None
@@ -76,8 +78,11 @@ class Facts(msgspec.Struct, frozen=True):
         return self.jobs[0].manifest.manifest
 
 
-def facts_of(examined: ExaminedGroup) -> Facts:
-    """Collect the facts of a results folder that has no problems."""
+def facts_of(examined: ExaminedGroup, judged: bool = True) -> Facts:
+    """Collect the facts of a results folder that has no problems.
+
+    Unless they are ``judged``, all votes for other digests count as overruled.
+    """
     group, jobs, found = examined.group, examined.jobs, examined.verification.with_retries()
     used = [
         job.snapshots[Digest(bytes.fromhex(one.hash))].snapshot
@@ -85,7 +90,8 @@ def facts_of(examined: ExaminedGroup) -> Facts:
         for one in job.verification.snapshots
     ]
     newest = max(used, key=lambda each: each.number, default=None)
-    account = joint_summary(group.members, [*map(_account, jobs)])
+    verdicts = [_verdicts(job) if judged else Verdicts() for job in jobs]
+    account = joint_summary(group.members, [*map(_account, jobs, verdicts)])
     notes = [_noted(job.report.fields) for job in jobs]
     rounds = [notes[0], *notes[len(group.parts) :]]  # the first part's view covers all parts
     courses = [msgspec.to_builtins(one.course) for one in notes]
@@ -95,14 +101,19 @@ def facts_of(examined: ExaminedGroup) -> Facts:
         course=_valid(all(courses) and joint_course(group, courses, found.prepared), Course),
         energy=_valid(joint_energy([msgspec.to_builtins(one.energy) for one in rounds]), Energy),
     )
-    return Facts(found, group, jobs, account, noted, newest, examined.usage)
+    return Facts(found, group, jobs, verdicts, account, noted, newest, examined.usage)
 
 
-def _account(job: Examined) -> JobSummary:
+def _verdicts(job: Examined) -> Verdicts:
+    rows = _valid(job.report.fields.get(VERDICTS), list[VerdictRow])
+    return Verdicts.of(job.manifest.manifest, rows or ())
+
+
+def _account(job: Examined, verdicts: Verdicts) -> JobSummary:
     states = {line.unit: line.state for line in job.lines}
     frames = {name: one.frame for name, one in job.frames.items()}
     decided = ((states[unit], job.answers[unit]) for unit in sorted(job.answers))
-    return account_of(decided, frames, job.batching)
+    return account_of(decided, frames, job.batching, verdicts)
 
 
 def _noted(report: dict[str, Any]) -> Noted:

@@ -24,6 +24,8 @@ from p2pfleet.evidence.report.facts import Facts
 from p2pfleet.evidence.report.markup import moment, shown, size, span
 from p2pfleet.evidence.report.style import STYLE
 from p2pfleet.evidence.row_text import counted, one_signature_text
+from p2pfleet.evidence.summary import JobSummary
+from p2pfleet.evidence.verdicts import Verdicts
 from p2pfleet.evidence.verify import Examined
 from p2pfleet.evidence.writer import PARTS, REPORT, UnitLine
 from p2pfleet.jobs.part_messages import split_part_name
@@ -32,8 +34,11 @@ GENERATOR: Final = '<meta name="generator" content="p2pfleet '
 FORMAT_TAG: Final = '<meta name="p2pfleet-format" content="'
 FIRST_FORMAT: Final = 1
 """Pages without a format tag. They must render exactly as released; see ``format_1``."""
-FORMAT: Final = 4
+WHOLE_FORMAT: Final = 4
 """Earlier formats cover only a job's first part, and count no rows."""
+VERDICTS_FORMAT: Final = 5
+"""Earlier formats count every answer with other bytes as a disagreement."""
+FORMAT: Final = VERDICTS_FORMAT
 OPEN_ROWS: Final = 300
 ROWS_MAX: Final = 10_000
 PEERS_MAX: Final = 200
@@ -54,8 +59,8 @@ def page(facts: Facts, evidence: str, version: str = __version__, form: int = FO
         *_charts(facts),
         *_terms(facts, form),
         *_rests_on(facts),
-        *_nodes(facts),
-        *_disputes(facts),
+        *_nodes(facts, form),
+        *_disputes(facts, form),
         *_failures(facts),
         *_units(facts),
         *_verify(facts, evidence, first),
@@ -91,7 +96,7 @@ def _title(facts: Facts, form: int) -> str:
     if facts.usage is not None:
         return shown(facts.usage.name)
     name, in_parts = facts.manifest.name, PARTS in facts.jobs[0].report.fields
-    return shown(split_part_name(name)[0] if in_parts and form == FORMAT else name)
+    return shown(split_part_name(name)[0] if in_parts and form >= WHOLE_FORMAT else name)
 
 
 def _rows(facts: Facts) -> Iterator[str]:
@@ -130,7 +135,7 @@ def _head(facts: Facts, form: int) -> Iterator[str]:
         f'<p class="soft">Report of a job that {_authors(facts)} computed with p2pfleet'
         f"{f', {state}' if state else ''}. {told}.</p>"
     )
-    if form == FORMAT:
+    if form >= WHOLE_FORMAT:
         yield from _rows(facts)
     if not first:
         yield from _basis(facts, form)
@@ -289,7 +294,7 @@ def _terms(facts: Facts, form: int) -> Iterator[str]:
             f"about {joules(energy.joules)}, as {energy.volunteers:,} of "
             f"{counted(energy.earned, 'volunteer')} say; {energy.measured:,} of them measured it"
         )
-        rows.append(("energy", f"{told}; GPUs are left out" if form == FORMAT else told))
+        rows.append(("energy", f"{told}; GPUs are left out" if form >= WHOLE_FORMAT else told))
     yield "<h2>Job terms</h2>"
     yield '<table class="terms"><tbody>'
     yield from (f'<tr><th scope="row">{name}</th><td>{value}</td></tr>' for name, value in rows)
@@ -342,12 +347,15 @@ def _rests_on(facts: Facts) -> Iterator[str]:
 # ---- who, and where they differed ----------------------------------------------------------------
 
 
-def _nodes(facts: Facts) -> Iterator[str]:
+def _nodes(facts: Facts, form: int) -> Iterator[str]:
     shares = facts.account.shares
     if not shares:
         return
     stop = facts.manifest.stop
-    headings = ["node", "votes that count", "other answers"]
+    unjudged = any(share.unjudged for share in shares)
+    headings = ["node", "agreed", "overruled", *(["not judged"] if unjudged else [])]
+    if form < VERDICTS_FORMAT:
+        headings = ["node", "votes that count", "other answers"]
     if isinstance(stop, Confidence):
         headings += ["checks passed before", "credibility"]
         weighed = (
@@ -364,6 +372,7 @@ def _nodes(facts: Facts) -> Iterator[str]:
             f'<code class="peer">{shown(share.peer)}</code>',
             f"{share.votes:,}",
             f"{share.against:,}",
+            *([f"{share.unjudged:,}"] if unjudged else []),
         ]
         if isinstance(stop, Confidence):
             checks = passed(facts.newest, parse_peer(share.peer))
@@ -377,12 +386,23 @@ def _nodes(facts: Facts) -> Iterator[str]:
         yield f'<p class="soft">and {len(shares) - PEERS_MAX:,} more.</p>'
 
 
-def _disputes(facts: Facts) -> Iterator[str]:
-    account = facts.account
+def _disputes(facts: Facts, form: int) -> Iterator[str]:
     yield "<h2>Disagreements</h2>"
-    if not account.disputed:
+    if facts.account.disputed:
+        yield from _resolved(facts.account)
+    elif form < VERDICTS_FORMAT:
         yield "<p>None recorded: each certified unit has one answer.</p>"
-        return
+    else:
+        yield "<p>None recorded.</p>"
+    if unjudged := sum(share.unjudged for share in facts.account.shares):
+        yield (
+            f"<p>Not judged: {counted(unjudged, 'answer')} with other bytes than the certified "
+            "one. This job has a tolerance, so right answers can differ in their bytes. The "
+            "evidence does not say whether these are within it.</p>"
+        )
+
+
+def _resolved(account: JobSummary) -> Iterator[str]:
     yield (
         f"<p>Nodes disagreed on {counted(account.disputed, 'certified unit')}. Each dispute was "
         "resolved as follows:</p>"
@@ -437,8 +457,10 @@ def _failures(facts: Facts) -> Iterator[str]:
 
 def _units(facts: Facts) -> Iterator[str]:
     lines = [
-        (line, member.items[items.start : items.stop])
-        for member, job in zip(facts.group.members, facts.jobs, strict=True)
+        (line, member.items[items.start : items.stop], _overruled(job, verdicts, line))
+        for member, job, verdicts in zip(
+            facts.group.members, facts.jobs, facts.verdicts, strict=True
+        )
         for line in job.lines
         if line.state == "settled" or not facts.group.retries or job is facts.jobs[-1]
         for items in [job.batching.span(line.unit)]
@@ -448,7 +470,7 @@ def _units(facts: Facts) -> Iterator[str]:
         return
     yield "<h2>Certificates</h2>"
     yield f"<details{' open' if len(lines) <= OPEN_ROWS else ''}>"
-    units = counted(sum(len(items) for _, items in lines), "unit")
+    units = counted(sum(len(items) for _, items, _ in lines), "unit")
     each = f", one certificate for each batch of {batch}" if (batch := _batch(facts)) else ""
     yield f"<summary>{units}{each}</summary>"
     rows = (_unit_row(facts, *line) for line in lines[:ROWS_MAX])
@@ -462,7 +484,15 @@ def _units(facts: Facts) -> Iterator[str]:
     yield "</details>"
 
 
-def _unit_row(facts: Facts, line: UnitLine, items: Sequence[int]) -> list[str]:
+def _overruled(job: Examined, verdicts: Verdicts, line: UnitLine) -> int:
+    """Count the votes against a unit's certified answer."""
+    if line.unit not in job.answers:  # its line proves nothing, so it may name missing frames
+        return len(line.against)
+    authors = (job.frames[ref.frame].frame.author for ref in job.answers[line.unit].against)
+    return sum(verdicts.on(line.unit, peer) == "overruled" for peer in authors)
+
+
+def _unit_row(facts: Facts, line: UnitLine, items: Sequence[int], against: int) -> list[str]:
     answer = f"<code>{line.digest[:16]}</code>" if line.digest else ""
     names = [_name(facts, unit) for unit in sorted({items[0], items[-1]})]
     return [
@@ -471,7 +501,7 @@ def _unit_row(facts: Facts, line: UnitLine, items: Sequence[int]) -> list[str]:
         shown(line.state),
         answer,
         "publisher" if line.audit is not None else f"{len(line.votes or ()):,}",
-        f"{len(line.against):,}",
+        f"{against:,}",
     ]
 
 
