@@ -9,6 +9,7 @@ from contextlib import closing
 import pytest
 
 from p2pfleet import Client, JobWarning, P2pfleetError
+from p2pfleet.adapters.control import client as control
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.adapters.store.database import read_only
 from tests.compat.releases import since
@@ -92,6 +93,7 @@ def test_a_released_host_and_released_volunteers_finish_a_task_while_its_publish
 ):
     monkeypatch.chdir(tmp_path)
     with LocalProject(tmp_path) as project:
+        monkeypatch.setattr(control, "STABLE_METHODS", (*control.STABLE_METHODS, "job", "jobs"))
         project.hosts[0].stop()
         host = run_released(project, old, project.hosts[0].data_dir)
         publish_and_leave(start_task(project))
