@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TextIO
 
 from p2pfleet.core.errors import P2pfleetError, option
+from p2pfleet.node.crashes import Log, crash_log
 from p2pfleet.node.data_dir import make_folder
 
 FILE_BYTES = 8 * 2**20
@@ -57,6 +58,17 @@ class LogFile(_Lossy, RotatingFileHandler):
         RotatingFileHandler.__init__(
             self, path, "a", FILE_BYTES, backupCount=1, encoding="utf-8", errors="backslashreplace"
         )
+
+    def doRollover(self) -> None:
+        with crash_log.paused():
+            try:
+                super().doRollover()
+            finally:
+                self.stream = self.stream or self._open()  # Windows may refuse the renaming
+
+    def close(self) -> None:
+        crash_log.remove(self)
+        super().close()
 
 
 def log_to_stderr(level: str) -> None:
@@ -119,6 +131,7 @@ def logged_aside(path: Path, level: str) -> Iterator[None]:
     handler = _file_handler(path)
     handler.setFormatter(_CleanFormatter(_FORMAT))
     _redirection.enter(handler, level)
+    crash_log.add(handler)
     try:
         yield
     finally:
@@ -126,7 +139,7 @@ def logged_aside(path: Path, level: str) -> Iterator[None]:
         handler.close()
 
 
-def _file_handler(path: Path) -> logging.Handler:
+def _file_handler(path: Path) -> LogFile:
     make_folder(path.parent)
     try:
         return LogFile(path)
@@ -137,12 +150,14 @@ def _file_handler(path: Path) -> logging.Handler:
         ) from error
 
 
-def _log_to(handler: logging.Handler, level: str) -> None:
+def _log_to(handler: Log, level: str) -> None:
     handler.setFormatter(_CleanFormatter(_FORMAT))
     root = logging.getLogger()
     for old in root.handlers[:]:
         root.removeHandler(old)
+        crash_log.remove(old)
     root.addHandler(handler)
+    crash_log.add(handler)
     # Show only the warnings of libraries, except when debugging.
     root.setLevel(logging.INFO if level == "debug" else logging.WARNING)
     _set_levels(level)

@@ -142,6 +142,7 @@ async def _examine(context: CheckContext, frozen: bool) -> tuple[SandboxView, li
         *(tabs.tabs(context) if context.volunteers else ()),
         folder,
         *obstacles,
+        *installation.crashes(context),
         *installation.agreement(context),
         *installation.versions(context),
         machine.clock(context),

@@ -1,24 +1,39 @@
-"""Checks of the installation: versions, the agreement, and data folder permissions."""
+"""Checks of the installation: versions, crashes, the agreement, and data folder permissions."""
 
 from __future__ import annotations
 
 import platform
 import re
+import time
 from importlib.metadata import PackageNotFoundError, requires, version
 from pathlib import Path
 
 from p2pfleet.adapters.control.client import RESTART
 from p2pfleet.cli.doctor.finding import CheckContext, Finding
 from p2pfleet.cli.node.agreement import may_start
-from p2pfleet.core.errors import P2pfleetError, suggest
+from p2pfleet.core.errors import WHERE_TO_REPORT, P2pfleetError, suggest
 from p2pfleet.core.rules.consent import version_at_least
 from p2pfleet.installation.build import described
+from p2pfleet.node.crashes import last_crash
 from p2pfleet.system import files
 from p2pfleet.system.console import quote
 from p2pfleet.system.processes import is_root
 
 IDENTITY_FILE = "identity.key"
+CRASH_TOLD_S = 7 * 86_400
 _PIN = re.compile(r"\s*libp2p(?:\[[^]]*\])?\s*==\s*([0-9.]+)")
+
+
+def crashes(context: CheckContext) -> list[Finding]:
+    """Warn of each log in the data folder that ends with a recent crash."""
+    found = []
+    for log in sorted(context.folder.glob("*.log")):
+        if (crash := last_crash(log)) and time.time() - crash.at_s < CRASH_TOLD_S:
+            when = time.strftime("%Y-%m-%d %H:%M", time.localtime(crash.at_s))
+            seen = f"p2pfleet crashed in compiled code at {when} ({crash.cause})"
+            advice = f"Repeat the command, and report the end of {log}. {WHERE_TO_REPORT}"
+            found.append(Finding("crash", "warning", seen, advice))
+    return found
 
 
 def versions(context: CheckContext) -> list[Finding]:
