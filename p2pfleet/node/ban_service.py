@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -67,10 +67,11 @@ class BanService:
         gate: BanGate,
         clock: Clock,
         follows_owner: bool = True,
+        last_results: Callable[[], Mapping[PeerId, int | None]] = dict,
     ) -> None:
         self._driver, self._names, self._gate, self._clock = driver, names, gate, clock
         self._file, self._list_file = bans_file(folder), owner_bans_file(folder)
-        self._follows_owner = follows_owner
+        self._follows_owner, self._last_results = follows_owner, last_results
         self._bans: Bans | None = None
         self._list: VerifiedBanList | None = None
         self._saved: VerifiedBanList | None = None
@@ -198,6 +199,7 @@ class BanService:
     @rpc
     async def volunteers(self) -> VolunteersView:
         """List the known volunteers, the visitors' blocks, and the bans, newest first."""
+        last_results = await trio.to_thread.run_sync(self._last_results)
         node, names = self._driver.node, self._names.view(hidden=True)
         agreed: Counter[PeerId] = Counter()
         contradicted: Counter[PeerId] = Counter()
@@ -214,7 +216,7 @@ class BanService:
                 "banned": who in banned,
             }
 
-        peers = {*node.membership.candidates(), *map(parse_peer, names)}
+        peers = {*node.membership.candidates(), *map(parse_peer, names), *last_results}
         for job in node.jobs.values():
             if job.own:  # also those whose frames others forward
                 peers.update(job.settlement.answered.keys() - job.settlement.gateways.keys())
@@ -224,6 +226,7 @@ class BanService:
                 "name": names.get(text, ""),
                 "connected": node.membership.here(peer),
                 **row(text, [peer]),
+                "last_result_ms": last_results.get(peer),
             }
             for peer in peers - {node.me}
             for text in [peer_text(peer)]

@@ -123,6 +123,13 @@ class Store(AddressBook, Protocol):
         """Return the last saved delegation of a private job."""
         ...
 
+    def last_results(self) -> dict[PeerId, int | None]:
+        """Return when the unit of each volunteer's latest reputation update was certified (UTC).
+
+        It covers the stored own jobs, and leaves out visitors' tabs. Early releases kept no times.
+        """
+        ...
+
     def latest_moves(self, most: int) -> list[tuple[PeerId, str, int | None]]:
         """Return the last reputation updates, newest first: (peer, kind, decision time)."""
         ...

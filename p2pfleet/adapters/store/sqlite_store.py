@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import logging
 import sqlite3
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from itertools import starmap
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -31,7 +32,7 @@ from p2pfleet.core.model.ids import JobId, JobIdField, PeerId, PeerIdField
 from p2pfleet.core.model.job import UnitIndex
 from p2pfleet.core.model.record import Record
 from p2pfleet.core.rules import commitment
-from p2pfleet.core.rules.reputation import Kind
+from p2pfleet.core.rules.reputation import CAUGHT, DIFFERED, Kind
 from p2pfleet.core.wire.messages import Sealed
 from p2pfleet.ports.store import StoredJob
 
@@ -46,6 +47,30 @@ _Credit = Annotated[int, Meta(ge=1)]
 
 _sealed_decoder = msgspec.msgpack.Decoder(Sealed)
 _seed_decoder = msgspec.msgpack.Decoder(SeedData)
+
+_LAST_RESULTS = """
+    SELECT known.peer, (
+        SELECT max(at_ms) FROM (
+            SELECT coalesce(certified_ms, over_ms, 0) AS at_ms
+            FROM moves JOIN units USING (job, unit)
+            WHERE peer = known.number ORDER BY place DESC LIMIT 64
+        )
+    ) AS last_ms
+    FROM peers AS known
+    WHERE known.peer NOT IN (SELECT peer FROM visitors) AND last_ms IS NOT NULL
+"""
+"""The dashboard polls this, so it reads only each volunteer's newest updates.
+
+It skips those of removed jobs, which no longer say who was a visitor's tab.
+"""
+
+
+class StoredVolunteer(NamedTuple):
+    """A volunteer's counts over all own jobs, and its entry in ``Store.last_results``."""
+
+    agreed: int
+    contradicted: int
+    last_result_ms: int | None
 
 
 def active_own_jobs(path: Path, state: str = "active") -> list[JobId]:
@@ -71,6 +96,38 @@ def stored_membership(path: Path) -> list[Sealed]:
             query = "SELECT sealed FROM members UNION ALL SELECT sealed FROM acceptances"
             return [_sealed_decoder.decode(data) for (data,) in connection.execute(query)]
     return []
+
+
+def stored_volunteers(path: Path) -> dict[PeerId, StoredVolunteer]:
+    """Return the volunteers of a store's own jobs without opening it for writing.
+
+    A missing or unreadable store has none: the node reports what is wrong when it opens the store.
+    """
+    if not path.is_file():
+        return {}
+    agreed, contradicted = Counter[PeerId](), Counter[PeerId]()
+    try:
+        with closing(read_only(path)) as connection:
+            # The records have the updates of ended jobs only.
+            for peer, right, wrong in connection.execute(
+                "SELECT peers.peer, agreed, contradicted FROM records"
+                " JOIN peers ON peers.number = records.peer"
+            ):
+                agreed[peer] += right
+                contradicted[peer] += wrong
+            for peer, kind, count in connection.execute(
+                "SELECT peers.peer, kind, count(*) FROM jobs JOIN moves ON moves.job = jobs.number"
+                " JOIN peers ON peers.number = moves.peer"
+                " WHERE state = 'active' AND kind <> ? GROUP BY peers.peer, kind",
+                (DIFFERED,),
+            ):
+                (contradicted if kind in CAUGHT else agreed)[peer] += count
+            return {
+                peer: StoredVolunteer(agreed[peer], contradicted[peer], last_ms or None)
+                for peer, last_ms in connection.execute(_LAST_RESULTS)
+            }
+    except sqlite3.Error:
+        return {}
 
 
 class SqliteStore:
@@ -299,6 +356,10 @@ class SqliteStore:
             (most,),
         )
         return self._checked(rows, tuple[PeerIdField, Kind, int | None])
+
+    def last_results(self) -> dict[PeerId, int | None]:
+        rows = self._database.rows(_LAST_RESULTS)
+        return {peer: at_ms or None for peer, at_ms in self._checked(rows, tuple[PeerIdField, int])}
 
     def story(self, peer: PeerId) -> list[tuple[JobId, int, str, int]]:
         rows = self._database.rows(

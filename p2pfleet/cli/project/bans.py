@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -40,24 +40,34 @@ def volunteers(output: Output, folder: Path) -> None:
     """List the project's volunteers, and the address blocks of its page's visitors.
 
     'agreed' and 'wrong' count their checked results in this node's jobs. For a block they cover
-    only the tabs that this node has seen computing since its start. While the node is not
-    running, only the volunteers with a name are known.
+    only the tabs that this node has seen computing since its start. 'last result' is when this
+    node decided the latest unit in which a volunteer's result was counted. Results are counted in
+    groups, so it can lag in a running job.
+
+    While the node is not running, the list has the volunteers with a name or with a counted result
+    in a stored job.
     """
     _check_publisher(folder)
     running, found = _listing(folder)
     if not running:
         output.note(
-            "No node answers here, so only the volunteers with a name are listed. For their "
-            f"results, see: p2pfleet reputation{folder_option(folder)}"
+            "No node answers here, so this is what was stored. It lacks visitors, and results that "
+            "this node has not collected yet."
         )
     people = [
-        (one["peer"], one["name"], one["connected"] if running else None, *_record(one))
+        (
+            one["peer"],
+            one["name"],
+            one["connected"] if running else None,
+            *_record(one),
+            _day(one.get("last_result_ms")),
+        )
         for one in found["volunteers"]
     ]
     blocks = [(one["block"], one["tabs"], *_record(one)) for one in found["blocks"]]
-    lines = table(("volunteer", "name", "connected", "agreed", "wrong", "banned"), people)
-    if not people:
-        lines = ["No volunteer is known."]
+    headings = "volunteer", "name", "connected", "agreed", "wrong", "banned", "last result"
+    nobody = "No volunteer has a name, or a counted result in a stored job."
+    lines = table(headings, people) if people else [nobody]
     if blocks:
         lines += ["", *table(("visitors from", "tabs", "agreed", "wrong", "banned"), blocks)]
     listed = {"volunteers": found["volunteers"], "blocks": found["blocks"]}
@@ -127,7 +137,7 @@ def bans(output: Output, folder: Path) -> None:
         (
             one["peer"] or one["block"],
             one["name"],
-            _day(one["since_ms"]) if one["since_ms"] else "",
+            _day(one["since_ms"]),
             "by the project's owner" if one.get("by_owner") else one["reason"],
         )
         for one in found
@@ -203,16 +213,34 @@ def _listing(folder: Path) -> tuple[bool, VolunteersView]:
     if client.alive():
         return True, VOLUNTEERS.call_sync(client)
     saved = bans_file(folder).load() or ()
-    out = {one.who for one in saved}
-    named = [
-        VolunteerView(
-            peer=who, name=name, connected=False, agreed=None, contradicted=None, banned=who in out
-        )
-        for who, name in sorted(_names(folder).items())
-    ]
     listed = [one.view() for one in reversed(saved)]
     listed += [{**one.view(), "by_owner": True} for one in _owners(folder)]
-    return False, {"volunteers": named, "blocks": [], "bans": listed}
+    known = _stored_volunteers(folder, {one["peer"] for one in listed})
+    return False, {"volunteers": known, "blocks": [], "bans": listed}
+
+
+def _stored_volunteers(folder: Path, banned: Container[str | None]) -> list[VolunteerView]:
+    """List a stopped node's volunteers, those with wrong results first."""
+    from p2pfleet.adapters.store.sqlite_store import stored_volunteers
+
+    stored = {
+        peer_text(peer): one for peer, one in stored_volunteers(folder / "node.sqlite").items()
+    }
+    names = _names(folder)
+    found = [
+        VolunteerView(
+            peer=who,
+            name=names.get(who, ""),
+            connected=False,
+            agreed=agreed,
+            contradicted=contradicted,
+            banned=who in banned,
+            last_result_ms=last_ms,
+        )
+        for who in names.keys() | stored.keys()
+        for agreed, contradicted, last_ms in [stored.get(who, (None, None, None))]
+    ]
+    return sorted(found, key=lambda one: (-(one["contradicted"] or 0), one["peer"]))
 
 
 def _owners(folder: Path) -> Bans:
@@ -261,5 +289,5 @@ def _called(ban: ProjectBan) -> str:
     return f"{ban['name']} ({ban['peer']})" if ban["name"] else f"{ban['peer']}"
 
 
-def _day(wall_ms: int) -> str:
-    return time.strftime("%Y-%m-%d %H:%M", time.localtime(wall_ms // 1000))
+def _day(wall_ms: int | None) -> str:
+    return time.strftime("%Y-%m-%d %H:%M", time.localtime(wall_ms // 1000)) if wall_ms else ""

@@ -104,7 +104,13 @@ async def load_services(
         hosts=hosts,
     )
     bans = BanService(
-        config.data_dir, driver, keeper.names, visitors.gate, clock, config.owner_bans
+        config.data_dir,
+        driver,
+        keeper.names,
+        visitors.gate,
+        clock,
+        config.owner_bans,
+        parts.folder.store.last_results,
     )
     stated.cutoffs = lambda: bans.kept.cutoffs
     return Services(service, bans, visitors, figures)

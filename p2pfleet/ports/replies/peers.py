@@ -84,7 +84,7 @@ class ProjectBan(TypedDict):
 
 
 class Conduct(TypedDict):
-    """The counts are ``None`` while no node runs."""
+    """The counts are ``None`` if no node runs and the stored jobs have no result of the peer."""
 
     agreed: int | None
     contradicted: int | None
@@ -92,9 +92,12 @@ class Conduct(TypedDict):
 
 
 class VolunteerView(Conduct):
+    """``last_result_ms`` is as in ``Store.last_results``. Nodes of 0.6.0 or earlier omit it."""
+
     peer: str
     name: str
     connected: bool
+    last_result_ms: NotRequired[int | None]
 
 
 class BlockView(Conduct):
