@@ -98,7 +98,7 @@ def test_a_stranger_verifies_the_page_offline(owner: Path, page: Path, tmp_path:
     code, found = verified(page, "--data-dir", tmp_path / "nobody")
     assert (code, found["consistent"], found["settled"]) == (3, True, 36)
     assert found["page"] == {"version": found["page"]["version"], "text_checked": True,
-                             "outputs": False, "format": 4}  # fmt: skip
+                             "outputs": False, "format": 5}  # fmt: skip
     code, _ = verified(page, "--publisher", found["publisher"], "--data-dir", tmp_path / "nobody")
     assert code == 0
 
