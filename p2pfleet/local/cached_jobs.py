@@ -5,7 +5,7 @@ from __future__ import annotations
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.local.cache import KeptFolder
 from p2pfleet.ports.control import Link
-from p2pfleet.ports.replies.jobs import JOB, JOBS, REMOVE, JobView, fold_retries, with_retries
+from p2pfleet.ports.replies.jobs import JOBS, REMOVE, JobView, fold_retries, with_retries
 from p2pfleet.publisher.submit.no_volunteer_timeout import is_over
 
 
@@ -29,8 +29,7 @@ async def cancel_others(link: Link, job: str = "") -> list[str]:
 async def remove_job(link: Link, job: str) -> None:
     """Delete an ended job with its retries, unless the node does not know it."""
     try:
-        retries = (await JOB.call(link, job=job)).get("retries", [])
-        await REMOVE.call(link, jobs=[job, *retries], unfetched=True)
+        await REMOVE.call(link, jobs=[job], unfetched=True)
     except P2pfleetError as error:
         if error.code != ExitCode.USAGE:
             raise

@@ -641,13 +641,16 @@ class JobService:
         for job in found:
             self._groups.check_ended(job)
         await self.driver.durable_or_raise()
+        done = Removal(removed=[], unfetched=[], freed_bytes=0)
+        if rows := sum(unsettled_rows(self._groups.view(job)) for job in self._uncollected(found)):
+            done["at_stake"] = rows
         if (unsaved := await self._unfetched(found)) and not unfetched:
-            return Removal(removed=[], unfetched=[job.hex() for job in unsaved], freed_bytes=0)
+            return {**done, "unfetched": [job.hex() for job in unsaved]}
         await self._give_up(found)
         retries = [one.id for job in found for one in self._groups.group(job).retries]
         parts = [*dict.fromkeys(part for job in found for part in self._groups.own_members(job))]
+        done["removed"] = [job.hex() for job in found]
         found = [*dict.fromkeys((*found, *retries))]
-        done = Removal(removed=[job.hex() for job in found], unfetched=[], freed_bytes=0)
         if self.before_removal is not None:
             await self.before_removal(parts)
         async with self._groups.changing:

@@ -16,8 +16,9 @@ from typing import Final
 
 import click
 
+from p2pfleet.cli.jobs.reattach import connected
 from p2pfleet.cli.jobs.session import with_job_node
-from p2pfleet.cli.jobs.waiting import POLL_S, poll
+from p2pfleet.cli.jobs.waiting import POLL_S
 from p2pfleet.cli.output import CommandFailed, Output, can_ask
 from p2pfleet.cli.progress import LINE_EVERY_S
 from p2pfleet.core.errors import ExitCode, P2pfleetError
@@ -256,13 +257,10 @@ async def _of_others(link: Link, publishers: Collection[str]) -> list[Stake]:
     """Count what ``publishers`` may have waiting, as far as the connected peers know."""
     import trio
 
-    from p2pfleet.ports.replies.peers import PEERS
-
     if not publishers:
         return []
-    with trio.move_on_after(CONNECT_S):
-        await poll(link, lambda peers: any(peer["software"] for peer in peers), PEERS)
-    await trio.sleep(SETTLE_S)
+    if await connected(link, CONNECT_S):
+        await trio.sleep(SETTLE_S)
     return [
         Stake(one["amount"], f"only {one['publisher']} can collect them", one["noun"])
         for one in await OTHERS_JOBS.call(link)

@@ -354,12 +354,14 @@ class WrittenResults(TypedDict):
 
 class Removal(TypedDict):
     """If any job is ``unfetched``, none was removed. ``kept_for`` are the tasks that reuse
-    results of the removed jobs, which stay on disk until those tasks are removed too."""
+    results of the removed jobs, which stay on disk until those tasks are removed too. ``at_stake``
+    is the most finished rows that cancelled jobs have not collected."""
 
     removed: list[str]
     unfetched: list[str]
     freed_bytes: int
     kept_for: NotRequired[list[str]]
+    at_stake: NotRequired[int]
 
 
 class SizesView(TypedDict):

@@ -143,6 +143,7 @@ async def _leave(*_):
     return None
 
 
+@pytest.mark.long
 def test_a_cancel_that_cannot_collect_deletes_nothing_and_a_later_command_collects(
     fleet, monkeypatch
 ):
@@ -166,6 +167,39 @@ def test_a_cancel_that_cannot_collect_deletes_nothing_and_a_later_command_collec
     kept = [at for at, error in enumerate(errors) if not error]
     assert_right([vectors()[at] for at in kept], [ROWS[at] for at in kept])
     wait_until("the host may delete it now", lambda: not fleet.at_host("active"))
+
+
+@pytest.mark.long
+def test_a_task_with_other_checks_collects_the_one_that_it_replaces(fleet, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("p2pfleet.cli.jobs.publication._Publication._wait", _leave)
+        fleet.do(*TASK, "--output", "out.parquet", "--quorum", 2)
+    fleet.night(UNITS // 2)
+    done = fleet.do(*TASK, "--output", "out.parquet", "--own-cores", 1, "--memory-mb", 700)
+    assert "stopped the unfinished job" in done["said"]
+    assert done["reused"] >= ROWS_A_UNIT * fleet.at_host("cancelled")[0]["certified"] > 0
+    assert_right(vectors(), ROWS)
+
+
+@pytest.mark.long
+def test_a_colleagues_rows_are_counted_and_the_owners_collected_before_the_host_goes(fleet):
+    colleague = fleet.join("colleague", "--profile", "publisher")
+    peer = command("identity", "show", "--data-dir", colleague)["peer"]
+    fleet.do("project", "update", "--publisher", peer)
+    command(*TASK, "--detach", "--limit", 80, "--data-dir", colleague)
+    job = fleet.do(*TASK, "--detach")["job"]["id"]
+    fleet.night(UNITS + 10)
+    wait_until("all is computed", lambda: fleet.finished_rows() == len(ROWS) + 80)
+    fleet.night(UNITS + 10)
+    for worker in fleet.workers:
+        worker.call("stop")
+    removed = fleet.do("project", "update", "--remove-publisher", peer)
+    assert (removed["at_stake"], "80 rows are at stake" in removed["said"]) == (80, True)
+    (host,) = removed["hosts"]
+    assert "at_stake" not in fleet.do("project", "update", "--remove-host", host["page"])
+    fleet.host.stop()
+    assert fleet.do("job", "results", job, "--output", "out.parquet")["basis"]["own"] == 0
+    assert_right(vectors(), ROWS)
 
 
 def test_a_waiting_command_sits_out_a_pause(fleet):
