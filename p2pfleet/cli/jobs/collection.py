@@ -240,7 +240,7 @@ async def _fetched(link: Link, output: Output, wanted: Collection[str]) -> list[
             last, moved_at = seen, now
         if rows or _out_of_reach(jobs) or any(map(_awaits_last_checks, jobs)):
             busy_at = now
-        if now - busy_at >= SETTLE_S:
+        elif now - busy_at >= SETTLE_S:
             break
         if now - moved_at >= STALLED_S:
             left = ((job, job["uncollected"]) for job in jobs)
