@@ -100,7 +100,8 @@ class JobRestored(_Event, frozen=True, tag="JobRestored"):
     ``moves`` are its reputation updates, in order of first saving. For an open own job,
     ``earnings`` and ``receipts`` are the credit given so far; for another publisher's job,
     ``receipts`` holds this node's receipt. ``delegation`` is set once a private job's delegate has
-    the secret; at the delegate it is that secret, encrypted.
+    the secret; at the delegate it is that secret, encrypted. ``earlier_ms`` is for how long this
+    node is known to have run with the job.
     """
 
     manifest: VerifiedManifest
@@ -117,6 +118,7 @@ class JobRestored(_Event, frozen=True, tag="JobRestored"):
     keys_given: tuple[KeyGiven, ...] = ()
     delegation: bytes | None = None
     visitors: tuple[VerifiedVisitor, ...] = ()
+    earlier_ms: int = 0
 
 
 class FrameRestored(_Event, frozen=True, tag="FrameRestored"):

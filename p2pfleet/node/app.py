@@ -38,6 +38,7 @@ from p2pfleet.node.ban_service import BanService
 from p2pfleet.node.data_dir import pool_of
 from p2pfleet.node.disk_use import open_packs, watch_records
 from p2pfleet.node.machine import Machine, ProjectNode, open_machine
+from p2pfleet.node.overdue import OverdueJobs
 from p2pfleet.node.project.description.requirement_watch import RequirementWatch
 from p2pfleet.node.project.folders import project_configs
 from p2pfleet.node.project.web.page_watch import PageWatch
@@ -238,7 +239,9 @@ async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> Non
     pool = pool_of(config.data_dir) if config.worker and config.slots else None
     if remote := pool and RemoteControl(machine, pool):
         await remote.obey()
-    await _restore(parts, keeper)
+    overdue = OverdueJobs(config.data_dir)
+    await _restore(parts, keeper, await trio.to_thread.run_sync(overdue.load))
+    nursery.start_soon(overdue.run, driver.node, clock)
     if remote:
         nursery.start_soon(remote.run)
     nursery.start_soon(watch_space, config.data_dir, driver.submit)
@@ -269,7 +272,7 @@ async def _discard_saved_data(folder: Path) -> None:
             await trio.to_thread.run_sync(saved_data.discard, folder)
 
 
-async def _restore(parts: Parts, keeper: ProjectKeeper) -> None:
+async def _restore(parts: Parts, keeper: ProjectKeeper, overdue: dict[str, int]) -> None:
     """Start the core, and load the stored state into it."""
     config, _, store, packs = parts.folder
     driver, told = parts.driver, parts.network.told
@@ -286,7 +289,7 @@ async def _restore(parts: Parts, keeper: ProjectKeeper) -> None:
     await driver.submit(ev.NameChosen(config.display_name))
     await keeper.reload()
     notes = config.data_dir / SUBMITTED
-    await restore(driver.submit, store, config.network, driver.node.me, notes)
+    await restore(driver.submit, store, config.network, driver.node.me, notes, overdue)
     await driver.durable()
     own = [(job.id, job.manifest) for job in driver.node.jobs.values() if job.own]
     for event in await trio.to_thread.run_sync(_inputs, own, packs):

@@ -7,7 +7,7 @@ never prevents the start.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -56,12 +56,17 @@ V = TypeVar("V", bound=Verified)
 
 
 async def restore(
-    submit: Submit, store: Store, network: NetworkFile, me: PeerId, notes: Path
+    submit: Submit,
+    store: Store,
+    network: NetworkFile,
+    me: PeerId,
+    notes: Path,
+    overdue: Mapping[str, int] = {},
 ) -> None:
     """Submit the events that belong between ``Started`` and ``RestoreFinished``.
 
-    ``notes`` is the folder of this node's notes on the jobs that it published. Raises
-    :class:`P2pfleetError` when the store is damaged.
+    ``notes`` is the folder of this node's notes on the jobs that it published, and ``overdue``
+    comes from :mod:`p2pfleet.node.overdue`. Raises :class:`P2pfleetError` when the store is damaged.
     """
     await _requirement(submit, store, network, me)
     await _roster(submit, store, network, me)
@@ -79,7 +84,7 @@ async def restore(
         if job is None or (job.own and is_copy(job.manifest.manifest)):
             continue
         if job.manifest.manifest.network == network.id:
-            await submit(job)
+            await submit(msgspec.structs.replace(job, earlier_ms=overdue.get(stored.job.hex(), 0)))
             if job.state == "active":
                 jobs[stored.job] = job.manifest.manifest if job.own else None
             if job.state == "active" and job.own:

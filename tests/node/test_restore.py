@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 import pytest
+import trio
 
 from p2pfleet.adapters.store import SqliteStore
 from p2pfleet.core import events as ev
@@ -330,3 +331,13 @@ async def test_the_core_never_learns_of_rows_copied_from_another_folder(store, t
     store.apply([SaveJob(copy.hash, copy, own=True), CloseJob(copy.hash, "completed", None)])
     jobs = [one for one in await told(store, note(tmp_path)) if isinstance(one, ev.JobRestored)]
     assert [one.manifest.job for one in jobs] == [OWN_JOB, FOREIGN_JOB]
+
+
+@guarded()
+async def test_a_job_comes_with_the_time_for_which_it_was_kept_overdue(
+    store: SqliteStore, tmp_path: Path
+) -> None:
+    send, receive = trio.open_memory_channel[ev.Event](100)
+    with send:
+        await restore(send.send, store, NETWORK_FILE, PAULA.peer, tmp_path, {FOREIGN_JOB.hex(): 7})
+    assert [one.earlier_ms async for one in receive if isinstance(one, ev.JobRestored)] == [0, 7]

@@ -37,7 +37,7 @@ LEAVING: Final = "leaving"
 MOVING: Final = "moving.json"
 PROJECT_FILES: Final = (
     "identity.next", "published.json", "blocks.json", "hosts.json", "exported",
-    "notified.json", "required.json",
+    "notified.json", "required.json", "overdue.json",
     "admission", "bans.json", "invitations.json", "machines.json", "names.json", "node.sqlite",
     "node.sqlite-shm", "node.sqlite-wal", "packs", "pin.json", "project.json", "recording",
     "ban-history", "bans-adopted.json", "cutoffs.json",

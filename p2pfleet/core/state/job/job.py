@@ -99,6 +99,7 @@ class Job(msgspec.Struct):
         snapshots: The pages of the trust snapshot in use.
         logs: By shard, the index of the stored frames.
         reason: Why this node does not work on the job, or why the job ends early.
+        earlier_ms: For how long earlier processes are known to have had the job.
         retired: The volunteer's state while this node has left the job.
         private: The key distribution, once the job is known to be private.
         needs: What the unit table requires of volunteers, once it is known.
@@ -129,6 +130,7 @@ class Job(msgspec.Struct):
     skipped: str = ""  # as in ``SlotsChanged``
     outbox: Outbox = msgspec.field(default_factory=Outbox)
     first_seen: Millis = Millis(0)
+    earlier_ms: int = 0
     volunteer: Volunteer | None = None
     retired: Volunteer | None = None
     publisher: Publisher | None = None

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import msgspec
 
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
+from p2pfleet.core.model.network import CLOCK_SKEW_MS
 from p2pfleet.core.rules.rates.backoff import backoff
 from p2pfleet.core.state.job.job import Ended, Job
 from p2pfleet.core.wire.messages import Sealed
@@ -120,6 +123,15 @@ class JobRegistry(msgspec.Struct):
     def forget_refused(self) -> list[Ended]:
         """Let the ``refused`` jobs return, and give back their entries of ``ended``."""
         jobs, self.refused = self.refused, {}
+        return self._forget(jobs)
+
+    def forget_unexpired(self, wall_ms: int) -> list[Ended]:
+        """Like :meth:`forget_refused`, for others' jobs that expired by a clock that was ahead."""
+        expired = [one for one in self.ended.values() if one.state == "expired" and not one.own]
+        early = [one.id for one in expired if wall_ms + CLOCK_SKEW_MS < one.manifest.expires_ms]
+        return self._forget(early)
+
+    def _forget(self, jobs: Collection[JobId]) -> list[Ended]:
         for job in jobs:
             self.tombstones.pop(job, None)
             if not self.unworked.pop(job, False):

@@ -133,7 +133,6 @@ class Node(NodeState):
         self.sampling_secret = event.sampling_secret
         self.cursor = int.from_bytes(event.sampling_secret[:4], "big")
         self.wall_offset = event.wall_ms - now
-        self.skew.set_at = now
         self.software = event.software
         self.machine_name = event.machine_name
         self.addresses = event.addresses
@@ -147,7 +146,7 @@ class Node(NodeState):
     def _clock_set(self, event: ev.ClockSet, now: Millis) -> list[Effect]:
         by_ms = event.offset_ms - self.wall_offset
         self.wall_offset += by_ms
-        self.skew.moved(by_ms, now)
+        self.skew.moved(by_ms)
         if not self.restored:
             return []
         self.directory.changed(now)
@@ -247,6 +246,7 @@ class Node(NodeState):
         if periodic:
             self.tell_jobs_later(now)
             self.book.sweep(self.agreed_ms(now) - CLOCK_SKEW_MS)
+            effects.extend(jobs.delete(self, self.book.forget_unexpired(self.wall_ms(now))))
             effects.extend(jobs.drop_unlisted(self))
             self.openings.sweep(self.jobs)
             effects.extend(hosts.periodic(self, now))

@@ -390,7 +390,14 @@ class NodeState(msgspec.Struct):
 
     def _reached_at(self, job: Job, wall_ms: int) -> Millis:
         at = Millis(wall_ms - self.wall_offset)
-        return self.skew.confirmed(at, wall_ms - job.manifest.issued_ms)
+        # The job was published before this node first saw it.
+        latest = job.first_seen - job.earlier_ms + wall_ms - job.manifest.issued_ms
+        return self.skew.confirmed(at, Millis(latest))
+
+    def overdue_jobs(self, now: Millis) -> dict[JobId, int]:
+        """Return for how long this node has run with each open job that its clock calls expired."""
+        overdue = (job for job in self.jobs.values() if job.manifest.expires_ms < self.wall_ms(now))
+        return {job.id: job.earlier_ms + now - job.first_seen for job in overdue}
 
     @property
     def host_quota(self) -> int:

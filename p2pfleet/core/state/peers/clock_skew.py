@@ -24,12 +24,10 @@ class ClockSkew(msgspec.Struct):
 
     Attributes:
         heard: By peer, how many milliseconds its clock was ahead of this one when last heard.
-        set_at: When the node started or its wall clock was last set, by the monotonic clock.
         lead_ms: How far this clock is ahead of the median of ``heard``; ``None`` if that is empty.
     """
 
     heard: dict[PeerId, int] = {}
-    set_at: Millis = Millis(0)
     lead_ms: int | None = None
 
     def take(self, peer: PeerId, issued_ms: int, wall_ms: int) -> None:
@@ -46,10 +44,9 @@ class ClockSkew(msgspec.Struct):
             del self.heard[peer]
             self._estimate()
 
-    def moved(self, by_ms: int, now: Millis) -> None:
+    def moved(self, by_ms: int) -> None:
         """Note that this machine's clock was set forward by ``by_ms`` (back, if negative)."""
         self.heard = {peer: ahead - by_ms for peer, ahead in self.heard.items()}
-        self.set_at = now
         self._estimate()
 
     def _estimate(self) -> None:
@@ -60,21 +57,18 @@ class ClockSkew(msgspec.Struct):
         """How far this clock is ahead of its peers'; 0 if it is not, or within the tolerance."""
         return self.lead_ms if self.lead_ms is not None and self.lead_ms > CLOCK_SKEW_MS else 0
 
-    def confirmed(self, at: Millis, span_ms: int) -> Millis:
+    def confirmed(self, at: Millis, latest: Millis) -> Millis:
         """Return when a job's expiry or deadline takes effect, by the monotonic clock.
 
-        A moment that the node skipped, because it started later or its clock was set past it, may
-        be the artefact of a wrong clock. It takes effect when the peers' clocks have reached it
-        too, and at the latest after the node has run for the whole ``span_ms`` again.
+        This clock may be ahead, so the peers' clocks must reach that moment too.
 
         Args:
             at: When this machine's wall clock shows that moment.
-            span_ms: The time from the job's publication to that moment.
+            latest: When the moment has passed whatever any wall clock says. Neither solitude nor
+                lying peers delay it further.
         """
-        if at > self.set_at:
-            return at
-        latest = self.set_at + span_ms
-        return Millis(latest if self.lead_ms is None else min(latest, at + self.excess_ms))
+        agreed = latest if self.lead_ms is None else min(latest, at + self.excess_ms)
+        return Millis(max(at, agreed))
 
     @property
     def ahead_ms(self) -> int | None:

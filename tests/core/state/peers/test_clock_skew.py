@@ -7,11 +7,11 @@ import pytest
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.model.ids import Millis, PeerId
+from p2pfleet.core.model.ids import JobId, Millis, PeerId
 from p2pfleet.core.model.job import Effort
 from p2pfleet.core.model.network import CLOCK_SKEW_MS
 from p2pfleet.core.state.peers.clock_skew import FRESH_MS, PEERS_MAX, ClockSkew
-from p2pfleet.core.wire.messages import Closure, Hello, JobsSummary, PeerRecord, job_id
+from p2pfleet.core.wire.messages import Closure, Hello, JobsSummary, PeerRecord, Sealed, job_id
 from tests.core.bench import Bench, only, restarted
 from tests.core.samples import (
     ALICE,
@@ -249,3 +249,67 @@ def test_a_jump_forward_and_back_does_not_let_an_ended_job_start_again():
     set_clock(bench, 0)
     bench.tell(received(PAULA, sealed))
     assert bench.node.jobs == {}
+
+
+def offered(bench: Bench, lasts_ms: int) -> tuple[JobId, Sealed]:
+    sealed = seal(manifest(lasts_ms=lasts_ms))
+    bench.tell(received(BOB, sealed))
+    return job_id(sealed), sealed
+
+
+@pytest.mark.parametrize("peers", [(), (BOB,), (BOB, CAROL, PAULA)])
+@pytest.mark.parametrize("at_start", [False, True])
+@pytest.mark.parametrize("ahead_ms", [5 * MINUTE_MS, 29 * MINUTE_MS, 31 * MINUTE_MS, 400 * DAY_MS])
+def test_a_job_lives_its_whole_time_however_far_the_clock_is_ahead(ahead_ms, at_start, peers):
+    bench = bench_at_start()
+    job, _ = offered(bench, 30 * MINUTE_MS)
+    if at_start:
+        bench = started_later(bench, ahead_ms)
+    else:
+        set_clock(bench, ahead_ms)
+    for other in peers:
+        hello(bench, other, 0)
+    bench.wait(30 * MINUTE_MS - 2_000)
+    assert job in bench.node.jobs
+    bench.wait(4_000)
+    assert bench.node.ended[job].state == "expired"
+
+
+def test_a_job_that_came_late_ends_when_the_peers_clocks_reach_its_expiry():
+    bench = bench_at_start()
+    bench.meet(BOB)
+    bench.wait(20 * MINUTE_MS)
+    job, _ = offered(bench, 30 * MINUTE_MS)
+    set_clock(bench, 8 * MINUTE_MS)
+    bench.wait(9 * MINUTE_MS)
+    assert job in bench.node.jobs
+    bench.wait(MINUTE_MS + 1)
+    assert job in bench.node.ended
+
+
+def test_setting_the_clock_again_and_again_does_not_prolong_a_job():
+    bench = bench_at_start()
+    job, _ = offered(bench, 10 * MINUTE_MS)
+    for days in (1, 2):
+        set_clock(bench, days * DAY_MS)
+        hello(bench, MALLORY, -30 * DAY_MS)
+        bench.wait(5 * MINUTE_MS + 1)
+    assert job in bench.node.ended
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_corrected_clock_takes_back_a_job_that_it_had_ended(restarts):
+    bench = bench_at_start()
+    job, sealed = offered(bench, DAY_MS)
+    set_clock(bench, 2 * DAY_MS)
+    hello(bench, MALLORY, 2 * DAY_MS)  # as wrong as this clock
+    bench.wait(11_000)
+    assert bench.node.ended[job].state == "expired"
+    if restarts:
+        bench = restarted(bench)
+    else:
+        set_clock(bench, 0)
+    bench.wait(11_000)
+    assert job not in bench.node.ended
+    assert only(ef.SaveJob, bench.tell(received(BOB, sealed)))
+    assert job in bench.node.jobs

@@ -37,6 +37,7 @@ def on_job_restored(node: NodeState, event: ev.JobRestored, now: Millis) -> list
         known = event.manifest.job
         return discard(known) if event.state == "active" else [DeleteJob(known)]
     job = new_job(node, event.manifest, event.own, now)
+    job.earlier_ms = event.earlier_ms
     lasted = node.wall_ms(now) - event.manifest.manifest.issued_ms
     lasted -= 0 if event.own else CLOCK_SKEW_MS
     job.settlement.since = Millis(now - max(0, lasted))
