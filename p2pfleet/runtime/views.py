@@ -505,6 +505,8 @@ def idle_reason(node: Node) -> str:
             "a publisher has excluded this node from a job, usually for results that differed from "
             "its own; if that recurs, test this machine's memory, and undo any overclocking"
         )
+    if no_room := next((job.no_room for job in active if job.no_room), ""):
+        return no_room
     if all(job.reason and not job.joined for job in active):
         reasons = [job.reason for job in node.jobs.values() if job.reason and not job.own]
         if reasons:

@@ -99,6 +99,7 @@ class Job(msgspec.Struct):
         snapshots: The pages of the trust snapshot in use.
         logs: By shard, the index of the stored frames.
         reason: Why this node does not work on the job, or why the job ends early.
+        no_room: Why the disk quota refused one of its blobs, until one is stored again.
         earlier_ms: For how long earlier processes are known to have had the job.
         retired: The volunteer's state while this node has left the job.
         private: The key distribution, once the job is known to be private.
@@ -127,6 +128,7 @@ class Job(msgspec.Struct):
     logs: dict[int, FrameLog] = {}
     snapshots: list[VerifiedSnapshot] = []
     reason: str = ""
+    no_room: str = ""
     skipped: str = ""  # as in ``SlotsChanged``
     outbox: Outbox = msgspec.field(default_factory=Outbox)
     first_seen: Millis = Millis(0)

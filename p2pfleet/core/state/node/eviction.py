@@ -11,6 +11,7 @@ from collections import Counter
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.job_registry import worked_for
+from p2pfleet.core.state.node.last_copies import has_last_copy
 from p2pfleet.core.state.node.state import NodeState
 
 TURN_MS = 60_000
@@ -22,7 +23,7 @@ RESERVE = 8
 def victim(node: NodeState, publisher: PeerId, source: PeerId, now: Millis) -> Job | None:
     """Return the job to drop for a job of ``publisher`` that ``source`` delivered, if any."""
     names = node.consent.names
-    others = [job for job in node.jobs.values() if not (job.own or job.hosting)]
+    others = [job for job in node.jobs.values() if not _must_stay(node, job)]
     jobs = [job for job in others if not names(job.manifest.publisher)]
     entitled = names(publisher) and bool(jobs)
     if names(publisher) and not jobs:
@@ -47,6 +48,13 @@ def victim(node: NodeState, publisher: PeerId, source: PeerId, now: Millis) -> J
             if _had_turn(node, job, now):
                 return job
     return None
+
+
+def _must_stay(node: NodeState, job: Job) -> bool:
+    """Whether a job never gives way. A stranger's results do, or four keys could fill the table."""
+    publisher, consent = job.manifest.publisher, node.consent
+    known = consent.names(publisher) or (consent.description and consent.lists(publisher))
+    return job.own or job.hosting or bool(known and has_last_copy(node, job))
 
 
 def _sender(node: NodeState, publisher: PeerId, source: PeerId | None) -> PeerId | None:

@@ -3,17 +3,36 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
+from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.ids import JobId, Millis, PeerId, cid_from_sha256
 from p2pfleet.core.state.node import job_registry
 from p2pfleet.core.state.node.handlers import frames
 from p2pfleet.core.state.node.handlers.abandoned import FULL_PAUSE_MS
+from p2pfleet.core.state.node.handlers.jobs import free_votes
 from p2pfleet.core.state.node.handlers.models import RETRY_MS
-from tests.core.bench import Bench, only
-from tests.core.samples import BOB, CAROL, DAVE, GOOD, PAULA, WALL_MS, digest
+from p2pfleet.core.wire import messages as ms
+from p2pfleet.runtime.views import idle_reason
+from tests.core.bench import Bench, only, restarted
+from tests.core.samples import (
+    BOB,
+    CAROL,
+    CONSENT,
+    DAVE,
+    GOOD,
+    OUTPUT_BYTES,
+    OWNER,
+    PAULA,
+    WALL_MS,
+    Poll,
+    digest,
+    frame,
+)
 from tests.support.core.crowd import HOUR_MS, announce, close, full, work
+from tests.support.core.hosts import HOST, OTHER, described, greet
 
 
 def offer(bench: Bench, publisher: PeerId, name: str = "job") -> JobId:
@@ -59,6 +78,7 @@ def test_otherwise_the_live_job_pauses_and_names_the_quota(hours: int, share: fl
     for unit in list(job.volunteer.held):
         bench.tell(ev.UnitUnavailable(live, unit, "no room"))
     assert "disk_mb" in job.reason
+    assert "disk_mb" in idle_reason(bench.node)
     assert only(ef.Execute, bench.wait(FULL_PAUSE_MS - 1)) == []
     assert only(ef.Execute, bench.wait(2_000))
 
@@ -120,3 +140,102 @@ def test_an_old_job_is_not_abandoned_while_its_publisher_is_here() -> None:
     bench, first, _, live = later()
     bench.node.jobs[first].note_presence(lambda peer: True, bench.now)
     assert full(bench, live, {first: 0.9}) == []
+
+
+def with_a_result() -> tuple[Bench, JobId]:
+    """Return a volunteer of a project that has computed the only unit of an absent publisher."""
+    project = described(HOST, publishers=(PAULA, CAROL))
+    bench = Bench(consent=replace(CONSENT, owner=OWNER, description=project))
+    bench.meet(BOB, PAULA)
+    greet(bench, HOST)
+    job = work(bench, announce(bench, CAROL, units=1, expires_ms=WALL_MS + 336 * HOUR_MS))
+    bench.wait(6_000)
+    bench.tell(ev.UnitExecuted(job, 0, GOOD, OUTPUT_BYTES, 100))
+    bench.wait(10_000)
+    return bench, job
+
+
+def fill(bench: Bench, old: JobId) -> JobId:
+    """Let two days pass, and a new job find the quota full of the ``old`` one, again and again."""
+    bench.tell(ev.Tick())
+    bench.now = Millis(bench.now + 48 * HOUR_MS)
+    bench.tell(ev.Tick())
+    live = work(bench, offer(bench, PAULA))
+    for _ in range(3):
+        bench.wait(RETRY_MS)
+        full(bench, live, {old: 0.99})
+    return live
+
+
+@pytest.mark.parametrize("archived", [False, True])
+def test_a_volunteer_stops_working_before_it_deletes_the_last_copy_of_a_result(archived) -> None:
+    bench, old = with_a_result()
+    bench.hear(*Poll(old).closed({BOB: {0: GOOD}}))  # a volunteer's copy does not count
+    if archived:
+        free_votes(bench.node, bench.node.jobs[old], bench.now)
+    live = fill(bench, old)
+    assert old in bench.node.jobs
+    assert all(one.keep for one in only(ef.ShutJob, bench.effects))
+    for unit in list(bench.node.jobs[live].volunteer.held):
+        bench.tell(ev.UnitUnavailable(live, unit, "no room"))
+    assert "results that their publishers have not collected" in idle_reason(bench.node)
+    assert only(ef.Execute, bench.wait(FULL_PAUSE_MS - 1)) == []
+
+    close(bench, old)
+    for one in only(ef.Execute, bench.wait(2_000)):
+        bench.tell(ev.UnitExecuted(live, one.unit, GOOD, OUTPUT_BYTES, 100))
+    assert bench.node.jobs[live].no_room == ""
+
+
+@pytest.mark.parametrize("denied", [False, True])
+def test_after_a_restart_only_the_result_of_a_denied_publisher_goes(denied: bool) -> None:
+    bench, old = with_a_result()
+    deny = (CAROL,) if denied else ()
+    bench.node.consent.choice = Choice(allow=(PAULA,), deny=deny, subjects=("physics",))
+    bench = restarted(bench)
+    bench.meet(BOB, PAULA)
+    job = bench.node.jobs[old]
+    assert (job.volunteer, job.retired) == (None, None)
+    job.away_since = bench.now
+    fill(bench, old)
+    assert (old in bench.node.jobs) != denied
+
+
+def test_the_copy_of_another_volunteers_result_stays_too() -> None:
+    bench, old = with_a_result()
+    bench.hear(*Poll(old).closed({BOB: {0: OTHER}}), frame(HOST, ms.Keep((GOOD,)), job=old))
+    bench.node.jobs[old].custody.copies.mine[OTHER] = OUTPUT_BYTES
+    fill(bench, old)
+    assert old in bench.node.jobs
+
+
+@pytest.mark.parametrize(
+    ("case", "stays"),
+    [("kept", False), ("another", True), ("outvoted", False), ("finished", False),
+     ("audited", False), ("denied", False)],
+)  # fmt: skip
+def test_a_result_may_go_once_a_host_or_the_publisher_has_it(case: str, stays: bool) -> None:
+    bench, old = with_a_result()
+    if case == "outvoted":
+        bench.hear(*Poll(old).closed({BOB: {0: OTHER}, DAVE: {0: OTHER}}))
+    if case == "finished":
+        bench.tell(ev.HostStateReceived(HOST, ms.HostState(0, 1, (ms.HostedJob(old, 0),), None)))
+    elif case == "audited":
+        bench.hear(frame(CAROL, ms.Audit(0, GOOD), job=old))
+    elif case == "denied":
+        bench.tell(ev.ChoiceMade(Choice(deny=(CAROL,))))
+    else:
+        bench.hear(frame(HOST, ms.Keep((GOOD if case == "kept" else OTHER,)), job=old))
+    fill(bench, old)
+    assert (old in bench.node.jobs) == stays
+
+
+@pytest.mark.parametrize("hosted", [False, True])
+def test_a_full_table_costs_a_project_no_result(monkeypatch, hosted: bool) -> None:
+    monkeypatch.setattr(job_registry, "JOBS_MAX", 1)
+    bench, old = with_a_result()
+    if hosted:
+        bench.hear(frame(HOST, ms.Keep((GOOD,)), job=old))
+    bench.wait(120_000)
+    new = offer(bench, PAULA)
+    assert list(bench.node.jobs) == [new if hosted else old]

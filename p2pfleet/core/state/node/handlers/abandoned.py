@@ -2,27 +2,39 @@
 
 A detached job looks like an abandoned one, so nothing is given up before another job lacks room.
 Even then such jobs keep half of the disk quota, of the custody quota and of the memory for frames.
-Models and inputs go before results, since the publisher has those too. A host gives up nothing.
+Models and inputs go before results, since the publisher has those too. The last copy of a result
+never goes: the node takes no more work instead. A host gives up nothing.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, ShutJob
 from p2pfleet.core.model.ids import JobId, Millis, cid_from_sha256
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.handlers import jobs, models
+from p2pfleet.core.state.node.last_copies import has_last_copy
 from p2pfleet.core.state.node.state import NodeState
 
 AGE_MS = 24 * 3_600_000
 FULL_PAUSE_MS = 60_000
 DORMANT = "its publisher is away, and other jobs need the disk space"
+LAST_COPIES = (
+    "this machine's disk quota is full of results that their publishers have not collected; "
+    "raise disk_mb, or wait until those jobs end"
+)
 
 
-def _beyond(node: NodeState, sizes: Mapping[JobId, int], share: int, now: Millis) -> list[Job]:
-    """Return the abandoned jobs that must go for the rest to fit ``share``.
+def _beyond(
+    node: NodeState,
+    sizes: Mapping[JobId, int],
+    share: int,
+    now: Millis,
+    may_go: Callable[[Job], bool] = lambda job: True,
+) -> list[Job]:
+    """Return the abandoned jobs that must go, and ``may_go``, for the rest to fit ``share``.
 
     Those that cannot go on come first, then those of strangers, then the oldest.
     """
@@ -42,7 +54,7 @@ def _beyond(node: NodeState, sizes: Mapping[JobId, int], share: int, now: Millis
 
     excess, losers = sum(sizes[job.id] for job in found) - share, []
     for job in sorted(found, key=worth):
-        if excess > 0:
+        if excess > 0 and may_go(job):
             losers.append(job)
             excess -= sizes[job.id]
     return losers
@@ -64,20 +76,32 @@ def _delete(node: NodeState, job: Job) -> list[Effect]:
 
 
 def on_quota_full(node: NodeState, event: ev.QuotaReached, now: Millis) -> list[Effect]:
-    """Shelve abandoned jobs, or else delete them. Without any, pause a job that lost an output."""
-    job = node.jobs.get(event.job)
+    """Shelve abandoned jobs, or else delete them. If none can go, the job has to wait for room."""
+    job, held = node.jobs.get(event.job), dict(event.held)
     if job is None:
         return []
-    losers = [] if job.long_away(now) else _beyond(node, dict(event.held), node.model_bytes, now)
-    if not losers and event.lost_output and job.volunteer is not None:
-        job.reason = models.QUOTA_FULL
-        job.volunteer.listens_until = Millis(now + FULL_PAUSE_MS)
-    if not losers or now < node.reclaim_at:  # the sizes may predate the last unpinning
+    if job.long_away(now) or not _beyond(node, held, node.model_bytes, now):
+        _wait_for_room(job, event, models.QUOTA_FULL, now)
+        return []
+    awake = [one for one in _beyond(node, held, 0, now) if not one.dormant]
+    losers = _beyond(node, held, node.model_bytes, now, lambda one: not has_last_copy(node, one))
+    if not (awake or losers):
+        _wait_for_room(job, event, LAST_COPIES, now)
+        return []
+    if now < node.reclaim_at:  # the sizes may predate the last unpinning
         return []
     node.reclaim_at = Millis(now + models.RETRY_MS)
-    if awake := [one for one in _beyond(node, dict(event.held), 0, now) if not one.dormant]:
+    if awake:
         return [effect for one in awake for effect in _shelve(node, one, now)]
     return [effect for one in losers for effect in _delete(node, one)]
+
+
+def _wait_for_room(job: Job, event: ev.QuotaReached, reason: str, now: Millis) -> None:
+    """Note why a job is stuck, and claim none of its units for a while if an output was lost."""
+    job.no_room = reason
+    if event.lost_output and job.volunteer is not None:
+        job.reason = models.QUOTA_FULL
+        job.volunteer.listens_until = Millis(now + FULL_PAUSE_MS)
 
 
 def free_custody(node: NodeState, leaving: Job, now: Millis) -> list[Effect]:
@@ -98,6 +122,6 @@ def free_memory(
     effects: list[Effect] = []
     loaded = {job: size for job, size in sizes.items() if node.jobs[job].archive is None}
     for job in _beyond(node, loaded, limit // 2, now):
-        keeps = jobs.must_keep(node, job)
+        keeps = jobs.must_keep(node, job) or has_last_copy(node, job)
         effects += jobs.free_votes(node, job, now) if keeps else _delete(node, job)
     return effects

@@ -29,7 +29,7 @@ def on_opened(node: NodeState, event: ev.JobOpened, now: Millis) -> list[Effect]
         node.openings.end(job.manifest.publisher, job_id)
     if job is None or job.volunteer is None:
         return []
-    job.skipped = ""
+    job.skipped = job.no_room = ""
     fitting = node.slots if event.slots is None else event.slots
     job.volunteer.slots = neighbours.slots_for(job.manifest, fitting)
     effects = job.volunteer.opened_job(job.settlement, now, node.sources(job))

@@ -19,7 +19,7 @@ IDLE_MS = 60_000
 REST_MS = 600_000
 RETRY_MS = 10_000
 NO_ROOM = "the models of other jobs fill this machine's disk quota"
-QUOTA_FULL = "this machine's disk quota has no room for its outputs; raise disk_mb"
+QUOTA_FULL = "this machine's disk quota has no room for the job's data; raise disk_mb"
 
 
 def _blobs(jobs: Iterable[Job]) -> dict[Cid, int]:
@@ -46,7 +46,7 @@ def is_idle(node: NodeState, job: Job, now: Millis) -> bool:
     """Return whether this node has done nothing for a job lately."""
     if job.volunteer is not None and job.volunteer.held:
         return False
-    return now - node.openings.active_at.get(job.id, now) >= IDLE_MS
+    return now - node.openings.active_at.get(job.id, job.first_seen) >= IDLE_MS
 
 
 def _displaced(node: NodeState, new: Job, now: Millis) -> list[Job]:

@@ -39,6 +39,7 @@ def _executed(node: NodeState, job: Job, event: ev.UnitExecuted, now: Millis) ->
     if job.publisher is not None:
         job.publisher.judge.executed(event.unit, event.digest, event.length, event.wall_ms)
     elif job.volunteer is not None:
+        job.no_room = ""
         if job.reason == QUOTA_FULL:
             job.reason = ""
         job.volunteer.executed_unit(
