@@ -139,12 +139,12 @@ def on_refused(node: NodeState, event: ev.PeerRefused, now: Millis) -> list[Effe
 
 def on_wanted(node: NodeState, event: ev.WantedReceived, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
-    if job is None or job.volunteer is None:
+    if job is None or (job.volunteer is None and job.archive is None):
         return []
     if event.peer != job.manifest.publisher:
         return [Report(event.peer, Reject("only its publisher says what a job wants"))]
     job.wanted_at = now
-    if job.archive is not None:
+    if job.archive is not None or job.volunteer is None:
         return []
     wanted = shards.recalled(job, event.units, now)
     reopened = rows(job, job.settlement.ask(wanted))
