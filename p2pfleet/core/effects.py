@@ -335,6 +335,12 @@ class SendFrames(_Effect, frozen=True, tag="SendFrames"):
     shard: int = 0
 
 
+class LoadFrames(_Effect, frozen=True, tag="LoadFrames"):
+    """Read an archived job's seeds and frames from the store, and report ``FramesLoaded``."""
+
+    job: JobId
+
+
 class TellSpent(_Effect, frozen=True, tag="TellSpent"):
     """Report an ended job's energy to its publisher, if allowed and not above ``most_uj``."""
 
@@ -649,6 +655,7 @@ Act = (
     Sign
     | Send
     | SendFrames
+    | LoadFrames
     | SendReceipts
     | TellSpent
     | Gossip

@@ -127,6 +127,15 @@ class FrameRestored(_Event, frozen=True, tag="FrameRestored"):
     frame: VerifiedFrame
 
 
+class FramesLoaded(_Event, frozen=True, tag="FramesLoaded"):
+    """A page of the answer to ``LoadFrames``, in the order of saving. The first has the seeds."""
+
+    job: JobId
+    seeds: tuple[OwnSeed, ...]
+    frames: tuple[VerifiedFrame, ...]
+    last: bool
+
+
 class RestoreFinished(_Event, frozen=True, tag="RestoreFinished"):
     """All stored state has been restored."""
 
@@ -893,6 +902,7 @@ Event = (
     | ProofRestored
     | JobRestored
     | FrameRestored
+    | FramesLoaded
     | RestoreFinished
     | Tick
     | StopRequested

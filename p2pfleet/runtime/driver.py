@@ -67,6 +67,7 @@ HELD_WRITES_MAX = 10_000
 OUTBOX_MAX = 16_384
 """Messages that wait for one peer. A gateway signs a frame for each visitor at once."""
 OUTBOX_MAX_BYTES = 4 * 2**20
+LOADED_AT_ONCE = 256
 DRAIN_S = 0.02
 DRAIN_STEPS = 50
 
@@ -105,6 +106,16 @@ def together(events: Sequence[Event]) -> list[Event]:
 
 def _news_of(event: Event) -> JobId | None:
     return cast("UnitNews", event).job if type(event) in _NEWS else None
+
+
+def _intact_frames(stored: Iterable[Sealed]) -> tuple[VerifiedFrame, ...]:
+    found = []
+    for sealed in stored:
+        try:
+            found.append(open_sealed(sealed))
+        except Malformed as error:
+            log.warning("a frame in the store is damaged: %s", error)
+    return tuple(one for one in found if isinstance(one, VerifiedFrame))
 
 
 class Driver:
@@ -358,6 +369,8 @@ class Driver:
                 self._send(peers, message)
             case ef.SendFrames():
                 nursery.start_soon(self._from_disk, self._send_frames, effect)
+            case ef.LoadFrames():
+                nursery.start_soon(self._from_disk, self._load_frames, effect)
             case ef.SendReceipts():
                 nursery.start_soon(self._from_disk, self._send_receipts, effect)
             case ef.TellSpent():
@@ -502,6 +515,19 @@ class Driver:
     async def _send_frames(self, effect: ef.SendFrames) -> None:
         for sealed in await self._stored_frames(effect, effect.first, effect.end):
             self._send((effect.peer,), Deliver(sealed))
+
+    async def _load_frames(self, effect: ef.LoadFrames) -> None:
+        """Pass the core a job's frames in pages, for as long as it wants them."""
+        job, copy = effect.job, self.node.reloading
+        seeds = tuple(await trio.to_thread.run_sync(self._store.seeds, job))
+        stored = await trio.to_thread.run_sync(self._store.job_frames, job)
+        for start in range(0, max(1, len(stored)), LOADED_AT_ONCE):
+            end = start + LOADED_AT_ONCE
+            frames = await trio.to_thread.run_sync(_intact_frames, stored[start:end])
+            if self.node.reloading is not copy:
+                return
+            last = end >= len(stored)
+            await self.carry_out(ev.FramesLoaded(job, () if start else seeds, frames, last))
 
     async def _send_receipts(self, effect: ef.SendReceipts) -> None:
         receipts = await trio.to_thread.run_sync(self._store.receipts_for, effect.peer, effect.most)

@@ -296,6 +296,12 @@ class Disk:
         keys = [(*first, number) for number in range(effect.first, effect.end)]
         return [self.frames[key] for key in keys if key in self.frames]
 
+    def load_frames(self, job: JobId) -> ev.FramesLoaded:
+        """Answer ``LoadFrames`` in one page."""
+        frames = (opened(one, VerifiedFrame) for key, one in self.frames.items() if key[0] == job)
+        seeds = self.jobs[job].seeds.values() if job in self.jobs else ()
+        return ev.FramesLoaded(job, tuple(seeds), tuple(frames), last=True)
+
     def receipts_for(self, peer: PeerId, most: int) -> list[Sealed]:
         """Return a peer's receipts for the jobs published here, newest first."""
         mine = [job.receipts for job in self.jobs.values() if job.own]

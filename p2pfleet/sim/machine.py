@@ -333,6 +333,8 @@ class Machine:
             case ef.SendFrames(peer=peer):
                 for sealed in self.disk.frame_range(act):
                     self.send((peer,), ms.Deliver(sealed))
+            case ef.LoadFrames(job=job):
+                self.tell(self.disk.load_frames(job))
             case ef.SendReceipts(peer=peer, most=most):
                 for sealed in self.disk.receipts_for(peer, most):
                     self.send((peer,), ms.Deliver(sealed))

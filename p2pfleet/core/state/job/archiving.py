@@ -21,6 +21,7 @@ def archive(job: Job, sampling_secret: bytes, now: Millis) -> None:
     """Replace the job's votes by an :class:`Archive`. Its claims must have been released."""
     old = job.settlement
     job.archive = _outputs(job)
+    job.archive.units = len(old.units)
     job.settlement = replace(
         Settlement.create(job.id, job.manifest, old.since, judge=False),
         tally=old.tally, decided=old.decided, votes=old.votes, drafting=old.drafting,

@@ -45,6 +45,7 @@ from p2pfleet.core.state.node.handlers import (
     places,
     private,
     project,
+    reload,
     requests,
     restart,
     shards,
@@ -253,6 +254,7 @@ class Node(NodeState):
             effects.extend(places.tell(self, self.consent.name_readers))
             if self.rationed:
                 effects.extend(frames.make_room(self, now))
+            effects.extend(reload.begin(self, now))
             for peer, greeted in self.membership.connected.items():
                 if not greeted:  # one of the two hellos may have been lost
                     effects.extend(self.membership.hello(peer))
@@ -435,6 +437,7 @@ _HANDLERS: dict[type, Callable[[Node, Any, Millis], list[Effect]]] = {
     ev.OfferRequested: requests.on_offer_wanted,
     ev.OfferReceived: requests.on_offer,
     ev.TabsOfferReceived: requests.on_tabs_offer,
+    ev.FramesLoaded: reload.on_loaded,
     ev.RecordsRestored: restart.on_records_restored,
     ev.ProofRestored: restart.on_proof_restored,
     ev.JobRestored: restart.on_job_restored,

@@ -59,6 +59,8 @@ class NodeState(msgspec.Struct):
         reclaim_at: When the disk space of abandoned jobs may next be reclaimed.
         frames_grown: The memory that frames have taken since the last check.
         rationed: The jobs that this check found too large; ``False`` for one without any ration.
+        reloading: The copy of an archived job into which its stored frames are being read.
+        reload_at: When that is given up, or else when the next may begin.
         refused: Banned peers, with the end of each ban.
         bans: The keys that are banned from its jobs; ``None`` if there never were any.
         owner_bans: The bans of the project's owner, if this node is that, a publisher or a host.
@@ -97,6 +99,8 @@ class NodeState(msgspec.Struct):
     reclaim_at: Millis = Millis(0)
     frames_grown: int = 0
     rationed: dict[JobId, bool] = {}
+    reloading: Job | None = None
+    reload_at: Millis = Millis(0)
     sampling_secret: bytes = bytes(32)
     snapshots: dict[str, VerifiedSnapshot] = {}
     snapshot_at: dict[str, Millis] = {}

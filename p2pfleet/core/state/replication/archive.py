@@ -65,6 +65,7 @@ class Archive(msgspec.Struct):
         due: The missing outputs to try next. Each goes on to ``fetching``, then to ``arrived``.
         commits: The latest unrevealed commitments, by author, frame and index.
         voters: The latest nodes that have revealed one, with the unit.
+        units: How many units were last seen to be in memory with the votes.
     """
 
     known: OutputIndex = msgspec.field(default_factory=OutputIndex)
@@ -78,6 +79,7 @@ class Archive(msgspec.Struct):
     committed: int = 0
     voters: dict[tuple[PeerId, int], bool] = {}
     look_at: Millis = Millis(0)
+    units: int = 0
 
     @property
     def memory_bytes(self) -> int:

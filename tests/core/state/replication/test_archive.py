@@ -7,14 +7,14 @@ from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.ids import Millis, cid_from_sha256
 from p2pfleet.core.state.node import job_registry
-from p2pfleet.core.state.node.handlers import frames
+from p2pfleet.core.state.node.handlers import frames, reload
 from p2pfleet.core.state.node.handlers.jobs import free_votes
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.replication import archive
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.runtime.views import idle_reason
-from tests.core.bench import execute, only, restarted, reveals
-from tests.core.samples import ALICE, BOB, CAROL, GOOD, PAULA, WALL_MS, Poll, digest
+from tests.core.bench import execute, executed_units, only, restarted, reveals
+from tests.core.samples import ALICE, BOB, CAROL, GOOD, PAULA, WALL_MS, Poll, digest, unseal
 from tests.support.core.crowd import HOUR_MS, announce, close, full
 from tests.support.core.custody import arrive, kept, wanted
 from tests.support.core.hosts import HOST, OTHER, PACK, hosting, meet, member, opened
@@ -196,3 +196,75 @@ def test_a_volunteer_archives_a_finished_job_to_go_on_with_the_next():
     compute(bench, second, Poll(second), range(14))
     assert [one.joined for one in bench.node.jobs.values()] == [False, True]
     assert not bench.node.rationed
+
+
+def crowded_out(units=40):
+    """A volunteer that has answered a unit, and then archived the job because of another one."""
+    bench = member(CAROL, slots=1)
+    meet(bench, PAULA, ALICE, BOB)
+    job = opened(bench, units=units)
+    bench.wait(6_000)
+    execute(bench, job, unit := min(bench.volunteer().held), answer=OUTPUTS[unit])
+    compute(bench, job.job, Poll(job.job), range(min(units, 14)))
+    other = opened(bench, units=UNITS).job
+    compute(bench, other, Poll(other), range(13))
+    assert [one.archive is not None for one in bench.node.jobs.values()] == [True, False]
+    return bench, job, other
+
+
+def load(bench, job, keeps=lambda frame: True):
+    """Answer ``LoadFrames`` with a page for each frame."""
+    saved = [unseal(one.frame) for one in only(ef.SaveFrame, bench.effects) if one.job == job]
+    seeds = tuple(one.seed for one in only(ef.SaveSeed, bench.effects) if one.job == job)
+    told = bench.tell(ev.FramesLoaded(job, seeds, (), last=False))
+    for one in filter(keeps, saved):
+        told += bench.tell(ev.FramesLoaded(job, (), (one,), last=False))
+    assert bench.node.jobs[job].archive is not None, "it guards the outputs until the last page"
+    return told + bench.tell(ev.FramesLoaded(job, (), (), last=True))
+
+
+def test_a_volunteer_returns_to_an_archived_job_once_there_is_memory():
+    bench, job, other = crowded_out()
+    ((answered, _, output),) = reveals(bench.effects)
+    assert only(ef.LoadFrames, bench.wait(30_000)) == []
+    close(bench, other)
+    assert only(ef.LoadFrames, bench.wait(30_000)) == [ef.LoadFrames(job.job)]
+    assert [one.job for one in only(ef.OpenJob, load(bench, job.job))] == [job.job]
+    assert {bench.state(unit) for unit in range(14)} == {"certified"}
+    assert may_fetch(bench, output, PAULA, digest("a stranger")) == [True, False]
+
+    told = bench.tell(ev.JobOpened(job.job)) + bench.wait(20_000)
+    unit = executed_units(told)[0]
+    assert unit not in (answered, *range(14))
+    execute(bench, job, unit)
+    bench.wait(10_000)
+    assert [one[0] for one in reveals(bench.effects)] == [answered, unit]
+    signed = [one.body for one in only(ef.Sign, bench.effects) if type(one.body) is ms.Frame]
+    assert len({(one.job, one.incarnation, one.sequence) for one in signed}) == len(signed)
+
+
+def test_it_returns_to_a_finished_job_only_if_the_publisher_wants_more():
+    bench, job, other = crowded_out(units=8)
+    close(bench, other)
+    assert only(ef.LoadFrames, bench.wait(30_000)) == []
+    bench.tell(ev.WantedReceived(PAULA, job.job, (3,)))
+    assert only(ef.LoadFrames, bench.wait(10_000)) == [ef.LoadFrames(job.job)]
+
+
+def test_it_stays_away_while_it_cannot_read_its_own_frames():
+    bench, job, other = crowded_out()
+    close(bench, other)
+    bench.wait(10_000)
+    assert only(ef.OpenJob, load(bench, job.job, lambda frame: frame.author != CAROL)) == []
+    assert only(ef.LoadFrames, bench.wait(reload.PATIENCE_MS - 1)) == []
+    assert only(ef.LoadFrames, bench.wait(10_001)) == [ef.LoadFrames(job.job)]
+
+
+def test_it_stops_loading_when_memory_is_short_again():
+    bench, job, other = crowded_out()
+    close(bench, other)
+    assert only(ef.LoadFrames, bench.wait(10_000))
+    third = opened(bench, units=UNITS - 1).job
+    compute(bench, third, Poll(third), range(13))
+    assert only(ef.OpenJob, load(bench, job.job)) == []
+    assert bench.node.reloading is None

@@ -167,8 +167,18 @@ def room_taken(job: Job) -> int:
     if job.archive is not None:
         authors = sum([len(log.next) + len(log.ahead) for log in job.logs.values()])
         return job.archive.memory_bytes + ENTRY_BYTES * authors
-    written = sum([log.written for log in job.logs.values()])
-    return UNIT_BYTES * len(job.settlement.units) + ENTRY_BYTES * written
+    return _votes_bytes(job, len(job.settlement.units))
+
+
+def _votes_bytes(job: Job, units: int) -> int:
+    return UNIT_BYTES * units + ENTRY_BYTES * sum([log.written for log in job.logs.values()])
+
+
+def votes_fit(node: NodeState, job: Job) -> bool:
+    """Whether a volunteer could load an archived job's votes without being short of memory."""
+    assert job.archive is not None
+    others = sum(size for one, size in _sizes(node).items() if one != job.id)
+    return 4 * (others + _votes_bytes(job, job.archive.units)) <= 3 * ROOM_BYTES
 
 
 def make_room(node: NodeState, now: Millis) -> list[Effect]:

@@ -7,6 +7,7 @@ from p2pfleet.core.effects import DeleteJob, Effect
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.network import CLOCK_SKEW_MS
 from p2pfleet.core.state.job import archiving, intake
+from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.job.private import Private
 from p2pfleet.core.state.node.handlers.advance import advance, sign_snapshot
 from p2pfleet.core.state.node.handlers.frames import grown, room_taken
@@ -17,6 +18,7 @@ from p2pfleet.core.state.node.rounds import counts, rows
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.voting import decision
 from p2pfleet.core.state.voting.leases import HEARSAY_MS
+from p2pfleet.core.wire.verified import VerifiedFrame
 
 
 def on_records_restored(node: NodeState, event: ev.RecordsRestored, now: Millis) -> list[Effect]:
@@ -77,19 +79,24 @@ def on_frame_restored(node: NodeState, event: ev.FrameRestored, now: Millis) -> 
     before = 0 if job is None or job.own else room_taken(job)
     if job is None or job.admit(frame, node.wall_ms(now), bounded=False) is not None:
         return []
-    own = frame.author == node.me
-    if own:
+    if frame.author == node.me:
         node.outlive(frame.frame.incarnation)
     if job.archive is not None:
         archiving.apply(job, frame, now)
         return []
+    replay(node, job, frame, now)
+    return grown(node, job, before, now)
+
+
+def replay(node: NodeState, job: Job, frame: VerifiedFrame, now: Millis) -> None:
+    """Apply a stored frame. Its units are decided later, by :func:`resume`."""
+    own = frame.author == node.me
     intake.apply(job.settlement, frame, now, counts(job, node.standing), decide=False, own=own)
     job.custody.applied(frame.frame, now)
     if own and job.volunteer is not None:
         job.volunteer.written(job.settlement, frame.hash, frame.frame.entries, now)
     if job.visitors is not None and job.settlement.gateways.get(frame.author) == node.me:
         job.visitors.written(job.settlement, frame.author, frame.hash, frame.frame.entries, now)
-    return grown(node, job, before, now)
 
 
 def on_restore_finished(node: NodeState, event: ev.RestoreFinished, now: Millis) -> list[Effect]:
@@ -99,14 +106,18 @@ def on_restore_finished(node: NodeState, event: ev.RestoreFinished, now: Millis)
     for name in sorted({name for name, _ in node.standing.current}):
         effects.extend(sign_snapshot(node, name, now))
     for job in node.jobs.values():
-        counting = counts(job, node.standing)
-        for peer in job.settlement.leases.holding:  # peers that are still online will reconnect
-            if peer != node.me and peer not in node.membership.connected:
-                job.settlement.leases.vanished(peer, Millis(now + HEARSAY_MS))
-        if job.volunteer is not None:
-            job.volunteer.answers.restored()
         if job.publisher is not None:
             node.announce_later(now)
-        effects.extend(rows(job, decision.restored(job.settlement, now, counting)))
+        effects.extend(resume(node, job, now))
         effects.extend(advance(node, job, now))
     return effects
+
+
+def resume(node: NodeState, job: Job, now: Millis) -> list[Effect]:
+    """Decide the units of a job whose stored frames have all been applied."""
+    for peer in job.settlement.leases.holding:  # peers that are still online will reconnect
+        if peer != node.me and peer not in node.membership.connected:
+            job.settlement.leases.vanished(peer, Millis(now + HEARSAY_MS))
+    if job.volunteer is not None:
+        job.volunteer.answers.restored()
+    return rows(job, decision.restored(job.settlement, now, counts(job, node.standing)))
