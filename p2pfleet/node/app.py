@@ -41,6 +41,7 @@ from p2pfleet.node.machine import Machine, ProjectNode, open_machine
 from p2pfleet.node.overdue import OverdueJobs
 from p2pfleet.node.project.description.requirement_watch import RequirementWatch
 from p2pfleet.node.project.folders import project_configs
+from p2pfleet.node.project.web.earlier_keys import adopt_earlier_jobs
 from p2pfleet.node.project.web.page_watch import PageWatch
 from p2pfleet.node.project.web.places import PlacesWatch
 from p2pfleet.node.project.web.project_keeper import ProjectKeeper
@@ -143,6 +144,8 @@ async def _open_folder(config: NodeConfig) -> AsyncIterator[Folder]:
             closing(SqliteStore.open(folder / "node.sqlite")) as store,
             closing(open_packs(folder, config.disk_mb * 2**20, store)) as packs,
         ):
+            if config.page.url is not None:  # a host
+                await trio.to_thread.run_sync(adopt_earlier_jobs, folder, store, packs)
             yield Folder(config, seed, store, packs)
 
 

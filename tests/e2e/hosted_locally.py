@@ -39,6 +39,7 @@ class LocalProject(ExitStack):
         self.folder, self.laptop = folder, folder / "laptop"
         self._count, self._host_keys = hosts, host_keys
         self.hosts: list[NodeProcess] = []
+        self._places = {}
 
     def __enter__(self) -> LocalProject:
         (self.folder / "about.md").write_text("We sort bird calls.")
@@ -61,7 +62,19 @@ class LocalProject(ExitStack):
         page, port, bulk = (str(free_port()) for _ in range(3))
         # tests/compat also runs this with 0.5.0, which has no --add-host.
         where = ("--server", f"http://127.0.0.1:{page}", "--server-port", port)
-        made = self.owner("project", "update", *described, *where)
+        self._set_up(folder, *described, *where, bulk=bulk)
+        self._places[folder] = where, bulk
+        self.hosts.append(self.run(folder))
+
+    def replace_key(self, host: NodeProcess) -> None:
+        """Give a host a new key. It is off meanwhile, so the laptop collects nothing from it."""
+        where, bulk = self._places[host.data_dir]
+        host.stop()
+        self._set_up(host.data_dir, *where, bulk=bulk)
+        host.start()
+
+    def _set_up(self, folder: Path, *update, bulk: str) -> None:
+        made = self.owner("project", "update", *update)
         self.link, server = made["link"], made["server"]
         options = ["--data-dir", folder, "--no-service", "--no-visitors", "--bulk-port", bulk]
         done = subprocess.run(
@@ -70,7 +83,6 @@ class LocalProject(ExitStack):
         )  # fmt: skip
         assert done.returncode == 0, done.stderr
         configure(folder, **self._host_keys)
-        self.hosts.append(self.run(folder))
 
     def owner(self, *arguments, timeout_s: float = 180):
         """Run a command on the laptop, and return its JSON."""

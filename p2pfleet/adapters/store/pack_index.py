@@ -304,6 +304,15 @@ class PackIndex:
         for owner in owners:
             yield owner, dict(self._database.rows(query, (owner, since)))
 
+    def members_of(self, pack: Cid) -> list[Member]:
+        """Return the contents inside a blob."""
+        self._sort_in()
+        query = (
+            "SELECT members.cid, members.offset, members.length FROM members"
+            " JOIN blobs ON number = pack WHERE blobs.cid = ?"
+        )
+        return [Member(*row) for row in self._database.rows(query, (pack,))]
+
     def pinned_by(self, cid: Cid) -> list[bytes]:
         """Return the owners that need exactly this content."""
         rows = self._database.rows("SELECT owner FROM pins WHERE cid = ? AND NOT spare", (cid,))

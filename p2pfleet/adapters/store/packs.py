@@ -32,7 +32,13 @@ from p2pfleet.core.model.ids import (
     cid_text,
 )
 from p2pfleet.core.model.job import MAX_EXPIRY_MS, BlobRef
-from p2pfleet.durable_file import FREE_SPACE, MIN_FREE_BYTES, make_folder, os_errors_explained
+from p2pfleet.durable_file import (
+    FREE_SPACE,
+    MIN_FREE_BYTES,
+    make_folder,
+    os_errors_explained,
+    replacing,
+)
 from p2pfleet.system.files import open_to_read
 
 _log = logging.getLogger(__name__)
@@ -214,6 +220,26 @@ class FilePacks:
             finally:
                 self._resize(path, 0)
                 path.unlink(missing_ok=True)
+
+    def take_over(self, other: FilePacks, owner: bytes) -> None:
+        """Keep and pin what ``owner`` needs in ``other``, which nobody else may be using.
+
+        The files are linked where that is possible, and the quota does not apply, since they are
+        on the disk already. It can be repeated. Raises :class:`P2pfleetError`.
+        """
+        ((_, blobs),) = other._index.held_by([owner])
+        for cid, length in blobs.items():
+            source, path = other._files.path_of(cid), self._partial_folder / f"{cid_text(cid)}.link"
+            with self._lock, os_errors_explained(path):
+                try:
+                    path.hardlink_to(source)
+                except OSError:
+                    with replacing(path) as copy:
+                        shutil.copyfile(source, copy)
+                try:
+                    self._publish(path, cid, length, other._index.members_of(cid), owner)
+                finally:
+                    path.unlink(missing_ok=True)
 
     # ---- looking up --------------------------------------------------------------------------
 

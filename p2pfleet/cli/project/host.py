@@ -171,7 +171,6 @@ def host(
     if started := serviced or running:
         client, waiting = ControlClient(folder), folder / NEXT_FILE
         _await(output, "node", lambda: not waiting.exists() and client.alive(), unit)
-        host_folder.drop_old_packs(folder)
         if renewal is None or _await_certificate(output, renewal):
             _await(output, "page", lambda: _listens(config.page), unit)
     link = f"{this.page}#{project.fingerprint}"

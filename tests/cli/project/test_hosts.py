@@ -396,8 +396,7 @@ def test_root_follows_no_link_out_of_the_services_folder(tmp_path, monkeypatch):
         (folder / link).symlink_to(outside)
     monkeypatch.setattr(host_folder, "give_to_owner_of", lambda path, _: given.append(path))
     host_folder.hand_over(folder)
-    host_folder.drop_old_packs(folder)
-    assert (given, (outside / "packs").exists()) == ([folder / "acme"], True)
+    assert given == [folder / "acme"]
 
 
 @pytest.mark.parametrize(("given", "netloc"), [("11.0.0.1",) * 2, ("2a01:4f8::1", "[2a01:4f8::1]")])

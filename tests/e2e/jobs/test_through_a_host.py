@@ -287,3 +287,19 @@ def test_the_owners_ban_reaches_a_colleague_through_the_host_while_the_owner_sle
         assert (refused.returncode, "owner_bans = false" in refused.stderr) == (2, True)
         project.hosts[0].stop()
         assert len(project.owner("project", "unban", banned)["hosts_waiting"]) == 1
+
+
+def test_a_host_with_a_new_key_serves_the_waiting_results_and_then_deletes_them(tmp_path):
+    model, files = job_files(tmp_path)
+    with LocalProject(tmp_path) as project:
+        (host,) = project.hosts
+        job = detach(project, model, files, "--quorum", "1")
+        work_and_leave(project, "friday", job, UNITS)
+        old = host.client.call("status")["peer"]
+        project.replace_key(host)
+        assert host.client.call("status")["peer"] != old
+        project.owner("job", "results", job, "--output", tmp_path / "out.npz")
+        assert_right(tmp_path / "out.npz", model, files)
+        assert_only_audited(project, job)
+        wait_until("only the model is left", lambda: len(blobs_of(host)) == 1)
+        assert not list(host.data_dir.glob("identity-*/packs/blobs/*/*/*"))

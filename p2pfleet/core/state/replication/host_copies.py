@@ -51,7 +51,7 @@ class HostCopies(msgspec.Struct):
             self.pending.pop(digest, None)
             if digest not in copies.mine:
                 self.pending[digest] = True
-                if _may_count(table, digest, context):
+                if _may_count(table, digest, context, digest not in copies.retries):
                     outputs.append(digest)
         for digest in new:
             del self.fresh[digest]
@@ -63,8 +63,11 @@ class HostCopies(msgspec.Struct):
         return [*reversed(due), *(d for d in copies.unsure if d not in copies.fetching)]
 
 
-def _may_count(table: ReplicaTable, digest: Digest, context: CustodyContext) -> bool:
-    """Whether an output can still become a result, and a peer would give it to a host."""
+def _may_count(table: ReplicaTable, digest: Digest, context: CustodyContext, first: bool) -> bool:
+    """Whether an output can still become a result, and a peer would give it to a host.
+
+    The ``first`` attempt needs no peer: an earlier key or process may have stored the output.
+    """
     settlement = context.settlement
     units = [settlement.units.get(number) for number in table.outputs[digest]]
     undecided = any(unit is not None and unit.certificate is None for unit in units)
@@ -72,4 +75,5 @@ def _may_count(table: ReplicaTable, digest: Digest, context: CustodyContext) -> 
         return False
     voters = list(filter(context.counts, table.voters(settlement, digest)))
     holders = (*settlement.nodes_of(voters), *table.claimed.get(digest, ()))
-    return bool(voters) and any(peer == table.me or context.serves_hosts(peer) for peer in holders)
+    offered = any(peer == table.me or context.serves_hosts(peer) for peer in holders)
+    return bool(voters) and (offered or (first and not any(map(context.present, holders))))

@@ -149,9 +149,3 @@ def hand_over(folder: Path) -> None:
 def _inside(folder: Path, pattern: str) -> list[Path]:
     """Return the matches that no link leads to. The service's account may have made links."""
     return [one for one in folder.resolve().glob(pattern) if one == one.resolve()]
-
-
-def drop_old_packs(folder: Path) -> None:
-    """Delete what a replaced key has kept, since the new one has the whole quota again."""
-    for packs in _inside(folder, "identity-*/packs"):
-        shutil.rmtree(packs, ignore_errors=True)

@@ -117,10 +117,14 @@ def test_a_host_skips_outvoted_outputs_and_those_of_banned_or_older_voters():
 
 
 def test_a_host_fetches_an_output_when_its_voter_returns_also_after_a_restart():
-    bench, _, poll = hosting()
+    bench, job, poll = hosting()
     bench.hear(*poll.closed({ALICE: {0: GOOD}}))
     bench.tell(ev.PeerDisconnected(ALICE))
-    assert wanted(bench.wait(60_000)) == []
+    (on_disk,) = only(ef.Fetch, bench.wait(60_000))  # an earlier key may have stored it
+    assert on_disk.sources == ()
+    assert (
+        wanted(bench.tell(ev.BlobFailed(job, on_disk.ref, "not here")) + bench.wait(60_000)) == []
+    )
     again = restarted(bench, roles=("bootstrap",))
     meet(again, ALICE)
     opened(again)
