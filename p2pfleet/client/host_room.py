@@ -25,27 +25,46 @@ def check_further_part(job: JobView, items: int) -> None:
             f"a detached task can have {JOBS_A_PUBLISHER} open parts, and this one needs more.",
             "Run it without --detach.",
         )
+    check_results_fit(job)
     _check_units(job, items // (job.get("batch") or 1))
 
 
 def check_results_fit(job: JobView) -> None:
     """Raise :class:`P2pfleetError` if a connected host could not keep all results of a job."""
-    if not (job["custody"] and job["custody"].get("hosted")):  # volunteers keep the job instead
+    if not _relies_on_host(job):
         return
     _check_units(job, 0)
-    if lacking := lacking_text(job):
+    if lacking := lacking_text(job, with_unpublished=True):
         raise P2pfleetError(
             f"this machine cannot go offline: {lacking}.",
             "Add that to the quota in the host's status, set the sum on the host with 'project "
-            f"host --disk-mb N', and run this command again. {_or_stay(job)}",
+            "host --disk-mb N', see that its drive has that room too, and run this command again. "
+            f"{_or_stay(job)}",
+            ExitCode.UNKEPT,
         )
 
 
-def lacking_text(job: JobView) -> str:
-    """Say how much more disk quota the host needs for the published rows; empty if none."""
-    lacking = job["outlook"]["lacking_bytes"] if "outlook" in job else 0
+def is_room_unknown(job: JobView) -> bool:
+    """Whether a host has the job, but has yet to say how much room it has left."""
+    return _relies_on_host(job) and "outlook" in job and job["outlook"]["limit"] == "no_host"
+
+
+def _relies_on_host(job: JobView) -> bool:
+    """A job of which no host has taken any part is left to the volunteers instead."""
+    begun = "outlook" in job and job["outlook"].get("at_host", False)
+    return begun or bool(job["custody"] and job["custody"].get("hosted"))
+
+
+def lacking_text(job: JobView, with_unpublished: bool = False) -> str:
+    """Say how much more disk quota a host needs, if it lacks any for the published rows."""
+    if "outlook" not in job or not (lacking := job["outlook"]["lacking_bytes"]):
+        return ""
+    if with_unpublished and (later := job.get("unpublished")) and (rows := job["rows"]):
+        lacking += job["outlook"].get("need_bytes", 0) * later["rows"] // max(1, rows["total"])
     mib = -(-lacking * 4 // 3 // 2**20)  # a host offers three quarters of its quota
-    return f"the results may need {mib:,} MiB more disk than the host has" if lacking else ""
+    several = job["custody"] and job["custody"].get("hosts_connected", 0) > 1
+    host = "the fullest host" if several else "the host"
+    return f"the results may need {mib:,} MiB more disk than {host} has"
 
 
 def _or_stay(job: JobView) -> str:

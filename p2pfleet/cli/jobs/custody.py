@@ -6,7 +6,7 @@ import time
 
 from p2pfleet.cli.jobs.waiting import warn_of_hosts
 from p2pfleet.cli.output import CommandFailed, Output, duration
-from p2pfleet.client.host_room import check_results_fit
+from p2pfleet.client.host_room import check_results_fit, is_room_unknown, lacking_text
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.ports.replies.jobs import CustodyView, DelegateView, JobView
 from p2pfleet.publisher.results.throughput import Throughput
@@ -82,21 +82,23 @@ class CustodyWait:
             )
         entrusted = delegate is None or delegate["answer"] == "kept"
         kept = custody["blobs"] and custody["kept"] == custody["blobs"] and custody["recorded"]
+        try:
+            check_results_fit(job)
+        except P2pfleetError as error:
+            raise CommandFailed(
+                error.message, error.suggestion, error.code, {"job": job}
+            ) from error
         if kept and entrusted:
-            try:
-                check_results_fit(job)
-            except P2pfleetError as error:
-                raise CommandFailed(
-                    error.message, error.suggestion, ExitCode.UNKEPT, {"job": job}
-                ) from error
-            prepared, self._better_at = job.get("prepared", True), time.monotonic()
-            self._show(custody, None, prepared, "" if prepared else "preparing more")
-            return prepared
+            waiting = "" if job.get("prepared", True) else "preparing more"
+            waiting = "asking the host for its room" if is_room_unknown(job) else waiting
+            self._better_at = time.monotonic()
+            self._show(custody, None, not waiting, waiting)
+            return not waiting
         now = time.monotonic()
         wanted = custody["blobs"] * custody["copies"]
         left = self._pace.update(custody["signed"], wanted, now)
         trouble = job.get("disk_trouble")
-        self._show(custody, left, upload=trouble or upload_summary(job))
+        self._show(custody, left, upload=trouble or lacking_text(job) or upload_summary(job))
         if self._sleep.slept() or trouble:
             self._better_at = now
         # Volunteers store nothing before they have the whole model.
@@ -132,7 +134,7 @@ class CustodyWait:
         if custody.get("hosts"):
             cause = NO_HOST
             if custody.get("hosts_connected"):
-                cause = (
+                cause = lacking_text(job) or (
                     "the project's host has not stored the whole job; 'p2pfleet status' there says "
                     "why, such as a full disk"
                 )

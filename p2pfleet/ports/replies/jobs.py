@@ -207,6 +207,8 @@ class OutlookView(TypedDict):
     limit: str
     lacking_bytes: int
     spare_units: int | None
+    at_host: NotRequired[bool]
+    need_bytes: NotRequired[int]
 
 
 class UnpublishedView(TypedDict):

@@ -134,6 +134,7 @@ class PreparedJob(msgspec.Struct, frozen=True):
         weighted: It has the default rule of tasks.
         most_threads: The threads that one of those children may have.
         answer_bytes: In generation, the output of an answer that reaches its limit.
+        item_bytes: Otherwise, the output of an item of average size.
     """
 
     manifest: Manifest
@@ -155,6 +156,7 @@ class PreparedJob(msgspec.Struct, frozen=True):
     weighted: bool = False
     most_threads: int = 1
     answer_bytes: int = 0
+    item_bytes: int = 0
 
     @property
     def options(self) -> RunOptions:
@@ -185,6 +187,7 @@ class PreparedJob(msgspec.Struct, frozen=True):
     def _sizes(self) -> SizesView:
         counts, first = self.layout.counts, 0 if self.first is None else len(self.first.outputs)
         rows = sum(counts) or len(self.names)
+        first = first if counts else self.item_bytes or first  # the first may be a small one
         return {
             "model_bytes": self.manifest.model_bytes + self.options.weights_bytes,
             "input_bytes": self.manifest.total_bytes,
@@ -325,6 +328,7 @@ async def prepare(
         request.by_reputation,
         sandbox.most_threads(model.in_memory, options_of(table)),
         0 if request.decoding is None else bench.usage.output_bytes,
+        0 if request.decoding else trial.output_bytes_for(manifest.total_bytes / len(names)),
     )
 
 

@@ -118,6 +118,13 @@ class Trial:
             self.warnings += (warning(text, remedy, self._request.strict),)
             self.failed = True
 
+    def output_bytes_for(self, input_bytes: float) -> int:
+        """Estimate the output of an item of this size, from the smallest and largest that ran."""
+        sizes = [(len(one.inputs), len(done.outputs)) for one, done in self._ran]
+        (small, low), (large, high) = min(sizes), max(sizes)
+        share = min(1.0, max(0.0, (input_bytes - small) / (large - small))) if large > small else 1
+        return round(low + share * (high - low))
+
     def _shortfall(self) -> tuple[str, str]:
         return shortfall(self._bench.exceeded, self._request, self._bench.usage)
 

@@ -87,3 +87,38 @@ def test_the_laptop_may_not_leave_while_a_further_part_is_prepared():
     job = {"state": "active", "custody": custody, "key_delegate": None}
     wait = CustodyWait(Mock(), 0, "")
     assert [wait.done(job | {"prepared": one}) for one in (False, True)] == [False, True]
+
+
+def at_a_full_host(**custody):
+    """A task whose first part is at the host, and that has three times as many rows to come."""
+    found = {"limit": "", "spare_units": None, "lacking_bytes": 3 * 2**20, "need_bytes": 2**20}
+    kept = {"blobs": 6, "kept": 3, "signed": 9, "copies": 3, "recorded": True, "hosts": 1}
+    return {
+        "id": "ab", "state": "active", "parts": [], "key_delegate": None, "prepared": False,
+        "rows": {"total": 100}, "unpublished": {"rows": 300}, "volunteers": 0,
+        "custody": kept | {"hosted": False, "hosts_connected": 1} | custody,
+        "outlook": found | {"at_host": True},
+    }  # fmt: skip
+
+
+def test_a_task_is_refused_at_once_with_what_all_its_rows_need():
+    for check in CustodyWait(Mock(), None, "").done, lambda job: check_further_part(job, 1):
+        with pytest.raises(P2pfleetError, match="8 MiB more disk than the fullest host") as caught:
+            check(at_a_full_host(hosts_connected=2))
+        assert caught.value.code == ExitCode.UNKEPT
+
+
+def test_volunteers_may_keep_a_job_that_the_host_has_no_room_for():
+    job = at_a_full_host() | {"prepared": True}
+    job["outlook"]["at_host"] = False
+    with pytest.raises(P2pfleetError, match=r"nothing changed.*4 MiB more disk"):
+        CustodyWait(Mock(), 0, "").done(job)
+    job["custody"]["kept"] = 6
+    assert CustodyWait(Mock(), 0, "").done(job)
+
+
+def test_the_laptop_may_not_leave_before_the_host_has_told_its_room():
+    job, wait = at_a_full_host(hosted=True, kept=6) | {"prepared": True}, CustodyWait(Mock(), 0, "")
+    for limit, done in ("no_host", False), ("", True):
+        job["outlook"] |= {"limit": limit, "lacking_bytes": 0}
+        assert wait.done(job) == done

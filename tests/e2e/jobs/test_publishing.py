@@ -56,6 +56,7 @@ from p2pfleet.publisher.submit.submitter import Submitter
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.executor.inputs import packs_known
 from p2pfleet.sandbox import SandboxConfig, open_sandbox
+from tests.e2e.local import affine_model, inputs
 from tests.sandbox import models
 from tests.sandbox.guarded import guarded
 from tests.sandbox.models import bundle
@@ -417,6 +418,24 @@ async def test_a_job_whose_model_had_no_trailer_is_resumed(tmp_path: Path) -> No
     model += trailer(bytes(32), 1, 1)
     with pytest.RaisesGroup(SameJob, allow_unwrapped=True, flatten_subgroups=True):
         await prepared(tmp_path / "again", model, given, unfinished={old.fingerprint: b"old"})
+
+
+@guarded(60)
+async def test_a_small_first_unit_does_not_shrink_the_estimate_of_the_results(
+    tmp_path: Path,
+) -> None:
+    model = affine_model(tmp_path / "model.onnx")
+    files = [*inputs(tmp_path / "a", 1, rows=1), *inputs(tmp_path / "b", 9, rows=1_000)]
+    async with open_sandbox(CONFIG) as sandbox:
+        draft = await prepare(
+            NodeServices(FilePacks(tmp_path / "packs", 2**30, 0), sandbox, lambda salt: salt * 2),
+            SubmitRequest(str(model), tuple(map(str, files)), "job"),
+            PublisherContext(NetworkId(bytes(32)), PeerId(bytes(32)), 1, lambda: 5, None),
+            pin=lambda _: None,
+            unfinished={},
+        )
+    results_bytes = draft.unit_output_bytes * draft.manifest.units
+    assert results_bytes == pytest.approx(9_001 * 16 * 4, rel=0.01)
 
 
 @guarded(60)

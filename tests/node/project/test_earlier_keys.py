@@ -69,7 +69,7 @@ def test_open_jobs_move_to_the_new_key_and_ended_ones_are_deleted(host, monkeypa
 
 def test_a_full_disk_deletes_nothing_and_the_next_start_goes_on(host, monkeypatch, caplog):
     def full(*_):
-        raise DiskTrouble("the disk is full.", "Free some space.")
+        raise DiskTrouble("the disk is full.", "Free some space.", remedy="free some space")
 
     with monkeypatch.context() as patch:
         patch.setattr(type(host[2]), "take_over", full)

@@ -38,6 +38,8 @@ class Outlook(NamedTuple):
         limit: What keeps it from having a day's work at a host; empty if nothing does.
         lacking_bytes: What the fullest connected host lacks for the results of all own jobs.
         spare_units: How many more units a connected host of release 0.5.0 takes, or less than 0.
+        at_host: Whether a connected host has the inputs of any of its parts.
+        need_bytes: What its parts take at a host, with all their results.
     """
 
     wants_part: bool
@@ -46,6 +48,8 @@ class Outlook(NamedTuple):
     limit: str = ""
     lacking_bytes: int = 0
     spare_units: int | None = None
+    at_host: bool = False
+    need_bytes: int = 0
 
 
 def undecided(node: NodeState, job: Job) -> int:
@@ -67,23 +71,27 @@ def outlook(node: NodeState, task: Collection[JobId]) -> Outlook:
         return found
     hosts, last = node.connected_hosts(), parts[-1]
     batch = last.options.batch or 1
-    found = found._replace(part_items=HOSTED_PART_UNITS * batch)
+    reports = [node.parts.reports[host] for host in hosts if host in node.parts.reports]
+    to_come = partial(_to_come, dict.fromkeys(task, _item_bytes(parts)))
+    rooms = (
+        one.room_bytes - sum(to_come(job, one.open.get(job.id)) for job in own) for one in reports
+    )
+    room = min(rooms, default=0)
+    found = found._replace(
+        part_items=HOSTED_PART_UNITS * batch,
+        lacking_bytes=max(0, -room),
+        at_host=any(job.custody.table.host_has_inputs(node.membership.here) for job in parts),
+        need_bytes=sum(map(to_come, parts)),
+    )
     if not all(host in node.membership.fleet_aware for host in hosts):
         spare = OLD_HOST_UNITS - sum(job.manifest.units for job in node.jobs.values())
         return found._replace(limit="old_host", spare_units=spare)
-    reports = [node.parts.reports[host] for host in hosts if host in node.parts.reports]
     if not reports:
         return found._replace(limit="no_host")
-    to_come = partial(_to_come, dict.fromkeys(task, _item_bytes(parts)))
-    room = min(
-        one.room_bytes - sum(to_come(job, one.open.get(job.id)) for job in own) for one in reports
-    )
     # A further part has up to twice the rows of the last, as far as several such fit the disk.
-    times = max(1.0, (room + sum(map(to_come, parts))) / PARTS_A_DISK / to_come(last))
+    times = max(1.0, (room + found.need_bytes) / PARTS_A_DISK / to_come(last))
     need, items = min(2.0, times) * to_come(last), times * last.manifest.units * batch
-    found = found._replace(
-        part_items=min(found.part_items, int(items)), lacking_bytes=max(0, -room)
-    )
+    found = found._replace(part_items=min(found.part_items, int(items)))
     assumed = max(ASSUMED_CORES, VOLUNTEER_CORES * sum(one.volunteers for one in reports))
     if work_ms >= DAY_MS * max(AHEAD_DAYS * rate.cores, 0 if rate.steady else assumed):
         return found

@@ -25,7 +25,7 @@ from tests.core.samples import (
     unseal,
 )
 from tests.support.core.custody import arrive
-from tests.support.core.hosts import HOST, greet, hosting, meet, member, opened, states
+from tests.support.core.hosts import HOST, SECOND, greet, hosting, meet, member, opened, states
 
 GIB, HOUR_MS = 2**30, 3_600_000
 
@@ -170,6 +170,23 @@ def test_the_own_disk_limits_it_too_and_a_host_without_room_shows():
     assert (publish_ahead(bench).limit, len(bench.node.jobs)) == ("own_disk", 2)
     report(bench, room=150_000_000)
     assert outlook(bench.node, bench.node.jobs).lacking_bytes == 250_000_000
+
+
+def test_an_old_host_does_not_hide_that_another_lacks_room():
+    bench = member(PAULA, HOST, SECOND)
+    greet(bench, HOST)
+    meet(bench, SECOND)
+    jobs = [part(bench, number, 1_000) for number in (1, 2)]
+    for job in jobs:
+        bench.tell(ev.CostsKnown(job, 1, 98_000))
+    report(bench, room=150_000_000)
+    found = outlook(bench.node, jobs)
+    assert (found.limit, found.lacking_bytes, found.at_host) == ("old_host", 250_000_000, False)
+    assert found.need_bytes == 400_002_000
+    bench.tell(ev.InputsKnown(jobs[0], ()))
+    inputs = tuple(sorted(bench.node.jobs[jobs[0]].custody.table.inputs))
+    bench.hear(Poll(jobs[0])[HOST].says(ms.Keep(inputs)))
+    assert outlook(bench.node, jobs).at_host
 
 
 def test_a_host_of_release_0_5_0_gets_two_small_parts():
