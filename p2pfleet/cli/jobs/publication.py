@@ -298,6 +298,7 @@ class _Publication:
                 link, job, stored, lambda _, one: self.tell(one["warnings"], one["notes"]), True
             )
         found = await (stored() if self.embedded else self.prompt.wait(stored, cancel))
+        self.made.detached = found is not None  # else the user left before the checks had passed
         return found if job == self.made.job else None
 
     def _check_disk(self) -> None:

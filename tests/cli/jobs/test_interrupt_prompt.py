@@ -19,7 +19,7 @@ import p2pfleet
 from p2pfleet.cli.jobs.interrupt_prompt import QUESTION
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.errors import ExitCode
-from tests.cli.fake_node import DONE, JOB, NETWORK, FakeNode, job
+from tests.cli.fake_node import DONE, JOB, KEPT, NETWORK, FakeNode, job
 
 WAITING = "0 of 10 units done"
 TIMEOUT_S = 60.0
@@ -123,6 +123,19 @@ def test_the_wait_goes_on_until_the_person_detaches(files: Path, node: FakeNode)
         assert user.ended() == ExitCode.OK
         assert f"see: p2pfleet job watch {JOB[:12]}" in user.said
     assert node.of("cancel") == []
+
+
+def test_leaving_before_the_job_is_kept_does_not_promise_that_it_is(
+    files: Path, node: FakeNode
+) -> None:
+    node.answers["job"] = lambda _: job(custody={**KEPT, "kept": 0})
+    with terminal(THROUGH, "submit", "model.onnx", "a.npz", "--detach") as user:
+        user.until("files kept by")
+        user.interrupt()
+        user.until(QUESTION)
+        user.type("d\n")
+        assert user.ended() == ExitCode.OK
+        assert "may go offline" not in user.said
 
 
 def test_the_job_is_cancelled_if_the_person_says_so(files: Path, node: FakeNode) -> None:
