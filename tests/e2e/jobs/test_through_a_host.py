@@ -5,13 +5,15 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import sys
 
 import numpy as np
 import pytest
 
+from p2pfleet.core.state.node.state import TOO_LARGE
 from p2pfleet.node.job_service import NOT_HOSTED
 from tests.e2e.hosted_locally import LocalProject, assert_right, blobs_of, configure, executed
-from tests.e2e.local import COMMAND, affine_model, document, finished, inputs, p2pfleet
+from tests.e2e.local import COMMAND, NodeProcess, affine_model, document, finished, inputs, p2pfleet
 from tests.support.e2e.hosted_jobs import UNITS, assert_only_audited, custody, detach, job_files
 from tests.support.e2e.nodes import LIBRARY
 from tests.support.waiting import wait_until
@@ -303,3 +305,39 @@ def test_a_host_with_a_new_key_serves_the_waiting_results_and_then_deletes_them(
         assert_only_audited(project, job)
         wait_until("only the model is left", lambda: len(blobs_of(host)) == 1)
         assert not list(host.data_dir.glob("identity-*/packs/blobs/*/*/*"))
+
+
+SHORT_OF_MEMORY = """
+import pathlib, threading, time
+from p2pfleet.core.state.node.handlers import frames
+from p2pfleet.runtime import driver
+frames.STEP_BYTES, frames.ROOM_BYTES, driver.LOADED_AT_ONCE = 1, 40_000, 2
+def free():
+    while not pathlib.Path("room").exists():
+        time.sleep(0.2)
+    frames.ROOM_BYTES = 2**30
+threading.Thread(target=free, daemon=True).start()
+from p2pfleet.cli.main import main
+main()
+"""
+
+
+@pytest.mark.long
+def test_a_volunteer_finishes_a_job_that_it_had_archived_without_a_restart(tmp_path):
+    model, files = job_files(tmp_path)
+    with LocalProject(tmp_path) as project:
+        (host,) = project.hosts
+        job = detach(project, model, files, "--quorum", "1")
+        ann = NodeProcess(project.join("ann", slots=1))
+        command = [sys.executable, "-c", SHORT_OF_MEMORY, "run", "--data-dir", ann.data_dir]
+        ann.process = subprocess.Popen(command, cwd=tmp_path)
+        project.callback(ann.stop)
+        wait_until("the volunteer answers", ann.client.alive)
+        wait_until("it archives", lambda: TOO_LARGE in str(ann.client.call("jobs")), 300)
+        assert 0 < executed(ann) < UNITS
+        (tmp_path / "room").touch()
+        wait_until("the host has all", lambda: custody(host, job)["outputs_kept"] == UNITS, 300)
+        ann.stop()
+        project.owner("job", "results", job, "--output", tmp_path / "out.npz")
+        assert_right(tmp_path / "out.npz", model, files)
+        assert_only_audited(project, job)
