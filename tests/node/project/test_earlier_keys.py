@@ -10,14 +10,28 @@ from p2pfleet.adapters.store.identity import put_identity
 from p2pfleet.core import effects as ef
 from p2pfleet.core.errors import DiskTrouble
 from p2pfleet.core.model.ids import JobId, cid_of
+from p2pfleet.core.model.network import NetworkFile, NetworkParameters
+from p2pfleet.core.wire.messages import Acceptance
 from p2pfleet.node.disk_use import open_packs
 from p2pfleet.node.project.web.earlier_keys import adopt_earlier_jobs
-from tests.runtime.signed_bodies import CAROL, closure, frame, manifest
+from p2pfleet.runtime.crypto import membership
+from p2pfleet.runtime.crypto.signing import Signer
+from tests.runtime.signed_bodies import BOB, CAROL, PAULA, WALL_MS, closure, frame, manifest
 
 OPEN, ENDED = manifest(1), manifest(2)
 OPEN_JOB, ENDED_JOB = JobId(OPEN.hash), JobId(ENDED.hash)
 VOTE, RESULTS = frame(OPEN_JOB, 0, CAROL), (b"a waiting result", b"another one")
 INPUT = b"the input of a job that has ended since"
+EARLIER_KEY = Signer(bytes(32))
+
+
+def acceptance():
+    """Carol joined a closed project while only the host was there to accept her."""
+    lab = NetworkFile(NetworkParameters("lab", owner=PAULA.peer, puzzle_bits=0, closed=True))
+    terms = {"name": "", "uses": 1, "life_ms": 1_000, "now_ms": WALL_MS}
+    _, text = membership.write_invitation(lab, PAULA, bytes([3]) * 32, **terms)
+    shown = membership.use_invitation(membership.read_invitation(text), CAROL.peer)
+    return EARLIER_KEY.seal(Acceptance(lab.id, EARLIER_KEY.peer, WALL_MS, shown))
 
 
 @pytest.fixture
@@ -28,7 +42,8 @@ def host(tmp_path):
     put_identity(aside / "identity.key", bytes(32))
     jobs = [ef.SaveJob(OPEN_JOB, OPEN, False), ef.SaveJob(ENDED_JOB, ENDED, False)]
     with closing(SqliteStore.open(aside / "node.sqlite")) as old:
-        old.apply([*jobs, ef.SaveFrame(OPEN_JOB, VOTE)])
+        frames = (ef.SaveFrame(OPEN_JOB, one) for one in (VOTE, frame(OPEN_JOB, 0, EARLIER_KEY)))
+        old.apply([*jobs, *frames, ef.SaveAcceptance(BOB.peer, CAROL.peer, acceptance())])
         with closing(open_packs(aside, 2**30, old)) as packs:
             packs.add_pack(RESULTS, OPEN_JOB)
             packs.add(INPUT, owner=ENDED_JOB)
@@ -48,6 +63,7 @@ def assert_adopted(folder, store, packs):
         ENDED_JOB: "completed",
     }
     assert store.job_frames(OPEN_JOB) == [VOTE]
+    assert store.acceptances() == [acceptance()]
     assert tuple(packs.read(cid_of(one)) for one in RESULTS) == RESULTS
     assert packs.owners() == [OPEN_JOB]
     left = stored_bytes(folder, "identity-*/**/*")

@@ -122,9 +122,8 @@ def test_a_host_fetches_an_output_when_its_voter_returns_also_after_a_restart():
     bench.tell(ev.PeerDisconnected(ALICE))
     (on_disk,) = only(ef.Fetch, bench.wait(60_000))  # an earlier key may have stored it
     assert on_disk.sources == ()
-    assert (
-        wanted(bench.tell(ev.BlobFailed(job, on_disk.ref, "not here")) + bench.wait(60_000)) == []
-    )
+    bench.tell(ev.BlobFailed(job, on_disk.ref, "not here"))
+    assert wanted(bench.wait(60_000)) == []
     again = restarted(bench, roles=("bootstrap",))
     meet(again, ALICE)
     opened(again)
