@@ -35,6 +35,7 @@ from p2pfleet.evidence.writer import (
     BATCH_FORMAT,
     BATCH_HASHED,
     CERTIFICATES,
+    COPY_FORMAT,
     FAILURES,
     FRAMES,
     HASHED,
@@ -46,7 +47,6 @@ from p2pfleet.evidence.writer import (
     SNAPSHOTS,
     TABLE,
     UNSIGNED_FORMAT,
-    USAGE_FORMAT,
     BatchLine,
     FailureLine,
     FrameLine,
@@ -117,8 +117,8 @@ def read_report(folder: Path) -> Report:
     version = fields.get("format", UNSIGNED_FORMAT)
     if type(version) is not int or version < UNSIGNED_FORMAT:
         return Report(b"", {})
-    if version > USAGE_FORMAT:
-        raise newer_format(folder, version, USAGE_FORMAT)
+    if version > COPY_FORMAT:
+        raise newer_format(folder, version, COPY_FORMAT)
     return Report(data, fields)
 
 

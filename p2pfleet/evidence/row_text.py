@@ -65,6 +65,14 @@ def one_signature_text(rows: int, noun: str = ROW) -> str:
     return f"{counted(rows, noun)} rest{'s' if rows == 1 else ''} on one volunteer's signature"
 
 
+def copied_text(units: int) -> str:
+    """Say how many units were copied from jobs of an earlier key, and what that leaves unproved."""
+    return (
+        f"volunteers computed {counted(units, 'unit')} for an earlier key of the publisher; their "
+        "votes are not in this evidence, so only the publisher's signature says how they voted"
+    )
+
+
 def missed_bound(job: JobView, max_wrong: float | None) -> list[str]:
     """Warn if reused rows have widened a task's bound, as with fewer usable rows than expected."""
     share = job["basis"]["wrong_share_max"] if job["basis"] else None

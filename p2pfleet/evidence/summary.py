@@ -33,6 +33,7 @@ from p2pfleet.core.wire.messages import (
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.evidence.batches import Batching
 from p2pfleet.evidence.verdicts import Verdicts, recorded
+from p2pfleet.jobs.job_note import is_copy
 from p2pfleet.ports.control import ControlMethod
 from p2pfleet.ports.store import Store, StoredJob
 
@@ -105,8 +106,12 @@ def account_of(
     frames: Mapping[FrameHash, Frame],
     batching: Batching,
     verdicts: Verdicts,
+    earlier_votes: Mapping[int, int] | None = None,
 ) -> JobSummary:
-    """Summarise these units. Votes whose frames are missing are left out."""
+    """Summarise these units. Votes whose frames are missing are left out.
+
+    Of the units that were copied from an earlier key's job, only the ``earlier_votes`` are known.
+    """
     replicas: Counter[int] = Counter()
     votes: Counter[PeerId] = Counter()
     against: Counter[PeerId] = Counter()
@@ -117,7 +122,8 @@ def account_of(
         agreed = _voters(certificate.votes, frames)
         others = _voters(certificate.against, frames)
         span = batching.span(certificate.unit)
-        replicas[len(agreed) + len(others)] += len(span)
+        if (earlier := (earlier_votes or {}).get(certificate.unit)) != 0:  # 0: not recorded
+            replicas[earlier or len(agreed) + len(others)] += len(span)
         for peer in [*others]:
             if (verdict := verdicts.on(certificate.unit, peer)) == "right":
                 agreed[peer] = others.pop(peer)
@@ -226,7 +232,7 @@ def course_at(
     if stored.closure is not None:
         closure: Closure = decode(stored.closure.body, Closure, MAX_FRAME_BYTES)
         closed_ms = closure.issued_ms
-    times = store.unit_times(stored.job)
+    times = [] if is_copy(manifest) else store.unit_times(stored.job)  # those of the copying
     sizes = [batching.size or 1] * len(times)
     if batching.size and sizes and store.units_among(stored.job, [manifest.units - 1]):
         sizes[-1] = len(batching.span(manifest.units - 1))
@@ -234,7 +240,12 @@ def course_at(
     return course_of(manifest.issued_ms, closed_ms, times, executions, sizes)
 
 
-def account_at(store: Store, job: JobId, batching: Batching = _PLAIN) -> Account | None:
+def account_at(
+    store: Store,
+    job: JobId,
+    batching: Batching = _PLAIN,
+    earlier_votes: Mapping[int, int] | None = None,
+) -> Account | None:
     """Summarise a job in ``store``, if it is there. Reads all its frames: call it in a thread."""
     stored = store.job(job)
     if stored is None:
@@ -247,7 +258,8 @@ def account_at(store: Store, job: JobId, batching: Batching = _PLAIN) -> Account
         if state in ("certified", "settled") and detail
     )
     manifest: Manifest = decode(stored.manifest.body, Manifest, MAX_FRAME_BYTES)
-    made = account_of(decided, frames, batching, Verdicts.of(manifest, recorded(store.moves(job))))
+    verdicts = Verdicts.of(manifest, recorded(store.moves(job)))
+    made = account_of(decided, frames, batching, verdicts, earlier_votes)
     by_peer = executed(frames.values(), batching)
     counts = {peer_text(peer): by_peer[peer] for peer in sorted(by_peer)}
     course = course_at(store, stored, frames.values(), batching)

@@ -11,7 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 from msgspec.structs import replace
@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from p2pfleet.core.errors import Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import Digest, FrameHash, PeerId, sha256
 from p2pfleet.core.model.job import Exact, FixedQuorum
-from p2pfleet.core.rules.certificate import check_certificate, passed
+from p2pfleet.core.rules.certificate import VOTES_MAX, check_certificate, passed
 from p2pfleet.core.rules.terms import TASK_CONFIDENCE, TASK_FAULTY
 from p2pfleet.core.wire.batches import Item
 from p2pfleet.core.wire.messages import Certificate, Endorse, Manifest, OpenRingers, Ringer
@@ -46,6 +46,7 @@ from p2pfleet.evidence.reader import (
 from p2pfleet.evidence.unsigned import Unsigned, unsigned_files
 from p2pfleet.evidence.writer import (
     CERTIFICATES,
+    EARLIER_VOTES,
     FAILURES,
     ITEM_ROWS,
     PARTS,
@@ -70,7 +71,7 @@ from p2pfleet.tables.outputs.unit_file import outputs_path, read_outputs_file
 _STATES = ("settled", "certified", "contested", "failed")
 _COUNTS = (
     "units", "settled", "certified", "failed", "open", "outputs", "audited", "single", "newcomers",
-    "endorsed",
+    "endorsed", "copied",
 )  # fmt: skip
 
 
@@ -104,6 +105,8 @@ class Verification(msgspec.Struct, frozen=True):
     results, the counts cover only the items that its rows need.
     With its retries, a task has ``one_signature`` settled rows with one vote and no execution by
     the publisher, if the folder counts rows; and ``unretried`` failed items that no retry has.
+    Volunteers computed the ``copied`` items for an earlier key of the publisher. Their votes are
+    not in the folder, so they are not among ``voters``.
     """
 
     job: str
@@ -135,6 +138,7 @@ class Verification(msgspec.Struct, frozen=True):
     one_signature: int | None = None
     unretried: int = 0
     plain_rule: str = ""
+    copied: int = 0
 
     def with_retries(self) -> Verification:
         """Return the counts of the job and its retries together."""
@@ -163,6 +167,11 @@ class Examined(msgspec.Struct, frozen=True):
     report: Report
     used: Sequence[int] = ()
     rows: Sequence[int] = ()
+    earlier_votes: Mapping[int, int] = {}
+
+    def votes(self, line: UnitLine) -> int:
+        """Return how many votes a unit rests on; 0 if the publisher executed it."""
+        return len(line.votes or ()) if line.audit is None else self.earlier_votes.get(line.unit, 0)
 
     def is_used(self, item: int) -> bool:
         """Whether a row of the task needs ``item``."""
@@ -171,9 +180,7 @@ class Examined(msgspec.Struct, frozen=True):
     def items(self, state: str, single: bool = False) -> list[int]:
         """Return the items of the lines in a state; with ``single``, those with one signature."""
         found = (line for line in self.lines if line.state == state)
-        found = (
-            one for one in found if not single or (len(one.votes or ()), one.audit) == (1, None)
-        )
+        found = (one for one in found if not single or self.votes(one) == 1)
         spans = (self.batching.span(line.unit) for line in found)
         return [item for span in spans for item in span if item not in self.failures]
 
@@ -371,6 +378,16 @@ class _Examiner:
         except msgspec.ValidationError as error:
             problems.add(f"the usage in {REPORT} is invalid: {error}")
         self._restrict(self.usage, 0)
+        self.earlier_votes = self._earlier_votes()
+
+    def _earlier_votes(self) -> dict[int, int]:
+        """Return the votes of each unit that was copied from a job of an earlier key."""
+        kind = dict[int, Annotated[int, msgspec.Meta(ge=0, le=VOTES_MAX)]]
+        try:
+            return msgspec.convert(self.report.fields.get(EARLIER_VOTES, {}), kind, str_keys=True)
+        except msgspec.ValidationError as error:
+            self.problems.add(f"{EARLIER_VOTES!r} in {REPORT} is invalid: {error}")
+            return {}
 
     def _restrict(self, usage: Usage | None, number: int) -> None:
         """Count only the items that a task needs of this job, its part ``number``."""
@@ -470,6 +487,7 @@ class _Examiner:
             single=counts["single"],
             newcomers=counts["newcomers"],
             endorsed=counts["endorsed"],
+            copied=counts["copied"],
             snapshots=tuple(
                 UsedSnapshot(name.hex(), one.publisher, one.number, len(one.records), items)
                 for name, one, items in used
@@ -483,8 +501,9 @@ class _Examiner:
         )
         evidence = self.sealed, self.frames, self.snapshots, self.answers, [*self.lines.values()]
         return Examined(
-            verification, *evidence, self.batching, self.failures, self.report, self.used, rows
-        )
+            verification, *evidence, self.batching, self.failures, self.report, self.used, rows,
+            self.earlier_votes,
+        )  # fmt: skip
 
     def _unsigned(self) -> list[Unsigned]:
         if self.outputs is None or self.first:
@@ -516,7 +535,8 @@ class _Examiner:
         failed = sum(
             self._answered(one.unit) for one in self.lines.values() if one.state == "failed"
         )
-        audited = (unit for unit in settled if self.lines[unit].audit is not None)
+        vouched = (unit for unit in settled if self.lines[unit].audit is not None)
+        audited = (unit for unit in vouched if not self.earlier_votes.get(unit))
         try:
             claimed = self.report.fields.get("basis")
             void = self.report.fields.get(WITHDRAWN, 0)
@@ -566,7 +586,10 @@ class _Examiner:
         voters = [self.frames[vote.frame].author for vote in certificate.votes]
         self.voters.update(voters if items or not self.used else ())
         if certificate.audit is not None:
-            self.counts["audited"] += items
+            votes = self.earlier_votes.get(line.unit)
+            self.counts["copied"] += 0 if votes is None else items
+            self.counts["audited"] += 0 if votes else items
+            self.counts["single"] += items if votes == 1 else 0
             return ""
         entries = (self.frames[vote.frame].frame.entries[vote.index] for vote in certificate.votes)
         self.counts["single"] += items if len(voters) == 1 else 0

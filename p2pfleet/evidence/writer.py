@@ -19,7 +19,7 @@ from __future__ import annotations
 import base64
 import json
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -94,6 +94,9 @@ WITHDRAWN = "withdrawn"
 """The field that counts a job's void items. It needs format 5 too."""
 ITEM_ROWS = "unit_rows"
 VERDICTS = "verdicts"
+COPY_FORMAT = 6
+"""Format 5 with ``EARLIER_VOTES``. A reader that ignored them would credit the publisher."""
+EARLIER_VOTES = "earlier_votes"
 RETRIES_MAX = 64
 
 
@@ -321,6 +324,7 @@ class PublishedJob:
         used: The rows of a task that each item answers. Units without any get no output files.
         rows: The rows that each item of a task has.
         void: The settled units that are written as failures.
+        earlier_votes: In a copy of an earlier key's job, the votes of the volunteers' units.
     """
 
     stored: StoredJob
@@ -337,6 +341,7 @@ class PublishedJob:
     used: Sequence[int] = ()
     rows: Sequence[int] = ()
     void: Collection[int] = ()
+    earlier_votes: Mapping[int, int] = field(default_factory=dict)
 
 
 class _Decided(NamedTuple):
@@ -370,6 +375,8 @@ def write_results(
     report = _report(job, decided, frames, texts) | fields
     if job.void:
         report["format"] = USAGE_FORMAT
+    if job.earlier_votes:
+        report |= {"format": COPY_FORMAT, EARLIER_VOTES: dict(job.earlier_votes)}
     if "file" in fields:
         left_out = ("course", "unit_names", "keys_given", "key_delegate", VERDICTS)
         report = {key: value for key, value in report.items() if key not in left_out}

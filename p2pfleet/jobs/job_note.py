@@ -10,6 +10,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from p2pfleet.core.model.rows import StoredLayout
 from p2pfleet.durable_file import replace_file
+from p2pfleet.jobs.earlier_votes import EarlierVotes
 
 if TYPE_CHECKING:
     from p2pfleet.core.wire.messages import Manifest
@@ -42,6 +43,7 @@ class JobNote(msgspec.Struct, frozen=True):
         retry: The job that retries this one.
         unit_names: What ``UnitNames.stored`` returned, as JSON. It can be large, and few need it.
         ringers: The unit and digest of each, which stay secret until the job ends.
+        earlier_votes: Set in a copy of a job that an earlier key of the data folder published.
         layout: Where the user's rows are. Without it, the job's bound counts units.
         own_cores: The cores that compute the job here; ``own_cores_asked`` is the request's value.
         unit_ms: About how long a unit takes on one of them; ``output_bytes`` is its output.
@@ -60,6 +62,7 @@ class JobNote(msgspec.Struct, frozen=True):
     unit_names: msgspec.Raw = msgspec.field(default_factory=lambda: msgspec.Raw(b"[]"))
     ringers: list[tuple[int, str]] = []
     ringers_secret: str = ""
+    earlier_votes: EarlierVotes | None = None
     layout: StoredLayout | None = None
     own_cores: Annotated[int, Meta(ge=0)] | None = None
     own_cores_asked: int | UnsetType | None = UNSET

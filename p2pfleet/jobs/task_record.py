@@ -109,6 +109,7 @@ class Record(msgspec.Struct, frozen=True):
         terms: The hash of the terms of its jobs.
         reused: The rows that had a settled result when the latest run read them.
         runs: How many commands or calls have worked on it.
+        original: If its only job is a copy, the id of the job of an earlier key that it copies.
         removed: It only lists the jobs that other tasks still need.
         postponed: The long rows that are left for a further pass. Their errors say so.
         input: The name of its input, for display.
@@ -135,6 +136,7 @@ class Record(msgspec.Struct, frozen=True):
     repeats: dict[int, int] = {}
     reused: int = 0
     runs: int = 0
+    original: str = ""
     removed: bool = False
     postponed: int = 0
     input: str = ""

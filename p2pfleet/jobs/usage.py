@@ -44,10 +44,14 @@ class Found(NamedTuple):
 
 
 class RowFolder(NamedTuple):
-    """A data folder that may have rows. If it ``is_local``, this machine has computed them all."""
+    """A data folder that may have rows. If it ``is_local``, this machine has computed them all.
+
+    The subfolder of an earlier key is ``inside`` the data folder that has the index of its rows.
+    """
 
     path: Path
     is_local: bool
+    inside: Path | None = None
 
 
 def packed(uses: Uses) -> bytes:

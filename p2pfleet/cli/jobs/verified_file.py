@@ -7,10 +7,11 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfleet.core.model.bound_words import worded
 from p2pfleet.core.model.ids import peer_text
-from p2pfleet.evidence.row_text import ROW, counted, one_signature_text
+from p2pfleet.evidence.row_text import ROW, copied_text, counted, one_signature_text
 
 if TYPE_CHECKING:
     from p2pfleet.evidence.file_evidence import SignedFile
+    from p2pfleet.evidence.verify import Verification
     from p2pfleet.evidence.verify_file import CheckedFile
 
 
@@ -69,15 +70,23 @@ def _coverage(file: CheckedFile) -> list[tuple[str, str]]:
     return facts
 
 
+def volunteers_text(found: Verification) -> str:
+    """Count the voters, unless the evidence lacks some."""
+    return "volunteers" if found.copied else counted(found.voters, "volunteer")
+
+
 def _grounds(file: CheckedFile) -> list[tuple[str, str]]:
     """Say what rests on the volunteers' certificates, and what on the publisher's signature."""
     job = file.job.with_retries()
-    by = counted(job.voters, "volunteer") + (" and the publisher" if job.audited else "")
-    if job.audited == job.certified and not job.voters:
+    by = volunteers_text(job) + (" and the publisher" if job.audited else "")
+    voted = job.voters or job.copied
+    if job.audited == job.certified and not voted:
         by = "the publisher alone: nobody voted"
     held = f"hashes of the raw outputs of the job, by {by}"
     facts = [("certified", held if job.certified else "no output of the job")]
-    if job.certified and job.voters:
+    if job.copied:
+        facts.append(("copied", copied_text(job.copied)))
+    if job.certified and voted:
         own = "the publisher's own execution, or " if job.audited else ""
         facts.append(("asked for", own + job.plain_rule))
     facts.append(

@@ -11,7 +11,7 @@ import click
 
 from p2pfleet.cli.hints import command
 from p2pfleet.cli.jobs.saving import results_command
-from p2pfleet.cli.jobs.verified_file import file_document, file_lines
+from p2pfleet.cli.jobs.verified_file import file_document, file_lines, volunteers_text
 from p2pfleet.cli.node.control import check_peer
 from p2pfleet.cli.options import data_dir_option, with_output
 from p2pfleet.cli.output import Output, exit_codes
@@ -20,7 +20,7 @@ from p2pfleet.config.node_file import NODE_FILE, default_data_dir, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.bound_words import worded
 from p2pfleet.core.model.ids import PeerId, peer_text
-from p2pfleet.evidence.row_text import counted, one_signature_text
+from p2pfleet.evidence.row_text import copied_text, one_signature_text
 from p2pfleet.jobs.output_names import EVIDENCE_SUFFIX, evidence_path, format_of
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.own_publishers import is_remembered
@@ -247,6 +247,7 @@ def _document(
         "by_publishers_word": found.audited,
         "by_single_vote": found.single,
         "one_signature": found.one_signature,
+        "copied": found.copied,
         "by_newcomers_alone": found.newcomers,
         "with_endorsements": found.endorsed,
         "ringers": found.ringers,
@@ -285,6 +286,8 @@ def _lines(
         f"decided by  the publisher's execution: {found.audited}; a single vote: "
         f"{found.single}; newcomers' votes only: {found.newcomers}",
     ]
+    if found.copied:
+        lines.append(f"copied      {copied_text(found.copied)}")
     if found.one_signature:
         lines.append(f"votes       {one_signature_text(found.one_signature)}")
     if found.basis is not None:
@@ -316,10 +319,9 @@ def _lines(
 
 def _authors(found: Verification) -> str:
     if not found.audited:
-        return f"by {counted(found.voters, 'volunteer')}"
-    return "by the publisher " + (
-        f"and {counted(found.voters, 'volunteer')}" if found.voters else "alone"
-    )
+        return f"by {volunteers_text(found)}"
+    voted = found.voters or found.copied
+    return "by the publisher " + (f"and {volunteers_text(found)}" if voted else "alone")
 
 
 def _trust_lines(found: Verification) -> list[str]:
@@ -330,12 +332,14 @@ def _trust_lines(found: Verification) -> list[str]:
     ]
     if not found.weighs:
         lines.append("snapshot    none is needed: with a fixed quorum all votes have equal weight")
-    elif not lines and found.certified:
-        lines.append("snapshot    no trust snapshot: every volunteer was a newcomer")
+    elif not lines and found.certified > found.copied:
+        whose = " of the present key" if found.copied else ""
+        lines.append(f"snapshot    no trust snapshot: every volunteer{whose} was a newcomer")
     if found.weighed_by is not None:
+        own = "own executions and copies" if found.copied else "own executions"
         lines.append(
             f"weighed     again, by the records of {peer_text(found.weighed_by)} (--trust); "
-            "the publisher's own executions were accepted as is"
+            f"the publisher's {own} were accepted as is"
         )
     return lines
 

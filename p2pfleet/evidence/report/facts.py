@@ -113,7 +113,7 @@ def _account(job: Examined, verdicts: Verdicts) -> JobSummary:
     states = {line.unit: line.state for line in job.lines}
     frames = {name: one.frame for name, one in job.frames.items()}
     decided = ((states[unit], job.answers[unit]) for unit in sorted(job.answers))
-    return account_of(decided, frames, job.batching, verdicts)
+    return account_of(decided, frames, job.batching, verdicts, job.earlier_votes)
 
 
 def _noted(report: dict[str, Any]) -> Noted:

@@ -23,7 +23,7 @@ from p2pfleet.evidence.report.charts import Bar, bars, progress
 from p2pfleet.evidence.report.facts import Facts
 from p2pfleet.evidence.report.markup import moment, shown, size, span
 from p2pfleet.evidence.report.style import STYLE
-from p2pfleet.evidence.row_text import counted, one_signature_text
+from p2pfleet.evidence.row_text import copied_text, counted, one_signature_text
 from p2pfleet.evidence.summary import JobSummary
 from p2pfleet.evidence.verdicts import Verdicts
 from p2pfleet.evidence.verify import Examined
@@ -117,6 +117,11 @@ def _rows(facts: Facts) -> Iterator[str]:
             "one. Times, executions, votes and certificates cover all units of the jobs that "
             "computed them, including any that this table does not use.</p>"
         )
+    if found.copied:
+        yield (
+            f"<p><strong>Copied:</strong> {shown(copied_text(found.copied))}. The times, "
+            "executions, nodes and disagreements on this page leave these units out.</p>"
+        )
     if not found.prepared:
         yield "<p><strong>Incomplete:</strong> the input has further, unpublished rows.</p>"
 
@@ -153,7 +158,11 @@ def _own(facts: Facts) -> int:
 def _authors(facts: Facts) -> str:
     if not _own(facts):
         return "volunteers"
-    return "its publisher and volunteers" if facts.account.shares else "its publisher"
+    return "its publisher and volunteers" if _has_votes(facts) else "its publisher"
+
+
+def _has_votes(facts: Facts) -> bool:
+    return bool(facts.account.shares or facts.verification.copied)
 
 
 def _basis(facts: Facts, form: int) -> Iterator[str]:
@@ -180,7 +189,8 @@ def _glance(facts: Facts) -> Iterator[tuple[str, str]]:
         yield "units failed", f"{found.failed:,}"
     if _own(facts):
         yield "computed by the publisher", f"{_own(facts):,}"
-    yield "nodes that voted", f"{len(facts.account.shares):,}"
+    if facts.account.shares or not found.copied:
+        yield "nodes that voted", f"{len(facts.account.shares):,}"
     if course is not None:
         if course.executions:
             yield (
@@ -209,7 +219,7 @@ def _charts(facts: Facts) -> Iterator[str]:
         drawn = progress(points, end_ms, sum(len(part.items) for part in facts.group.parts))
         yield _figure("Progress since publication", drawn)
     yield "<div>"
-    if account.replicas and (account.shares or not _own(facts)):
+    if account.replicas and (_has_votes(facts) or not _own(facts)):
         noun = "vote" if _own(facts) else "answer"
         title = f"{noun.capitalize()}s per certified unit"
         rows = [
@@ -327,7 +337,7 @@ def _rests_on(facts: Facts) -> Iterator[str]:
             f"<p>The publisher computed {counted(_own(facts), 'unit')} itself. No votes decided "
             "these: their certificate is the publisher's signed statement.</p>"
         )
-        if not facts.account.shares:
+        if not _has_votes(facts):
             return
     yield (
         "<p>Each node commits to its answer and reveals it after enough others have committed, "
@@ -390,7 +400,7 @@ def _disputes(facts: Facts, form: int) -> Iterator[str]:
     yield "<h2>Disagreements</h2>"
     if facts.account.disputed:
         yield from _resolved(facts.account)
-    elif form < VERDICTS_FORMAT:
+    elif form < VERDICTS_FORMAT and not facts.verification.copied:
         yield "<p>None recorded: each certified unit has one answer.</p>"
     else:
         yield "<p>None recorded.</p>"
@@ -457,7 +467,12 @@ def _failures(facts: Facts) -> Iterator[str]:
 
 def _units(facts: Facts) -> Iterator[str]:
     lines = [
-        (line, member.items[items.start : items.stop], _overruled(job, verdicts, line))
+        (
+            line,
+            member.items[items.start : items.stop],
+            job.votes(line),
+            _overruled(job, verdicts, line),
+        )
         for member, job, verdicts in zip(
             facts.group.members, facts.jobs, facts.verdicts, strict=True
         )
@@ -492,7 +507,9 @@ def _overruled(job: Examined, verdicts: Verdicts, line: UnitLine) -> int:
     return sum(verdicts.on(line.unit, peer) == "overruled" for peer in authors)
 
 
-def _unit_row(facts: Facts, line: UnitLine, items: Sequence[int], against: int) -> list[str]:
+def _unit_row(
+    facts: Facts, line: UnitLine, items: Sequence[int], votes: int, against: int
+) -> list[str]:
     answer = f"<code>{line.digest[:16]}</code>" if line.digest else ""
     names = [_name(facts, unit) for unit in sorted({items[0], items[-1]})]
     return [
@@ -500,7 +517,7 @@ def _unit_row(facts: Facts, line: UnitLine, items: Sequence[int], against: int) 
         " to ".join(filter(None, names)),
         shown(line.state),
         answer,
-        "publisher" if line.audit is not None else f"{len(line.votes or ()):,}",
+        "publisher" if line.audit is not None and not votes else f"{votes:,}",
         f"{against:,}",
     ]
 

@@ -156,7 +156,7 @@ class ResultsExporter:
             stored=stored, view=view, batching=self.outcomes.batching(job),
             network=self.config.network.parameters, store=self.store, packs=self.packs, lock=lock,
             delegate=delegate, signer=self.signer, failures_of=failures_of, expected=expected,
-            rows=signed.rows, void=signed.void,
+            rows=signed.rows, void=signed.void, earlier_votes=signed.earlier.counts(),
         )  # fmt: skip
 
     async def _await_energy_reports(self, job: JobId) -> None:

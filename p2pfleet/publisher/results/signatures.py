@@ -18,6 +18,7 @@ from p2pfleet.core.model.job import Confidence
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Certificate, Manifest, frame_hash
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
+from p2pfleet.jobs.earlier_votes import EarlierVotes
 from p2pfleet.jobs.job_note import JobNote
 from p2pfleet.ports.store import Store
 from p2pfleet.runtime.driver import Driver
@@ -30,6 +31,7 @@ class Signed:
     Attributes:
         rows: The rows of each item of a task; empty for any other job.
         weighted: It has the tasks' default rule, and not a confidence that the user gave.
+        earlier: The votes, if the job is a copy of an earlier key's.
         single: The units with one vote and no execution here, void or not.
         caught: The peers for which ``void`` was found; ``None`` before the first update.
         new: The units that have settled since.
@@ -37,6 +39,7 @@ class Signed:
 
     rows: tuple[int, ...] = ()
     weighted: bool = False
+    earlier: EarlierVotes = field(default_factory=EarlierVotes)
     single: frozenset[int] = frozenset()
     void: frozenset[int] = frozenset()
     caught: set[PeerId] | None = None
@@ -86,6 +89,7 @@ class Signatures:
             note, signed = JobNote.read(self._notes, job.hex()), None
             if note.layout is not None and note.layout.rest.task:
                 signed = Signed(note.layout.layout().counts)
+                signed.earlier = note.earlier_votes or signed.earlier
                 given = note.request.get("confidence")
                 signed.weighted = isinstance(manifest.stop, Confidence) and not given
             self._jobs[job] = signed
@@ -101,6 +105,8 @@ class Signatures:
     ) -> None:
         """Judge these ``units``, or all. Blocks."""
         rows = self._store.units(job) if units is None else self._store.units_among(job, units)
+        signed.single |= {unit for unit, votes in signed.earlier.counts().items() if votes == 1}
+        signed.void |= signed.earlier.void(caught)
         voted = {}
         for unit, _, detail in (row for row in rows if row[1] == "settled"):
             certificate: Certificate = decode(detail, Certificate, MAX_FRAME_BYTES)
