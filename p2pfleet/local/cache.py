@@ -23,6 +23,7 @@ from p2pfleet.config.node_file import default_data_dir
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.durable_file import make_folder, os_errors_explained, replace_file
+from p2pfleet.jobs.earlier_keys import earlier_folders
 from p2pfleet.jobs.usage import RowFolder
 from p2pfleet.node.project.folders import project_folders
 from p2pfleet.node.scratch import SCRATCH
@@ -267,6 +268,7 @@ def row_folders(data_dir: Path, local: bool) -> list[RowFolder]:
     """Return the other folders in which a task in ``data_dir`` looks for rows, newest first.
 
     Those are the kept ones, and for a ``local`` task the projects of the default data folder too.
+    The subfolders of earlier keys come last.
     """
     kept, projects = list[KeptFolder](), list[Path]()
     for home in homes():
@@ -279,6 +281,8 @@ def row_folders(data_dir: Path, local: bool) -> list[RowFolder]:
             projects = [*project_folders(home), *sorted(home.glob("networks/*"))]
     found = [RowFolder(one.publisher, True) for one in sorted(kept, key=lambda one: -one.used_s)]
     found += (RowFolder(path, False) for path in dict.fromkeys(projects))
+    for project in dict.fromkeys([data_dir, *projects]):
+        found += (RowFolder(path, False, project) for path in earlier_folders(project))
     return [one for one in found if one.path != data_dir]
 
 

@@ -18,9 +18,10 @@ from p2pfleet.adapters.store.sqlite_store import SqliteStore
 from p2pfleet.config.network_file import NETWORK_FILE, load_network, save_network
 from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.core.effects import SaveRecords
-from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.durable_file import os_errors_explained, replace_file, sync_folder
+from p2pfleet.jobs.earlier_keys import FOLDER_PREFIX
 
 IDENTITY_FILE: Final = "identity.key"
 NEXT_FILE: Final = "identity.next"
@@ -28,6 +29,7 @@ _RECORDS: Final = (
     "node.sqlite-wal", "node.sqlite-shm", "node.sqlite", "packs", "submitted", "invitations.json",
     "published.json",
 )  # fmt: skip
+"""The index of row keys stays: through it, tasks find the rows in the subfolder."""
 _OFFLINE: Final = b"""roles = ["publisher"]
 slots = 0
 listen = ["/ip4/127.0.0.1/tcp/0"]
@@ -53,7 +55,7 @@ def archive_identity(folder: Path, *also: str) -> Path | None:
     peer = current_peer(folder)
     if peer is None:
         return None
-    aside = folder / f"identity-{peer[-8:]}-{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}"
+    aside = folder / f"{FOLDER_PREFIX}{peer[-8:]}-{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}"
     with os_errors_explained(aside):
         aside.mkdir(mode=0o700, exist_ok=True)
         # Move the key last, so that after an interruption the folder is still its own.
@@ -61,6 +63,18 @@ def archive_identity(folder: Path, *also: str) -> Path | None:
             if (folder / name).exists():
                 (folder / name).replace(aside / name)
     return aside
+
+
+def archived_job(job: str, aside: Path) -> P2pfleetError:
+    """Return the error for a command about ``job``, which lies in the subfolder ``aside``."""
+    options = option("data_dir", aside)
+    if not (aside / NETWORK_FILE).exists() and (aside.parent / NETWORK_FILE).exists():
+        options += f" and {option('network', aside.parent / NETWORK_FILE)}"
+    return usage_error(
+        f"The job {job[:12]} was published by an earlier key of this data folder, and lies in "
+        f"{aside.name}.",
+        f"Use {options}.",
+    )
 
 
 def finish_renewal(folder: Path) -> None:

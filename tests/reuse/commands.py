@@ -35,6 +35,15 @@ def embed(texts, *options, output="out.parquet", code=0):
     return command("embed", "model", "in.csv", *options, code=code)
 
 
+def renew(node):
+    """Give the data folder of a running ``node`` a new key. Return the old one's subfolder."""
+    node.stop()
+    before = command("identity", "renew", "--data-dir", node.data_dir)["identities"][0]["previous"]
+    node.start()
+    (aside,) = node.data_dir.glob(f"identity-{before[-8:]}-*")
+    return aside
+
+
 def vectors(file="out.parquet"):
     return pq.read_table(file)["embedding"].to_pylist()
 

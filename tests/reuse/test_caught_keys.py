@@ -4,6 +4,7 @@ Only one volunteer works at a time. Without audits a liar's rows settle for cert
 which is audited in full, then catches it.
 """
 
+import shutil
 from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
@@ -26,7 +27,7 @@ from p2pfleet.tasks.medium import TEXTS as MEDIUM
 from p2pfleet.tasks.text.encoder import TextEncoder
 from tests.e2e.local import affine_model, finished, node, publisher, running_testnet
 from tests.generation import tiny_model
-from tests.reuse.commands import TEXTS, assert_right, command, embed, invoke, vectors
+from tests.reuse.commands import TEXTS, assert_right, causes, command, embed, invoke, renew, vectors
 from tests.tasks import tiny
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore:model has no modules")]
@@ -201,6 +202,36 @@ def test_void_rows_are_errors_after_a_restart_and_never_reused(fleet):
     again = embed(ROWS, *UNCHECKED)
     assert (again["reused"], again["job"].get("retries")) == (32, None)
     assert_right(vectors(), ROWS)
+
+
+def test_rows_of_an_earlier_key_are_void_whichever_key_catches_their_voter(fleet):
+    for name, rows in ("first", 16), ("second", 32), ("honest", 48):
+        fleet.only(name, *["--liar"] * (name != "honest"))
+        embed(ROWS[:rows], *UNCHECKED)
+    fleet.catch("first")
+    aside = renew(fleet.publisher)
+    done = embed(ROWS, *UNCHECKED)
+    assert (done["reused"], {*causes(done)}, done["one_signature"]) == (32, {"caught"}, 48)
+    verified(done["job"]["id"])
+
+    shutil.rmtree(aside)
+    renew(fleet.publisher)  # only the copies say who voted, and who was caught
+    fleet.at_the_end(lambda: fleet.catch("second"))
+    done = embed(ROWS, *UNCHECKED)
+    assert "of 16 rows rest only" in done["said"]
+    assert_right(vectors(), ROWS)
+    assert verified(done["job"]["id"])["reused"] == 32
+
+
+def test_single_votes_for_an_earlier_key_stay_single(fleet):
+    fleet.only("sleeper")
+    single = embed(TEXTS[:80], "--wait-for-peers")["one_signature"]
+    renew(fleet.publisher)
+    done = embed(TEXTS[:80])
+    assert (done["reused"], verified(done["job"]["id"])["one_signature"]) == (80, single)
+    assert 2 * command("verify", "out.parquet")["by_single_vote"] == single > 0
+    strict = embed(TEXTS[:80], "--quorum", 2, "--own-cores", 1)
+    assert (strict["reused"], causes(strict)) == (80 - single, ["single"])
 
 
 def test_the_same_command_takes_over_an_interrupted_repetition(fleet):

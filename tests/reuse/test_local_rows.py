@@ -71,7 +71,7 @@ def test_a_damaged_or_less_strict_result_of_another_folder_is_computed_again():
 def test_a_project_never_looks_into_another_project(tmp_path):
     (other := tmp_path / "data" / "networks" / "other").mkdir(parents=True)
     assert row_folders(tmp_path / "data", local=False) == []
-    assert row_folders(tmp_path / "kept", local=True) == [(other, False)]
+    assert row_folders(tmp_path / "kept", local=True) == [(other, False, None)]
 
 
 def test_a_whole_answer_is_reused_under_each_limit_that_it_fits(capsys):

@@ -51,7 +51,7 @@ class EarlierRows:
         self.run, self._request, self._ask = replace(self.run, model=model), request, ask
         self._others = OtherFolders(self.folders, self._data_dir, model, request)
         self._copies = Copies(scratch, lambda rows: str(ask(STORE_ROWS, rows=rows)))
-        return bool(self._others.folders)
+        return self._others.has_rows
 
     def find(self, rows: int, keys: Sequence[bytes]) -> list[Found | None]:
         """Find the results of ``keys``, for a task that has at least ``rows``."""

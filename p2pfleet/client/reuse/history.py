@@ -15,6 +15,7 @@ import msgspec
 from p2pfleet.core.errors import P2pfleetError, option
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.durable_file import make_folder, replace_file
+from p2pfleet.jobs.earlier_keys import earlier_folders
 from p2pfleet.jobs.job_note import SUBMITTED
 from p2pfleet.jobs.task_record import Record
 from p2pfleet.tables.outputs.output_guard import record_path
@@ -67,8 +68,9 @@ class Run(msgspec.Struct, frozen=True):
             return "options", f"{listed} {verb} changed since"
         if last.model != self.model:
             return "model", "the model or its settings have changed since"
-        record = Record.read(folder / SUBMITTED, last.task)
-        if record is None or record.removed:
+        places = folder, *earlier_folders(folder)
+        records = (Record.read(one / SUBMITTED, last.task) for one in places)
+        if all(record is None or record.removed for record in records):
             return "deleted", "its stored results were removed, or deleted for their age or size"
         if folder not in searched:
             return "folder", f"its results are in {folder}, from which this run takes no rows"

@@ -68,15 +68,21 @@ class Hit(NamedTuple):
 
 
 class OtherFolders:
-    """Those of ``folders`` that have rows of ``model``, for a task in ``data_dir``. Blocks."""
+    """Those of ``folders`` that have rows of ``model``, for a task in ``data_dir``. Blocks.
+
+    Attributes:
+        has_rows: Any of them has. The node itself reads the subfolders of ``data_dir``, so they are
+            not among ``folders``.
+    """
 
     def __init__(
         self, folders: Sequence[RowFolder], data_dir: Path, model: str, request: SubmitRequest
     ) -> None:
         self._model, self._request = model, request
         self._jobs: dict[tuple[Path, JobId], SourceJob | str] = {}
-        tested = {one: self._dependences(one.path) for one in folders}
-        self.folders = [one for one in folders if tested[one]]
+        tested = {one: self._dependences(one.inside or one.path) for one in folders}
+        self.has_rows = any(tested.values())
+        self.folders = [one for one in folders if tested[one] and one.inside != data_dir]
         own = self._dependences(data_dir) if self.folders else set()
         self._whole_units = own.union(*tested.values()) - {UNTESTED} == {DEPENDENT}
 
@@ -89,7 +95,8 @@ class OtherFolders:
         """Take the keys that have a result out of ``missing``, and give the others a cause."""
         for folder in self.folders:
             known: dict[bytes, list[Entry]] = {}
-            with suppress(*_UNREADABLE), closing(KeyIndex(folder.path, read_only=True)) as index:
+            index = KeyIndex(folder.inside or folder.path, read_only=True)
+            with suppress(*_UNREADABLE), closing(index):
                 known = index.find(self._model, list(missing))
             with FolderReader(folder.path) as reader:
                 while known := {key: one for key, one in known.items() if one and key in missing}:

@@ -485,7 +485,7 @@ def _units(facts: Facts) -> Iterator[str]:
         return
     yield "<h2>Certificates</h2>"
     yield f"<details{' open' if len(lines) <= OPEN_ROWS else ''}>"
-    units = counted(sum(len(items) for _, items, _ in lines), "unit")
+    units = counted(sum(len(items) for _, items, *_ in lines), "unit")
     each = f", one certificate for each batch of {batch}" if (batch := _batch(facts)) else ""
     yield f"<summary>{units}{each}</summary>"
     rows = (_unit_row(facts, *line) for line in lines[:ROWS_MAX])

@@ -36,8 +36,10 @@ from p2pfleet.core.wire.messages import (
 )
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.tables import with_needs, with_options
+from p2pfleet.jobs import task_record
 from p2pfleet.jobs.job_note import VERSION, JobNote
 from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.jobs.task_record import Origin, Part, Record
 from p2pfleet.ports.store import Store
 from p2pfleet.publisher.submit.packing import pack
 from p2pfleet.publisher.submit.submission import comparable, stop_of
@@ -78,6 +80,14 @@ class CopyJob(NamedTuple):
     outputs: list[Cid]
     counts: Sequence[int]
     note: JobNote
+
+
+def copy_record(job: JobId, items: int, model: str, original: str = "") -> Record:
+    """Return the record that keeps a copy as long as some task needs it."""
+    return Record(
+        "", "", (Part(job.hex(), items, run=1),), version=task_record.VERSION,
+        task=job.hex(), origin=Origin(model), removed=True, original=original,
+    )  # fmt: skip
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -122,6 +132,17 @@ class CopyWriter:
         self.packs.spare(job.id, [job.table])
         self.store.apply(list(self._writes(job)))
 
+    def settled(self, job: JobId, audits: Sequence[Audit]) -> Iterator[fx.Write]:
+        """Yield the writes that settle units of ``job`` on this node's signature alone."""
+        for number, start in enumerate(range(0, len(audits), _AUDITS_A_FRAME)):
+            some = tuple(audits[start : start + _AUDITS_A_FRAME])
+            frame = self.signer.seal(Frame(self.network, job, self.signer.peer, 0, number, some))
+            yield fx.SaveFrame(job, frame)
+            for at, one in enumerate(some):
+                audit = VoteRef(frame_hash(frame), at)
+                proof = encode(Certificate(job, one.unit, one.digest, None, (), audit=audit))
+                yield fx.SaveUnits(job, (fx.UnitRow(one.unit, "settled", proof),))
+
     def _add(self, data: bytes, holder: bytes) -> Cid:
         self.packs.pin(holder, [cid := cid_of(data)])
         return self.packs.add(data, cid)
@@ -129,14 +150,7 @@ class CopyWriter:
     def _writes(self, job: CopyJob) -> Iterator[fx.Write]:
         yield fx.SaveJob(job.id, job.manifest, True)
         audits = [Audit(unit, Digest(cid_sha256(cid))) for unit, cid in enumerate(job.outputs)]
-        for number, start in enumerate(range(0, len(audits), _AUDITS_A_FRAME)):
-            some = tuple(audits[start : start + _AUDITS_A_FRAME])
-            frame = self.signer.seal(Frame(self.network, job.id, self.signer.peer, 0, number, some))
-            yield fx.SaveFrame(job.id, frame)
-            for at, one in enumerate(some):
-                audit = VoteRef(frame_hash(frame), at)
-                proof = encode(Certificate(job.id, one.unit, one.digest, None, (), audit=audit))
-                yield fx.SaveUnits(job.id, (fx.UnitRow(one.unit, "settled", proof),))
+        yield from self.settled(job.id, audits)
         items, rows = len(job.counts), sum(job.counts)
         counted = RowTally(rows, items, settled=rows, executed=rows, own=rows)
         # Without the ratchet of a requested bound, it would widen the bound of its task.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -38,18 +38,22 @@ class _Job:
     """What a lookup has learnt of an earlier job.
 
     Attributes:
+        id: The job that has the results: itself, or its copy if an earlier key published it.
         states: The state of each item.
         outputs: The settled items that are answers, or have faulty rows.
         votes: How many a unit needs that was not executed here.
+        earlier_votes: The votes that the units of such a copy rest on.
         refused: Why some settled units cannot be used.
     """
 
+    id: JobId
     batching: Batching
     layout: RowLayout
     expected: Expected
     states: bytearray
     votes: int
     end_tokens: Collection[int]
+    earlier_votes: Mapping[int, int]
     outputs: dict[int, Usable] = field(default_factory=dict)
     refused: dict[int, str] = field(default_factory=dict)
 
@@ -61,6 +65,7 @@ class Lookup:
     Attributes:
         request: The terms that results must meet.
         manifest_of: Returns the manifest of a job that can be part of the task, or else ``None``.
+        copy_of: Is asked about any other job. See ``EarlierJobs.copy_of``.
         rows: With ``max_wrong``, the least number of rows that the table will have.
         whole_units: The rows of the model are known to depend on their unit.
         continued: The jobs of the ``task`` that the client continues. Their open items count too.
@@ -72,6 +77,7 @@ class Lookup:
     outcomes: Outcomes
     packs: FilePacks
     manifest_of: Callable[[JobId], Manifest | None]
+    copy_of: Callable[[JobId, bytes], Awaitable[JobId | str]]
     rows: int
     whole_units: bool
     task: JobId | None = None
@@ -130,8 +136,8 @@ class Lookup:
         if entry.needs_unit(self.whole_units):
             return IN_UNITS
         if entry.offset < WHOLE_UNIT:
-            return Found(entry.job.hex(), item, 0, True, output.tokens) if settled else ""
-        return Found(entry.job.hex(), item, entry.offset, settled, output.tokens, output.ended)
+            return Found(job.id.hex(), item, 0, True, output.tokens) if settled else ""
+        return Found(job.id.hex(), item, entry.offset, settled, output.tokens, output.ended)
 
     async def _inspect(self, entries: Collection[Entry]) -> None:
         """Find out the states of the items of ``entries``."""
@@ -146,12 +152,18 @@ class Lookup:
             units = {job.batching.unit_of(item) for item in some if job.states[item] == _UNKNOWN}
             if units:
                 goes_on = name in self.continued and self.outcomes.view(name)["state"] == "active"
-                answers = {one.unit: one for one in await self.outcomes.answers(name, [*units])}
+                answers = {one.unit: one for one in await self.outcomes.answers(job.id, [*units])}
                 known = [answers.get(unit) or Answer(unit, "open") for unit in sorted(units)]
                 await trio.to_thread.run_sync(self._read, job, known, goes_on)
 
     async def _admit(self, job: JobId) -> _Job | str:
         """Open a job whose results meet the request, or say why they do not."""
+        if not self.request.resume and job not in self.continued:
+            return ""  # it reads its input again, and wants only its own rows
+        if self.manifest_of(job) is None:
+            if isinstance(copy := await self.copy_of(job, self.holder), str):
+                return copy
+            job = copy
         manifest = self.manifest_of(job)
         note = await trio.to_thread.run_sync(JobNote.read, self.notes, job.hex())
         if manifest is None or note.layout is None:
@@ -160,18 +172,17 @@ class Lookup:
         weighted = isinstance(manifest.stop, Confidence)
         earlier = msgspec.convert({**note.request, "weighted": weighted}, SubmitRequest)
         if job not in self.continued:
-            if not self.request.resume:  # it reads its input again, and wants only its own rows
-                return ""
             votes = votes_needed(earlier, self.request)
             rows = sum(layout.counts) or 1
             term = weaker_term(earlier, rows, manifest.trust.audit_ppm, self.request)
-            if is_copy(manifest):
+            if is_copy(manifest) and note.earlier_votes is None:
                 term = weaker_own_term(earlier, self.request)
             if term := term or await self._exceeds_bound(job):
                 return term
         ends = earlier.decoding.end_tokens if earlier.decoding else ()
         batching, expected = self.outcomes.batching(job), await self.outcomes.expected(job)
-        return _Job(batching, layout, expected, bytearray(batching.items), votes, ends)
+        counts = note.earlier_votes.counts() if note.earlier_votes else {}
+        return _Job(job, batching, layout, expected, bytearray(batching.items), votes, ends, counts)
 
     async def _exceeds_bound(self, job: JobId) -> str:
         """Check ``max_wrong`` as if all wrong results of ``job`` were among the reused ones."""
@@ -197,7 +208,8 @@ class Lookup:
                 job.refused[answer.unit] = CAUGHT
             if answer.state != "settled" or (proof := answer.certificate) is None:
                 continue
-            if proof.audit is None and len(proof.votes or ()) < job.votes:
+            voted = job.earlier_votes.get(answer.unit, 0) if proof.audit else len(proof.votes or ())
+            if 0 < voted < job.votes:
                 job.refused[answer.unit] = SINGLE
                 continue
             if (values := read_items(answer, job.batching, job.expected)) is None:

@@ -14,12 +14,15 @@ if TYPE_CHECKING:
     from p2pfleet.tables.inputs import Array
 
 GONE, CAUGHT, SINGLE, IN_UNITS, IN_PROJECT = "gone", "caught", "single", "in_units", "in_project"
+EARLIER_PRIVATE, EARLIER_NETWORK = "earlier_private", "earlier_network"
 _CAUSES: Final = {
     GONE: "their results were deleted to make room, or are damaged",
     CAUGHT: "their volunteers were caught giving wrong results",
     SINGLE: "they rest on one signature, and this task asks for two",
     IN_UNITS: "with this model a row's result may depend on the other rows of its unit",
     IN_PROJECT: "a project's volunteers computed them, so only that project reuses them",
+    EARLIER_PRIVATE: "their job was private, so only this folder's earlier key opens its results",
+    EARLIER_NETWORK: "this folder's earlier key published their job in another network",
     "quorum": "their job needed fewer agreeing volunteers than this task does ({})",
     "confidence": "they were not checked to the {} that this task needs",
     "assume_faulty": "their job allowed for fewer faulty volunteers than this task does ({})",
