@@ -29,6 +29,7 @@ from p2pfleet.evidence.joint_summary import joint_account
 from p2pfleet.evidence.row_text import at_stake_text
 from p2pfleet.evidence.summary import Account, account_at
 from p2pfleet.evidence.writer import RowCounts
+from p2pfleet.jobs.earlier_keys import earlier_folder_of
 from p2pfleet.jobs.job_note import SUBMITTED, is_copy
 from p2pfleet.jobs.part_messages import PartInfo
 from p2pfleet.jobs.request import SubmitRequest
@@ -39,6 +40,7 @@ from p2pfleet.node.job_cleanup import FinishedJobs
 from p2pfleet.node.job_control import JobControl
 from p2pfleet.node.project.figures.counting import TaskCounter
 from p2pfleet.node.project.folders import name_and_link
+from p2pfleet.node.renewal import archived_job
 from p2pfleet.node.rpc import rpc
 from p2pfleet.ports.replies.jobs import (
     Capacity,
@@ -314,6 +316,12 @@ class JobService:
         if not found:  # the core remembers only the jobs that ended last
             found = [task for task in self._records if task.hex().startswith(prefix.lower())]
             found = found or self.store.find_jobs(prefix.lower())
+        if (
+            len(prefix) >= 8
+            and not found
+            and (aside := earlier_folder_of(self.config.data_dir, prefix))
+        ):
+            raise archived_job(prefix, aside)
         if len(prefix) < 8 or len(found) != 1:
             raise _unknown_job(prefix, ambiguous=len(found) > 1)
         return found[0]
@@ -364,7 +372,8 @@ class JobService:
         await self.driver.durable_unless_stalled()
         for member in group.members:
             batching = self.outcomes.batching(member.id)
-            found = await trio.to_thread.run_sync(account_at, self.store, member.id, batching)
+            job_of = member.id, batching, self.outcomes.signed(member.id).earlier.counts()
+            found = await trio.to_thread.run_sync(account_at, self.store, *job_of)
             if found is None:
                 return None
             accounts.append(found)

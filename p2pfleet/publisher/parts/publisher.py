@@ -36,7 +36,8 @@ from p2pfleet.publisher.parts.replacing import Replacer
 from p2pfleet.publisher.parts.stopping import Stopper
 from p2pfleet.publisher.results.items import LETTERS
 from p2pfleet.publisher.results.outcomes import Outcomes
-from p2pfleet.publisher.reuse.copy_job import CopiedRows, CopyWriter
+from p2pfleet.publisher.reuse.copy_job import CopiedRows, CopyWriter, copy_record
+from p2pfleet.publisher.reuse.earlier_jobs import EarlierJobs
 from p2pfleet.publisher.reuse.index import Entry, dependence_of
 from p2pfleet.publisher.reuse.lookup import Lookup
 from p2pfleet.publisher.reuse.terms import SCHEDULE, kept_terms, terms_hash, terms_hash_before_0_7
@@ -104,11 +105,13 @@ class TaskPublisher:
         known = await trio.to_thread.run_sync(index.find, origin.model, keys)
         entries = [known.get(key, []) for key in keys]
         if preparer not in self._lookups:
+            old = EarlierJobs(self.copies, origin.model, self.groups.changing, self._records.keep)
             async with self.groups.changing:
                 lookup = self._lookups[preparer] = Lookup(
                     request=request, notes=self._notes, outcomes=self.outcomes, packs=self.packs,
                     manifest_of=self.manifest_of, rows=max(rows, self._rows_before(origin)),
                     whole_units=await trio.to_thread.run_sync(index.is_dependent, origin.model),
+                    copy_of=old.copy_of,
                 )  # fmt: skip
                 again = next((t for t in self._records.values() if t.preparer == preparer), None)
                 if (task := again or self._to_continue(request, origin, entries)) is not None:
@@ -131,11 +134,7 @@ class TaskPublisher:
         if (lookup := self._lookups.get(preparer)) is None:
             raise P2pfleetError("The node was restarted meanwhile.", "Run the task again.")
         job = await trio.to_thread.run_sync(self.copies.draft, rows, lookup.request, lookup.holder)
-        parts = (Part(job.id.hex(), len(job.counts), run=1),)
-        record = Record(
-            "", "", parts, version=VERSION, task=job.id.hex(), origin=Origin(origin.model),
-            removed=True,
-        )  # fmt: skip
+        record = copy_record(job.id, len(job.counts), origin.model)
 
         def commit() -> None:
             lookup.pin(job.outputs)
@@ -173,7 +172,7 @@ class TaskPublisher:
             is_alike = (before.model, before.limit) == (origin.model, origin.limit)
             if not (is_alike and record.is_resumable() and self._has_terms(record, request)):
                 continue
-            jobs = {part.id for part in record.parts}
+            jobs = {self._records.original(part.id) for part in record.parts}
             shared = sum(any(one.job in jobs for one in some) for some in entries)
             # After sorting, only as many are known as the task had published.
             whole = record.expected.rows if record.expected and not record.prepared else 0

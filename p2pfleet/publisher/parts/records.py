@@ -50,6 +50,11 @@ class TaskRecords(Mapping[JobId, Record]):
         """Return the task that has published ``job``, or else ``job`` itself."""
         return self._owners.get(job, job)
 
+    def original(self, job: JobId) -> JobId:
+        """Return the id under which the index of row keys has ``job``, which may be a copy."""
+        record = self._removed.get(job)
+        return JobId(bytes.fromhex(record.original)) if record and record.original else job
+
     def folded(self, jobs: Iterable[JobId]) -> list[JobId]:
         """Return ``jobs`` with each task once, in place of its parts, unless it was removed."""
         return [one for one in dict.fromkeys(map(self.owner, jobs)) if one not in self._removed]
