@@ -153,6 +153,7 @@ def test_a_copy_cannot_claim_that_the_publisher_executed_it(node, monkeypatch):
     assert "executions by the publisher" in command("verify", "out.parquet", code=1)["problems"][0]
 
 
+@pytest.mark.long
 def test_answers_of_an_earlier_key_keep_the_date_of_their_template(node, monkeypatch):
     def generate(day):
         clock = Mock(now=lambda: datetime(2027, 3, day, 12, tzinfo=UTC))
@@ -179,7 +180,9 @@ def test_own_rows_of_an_earlier_key_stay_own(net, node):
     assert embed(TEXTS[:30], "--local")["reused"] == 30
 
 
-@pytest.mark.parametrize("cancelled", [True, False], ids=["cancelled", "abandoned"])
+@pytest.mark.parametrize(
+    "cancelled", [True, pytest.param(False, marks=pytest.mark.long)], ids=["cancelled", "abandoned"]
+)
 def test_the_settled_rows_of_an_unfinished_task_are_reused(net, node, monkeypatch, cancelled):
     monkeypatch.setattr(TextEncoder, "rows_per_unit", lambda *_: 1)
     terms = "--audit", 0, "--batch", 2
