@@ -253,7 +253,7 @@ def test_damage_in_format_1_still_fails(invoke: Invoke, tmp_path: Path) -> None:
 
 def test_a_newer_format_asks_for_an_upgrade(invoke: Invoke, results: Path) -> None:
     file = page_of(invoke, results)
-    file.write_text(file.read_text().replace('format" content="5"', 'format" content="6"'))
+    file.write_text(file.read_text().replace('format" content="5"', 'format" content="7"'))
     sign(results, report_of(results) | {"format": 7})
     for path in (results, file):
         code, found = verified(invoke, path)
