@@ -370,7 +370,7 @@ def finish(output: Output, found: JobView, asked: Submission, made: Outcome) -> 
             output.note(
                 f"The host keeps the results until {until}."
                 if found["custody"] and found["custody"].get("hosted")
-                else f"Volunteers keep the results until {until}. Those short of room may not."
+                else f"Volunteers keep the results until {until}."
             )
         rows = found["rows"]
         size = counted(rows["total"], noun) if noun and rows else f"{found['units']} units"

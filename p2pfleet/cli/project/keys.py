@@ -400,8 +400,9 @@ def _finish(
         _settle_identity(holder)
     if had_key:
         output.note(
-            f"The old key and its jobs go to a subfolder {holder / 'identity-*'}. To fetch their "
-            "results, give it to 'p2pfleet job results' as --data-dir; then delete it."
+            f"The old key and its jobs go to a subfolder {holder / 'identity-*'}. The same task "
+            "commands reuse their rows from there. For other results, give it to 'p2pfleet job "
+            "results' as --data-dir. Delete it only after that."
         )
     if project.parameters.closed:
         output.note(
