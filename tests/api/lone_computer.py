@@ -255,7 +255,7 @@ class LoneComputer:
         self.jobs[job].fetched = True
         return {}
 
-    async def _cancel(self, job: str) -> Any:
+    async def _cancel(self, job: str, collect: bool = True) -> Any:
         if self.jobs[job].state == "active":
             self.jobs[job].state = "cancelled"
             await self._tell()

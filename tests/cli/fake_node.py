@@ -72,7 +72,8 @@ SANDBOX: dict[str, Any] = {
 ACCOUNT: dict[str, Any] = {
     "replicas": {"2": 9, "3": 1}, "disputed": 1,
     "shares": [
-        {"peer": PEER, "votes": 10, "against": 0}, {"peer": OTHER, "votes": 0, "against": 1},
+        {"peer": PEER, "votes": 10, "against": 0, "unjudged": 0},
+        {"peer": OTHER, "votes": 0, "against": 1, "unjudged": 0},
     ],
     "disputes": [
         {"unit": 3, "state": "settled", "answers": 2, "votes": 2, "against": [OTHER],

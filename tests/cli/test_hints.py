@@ -181,7 +181,7 @@ def test_printed_commands_reach_the_same_node(invoke: Invoke, tmp_path: Path) ->
         node.answers["job"] = lambda _: job(state="completed", open=0, settled=9, failed=1)
         node.answers["retry"] = lambda _: SUBMITTED
         invoke(*printed(invoke(*submit, "--wait").stderr, "job retry"))
-    assert node.of("cancel") == [{"job": JOB}]
+    assert node.of("cancel") == [{"job": JOB, "collect": True, "wait": False}]
     assert Path(node.of("results")[0]["output"]).parent == tmp_path / f"results-{JOB[:12]}"
     assert node.of("retry") == [{"job": JOB[:12], "changes": {}}]
 

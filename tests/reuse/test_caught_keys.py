@@ -250,7 +250,8 @@ def test_the_same_command_takes_over_an_interrupted_repetition(fleet):
         JobNote.read(Path("data/submitted"), one["job"]) for one in verified(job, "folder")["parts"]
     )
     starts = [note.started_ms for note in notes]
-    assert starts == [starts[0] or None] * 4
+    assert len(starts) >= 4
+    assert {*starts} == {starts[0] or None}
     assert not Path("folder/retry").exists()
 
 

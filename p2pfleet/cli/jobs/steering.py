@@ -162,7 +162,7 @@ async def _stop(
         Stake.of([job], SKIPPED).warn(output, _DELETED)
     await link.call(method, job=job["id"], collect=not no_collect, **more)
     (found,) = await collected(link, output, [job["id"]])
-    if is_embedded(link) and "uncollected" in job:
+    if is_embedded(link) and ("uncollected" in job or not is_over(job)):
         if await reattach.connected(link, 0.1 if "uncollected" in found else reattach.CONNECT_S):
             await trio.sleep(reattach.SETTLE_S)  # let the end spread before leaving
         else:

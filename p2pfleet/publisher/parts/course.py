@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from p2pfleet.evidence.row_text import at_stake_text
-from p2pfleet.jobs.task_record import Record
 from p2pfleet.ports.replies.jobs import JobView, UncollectedView, with_retries
+
+if TYPE_CHECKING:
+    from p2pfleet.jobs.task_record import Record
 
 PAUSED: Final = "its owner has paused it"
 COLLECTING: Final = "its work is stopped, and the finished rows are being collected"

@@ -40,7 +40,7 @@ from p2pfleet.publisher.reuse.copy_job import CopiedRows, CopyWriter, copy_recor
 from p2pfleet.publisher.reuse.earlier_jobs import EarlierJobs
 from p2pfleet.publisher.reuse.index import Entry, dependence_of
 from p2pfleet.publisher.reuse.lookup import Lookup
-from p2pfleet.publisher.reuse.terms import SCHEDULE, kept_terms, terms_hash, terms_hash_before_0_7
+from p2pfleet.publisher.reuse.terms import SCHEDULE, hashes_before_0_7, kept_terms, terms_hash
 from p2pfleet.publisher.submit.prepare import PreparedJob
 from p2pfleet.publisher.submit.rows.staging import StagedRows
 from p2pfleet.publisher.submit.submission import told
@@ -187,7 +187,7 @@ class TaskPublisher:
     def _has_terms(self, record: Record, request: SubmitRequest) -> bool:
         if record.asked:
             return record.terms == terms_hash(request)
-        return record.terms == terms_hash_before_0_7(request, self.groups.asked(record))
+        return record.terms in hashes_before_0_7(request, self.groups.asked(record))
 
     def _others(self) -> list[Note]:
         """Name the jobs that this node computes too, although no task's client waits for them."""

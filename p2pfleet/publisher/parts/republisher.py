@@ -45,7 +45,7 @@ class _Missing(NamedTuple):
     """The ``items`` of an ended ``part`` that rows still need.
 
     Parts with the same ``meaning`` have one model, and number its masks alike. A job of several of
-    them needs the highest token ``limit``.
+    them needs the highest token ``limit``. The ``withdrawn`` rows were counted as reused.
     """
 
     part: Part
@@ -53,6 +53,7 @@ class _Missing(NamedTuple):
     items: list[int]
     meaning: object
     limit: int
+    withdrawn: int
 
 
 @dataclass(kw_only=True)
@@ -164,7 +165,9 @@ class Republisher:
         manifest = self.manifest_of(part.id)
         note = await trio.to_thread.run_sync(JobNote.read, self.groups.records.notes, part.job)
         limit, *sampling = note.request.get("decoding") or [0]
-        return _Missing(part, manifest, items, (manifest.model, sampling), limit)
+        withdrawn = used[[item for item in items if part.reused and batching.unit_of(item) in void]]
+        meaning = manifest.model, sampling
+        return _Missing(part, manifest, items, meaning, limit, int(withdrawn.sum()))
 
     async def _publish(self, record: Record, missing: Sequence[_Missing]) -> None:
         records, members = self.groups.records, self.groups.group(record.id).parts
@@ -193,7 +196,9 @@ class Republisher:
             )  # fmt: skip
         finally:
             if after is not record and self.groups.is_stored(after.parts[-1].id):
-                await records.keep(replace(after, parts=with_uses_moved(after.parts)))
+                reused = max(0, after.reused - sum(one.withdrawn for one in missing))
+                parts = with_uses_moved(after.parts)
+                await records.keep(replace(after, parts=parts, reused=reused))
 
     def _terms(self, record: Record, like: _Missing) -> dict[str, Any]:
         """Return the terms that the new part does not take over from the job of its items."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Iterator, Mapping
+from itertools import combinations
 from typing import Any, Final
 
 import msgspec
@@ -23,20 +24,34 @@ CHECKS: Final = (
 """The terms that a task must impose on rows whose first job was another task's."""
 
 
+_HASHED: Final = {*TERMS, "name", "tolerances"} - {"own_cores", "resume", "tolerance", "window_s"}
+_FREE: Final = (*SCHEDULE, *DESCRIPTION)
+
+
 def terms_hash(request: SubmitRequest) -> str:
     """Hash the terms that must be equal for a client to continue a task's unfinished jobs."""
-    return _hash(request, {*SCHEDULE, *DESCRIPTION})
+    usual, checks = SubmitRequest(), _checks(request).items()
+    return _hash(request, {name: one for name, one in checks if one != getattr(usual, name)})
 
 
-def terms_hash_before_0_7(request: SubmitRequest, earlier: Mapping[str, Any]) -> str:
-    """Hash the terms as a task did that had the ``earlier`` schedule and description."""
-    return _hash(replace(request, **{name: earlier[name] for name in (*SCHEDULE, *DESCRIPTION)}))
+def hashes_before_0_7(request: SubmitRequest, earlier: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the hashes that a task may have stored with the ``earlier`` schedule and description.
+
+    They included a term with its default value only if the user had typed it.
+    """
+    usual = SubmitRequest()
+    either = [name for name in _FREE if earlier[name] == getattr(usual, name)]
+    for count in range(len(either) + 1):
+        for typed in combinations(either, count):
+            free = {name: earlier[name] for name in _FREE if name in typed or name not in either}
+            yield _hash(request, _checks(request) | free)
 
 
-def _hash(request: SubmitRequest, without: Collection[str] = ()) -> str:
-    given = request.params()
-    names = {*TERMS, "name", "tolerances"} - {"own_cores", "resume", "tolerance", "window_s"}
-    terms = {name: given[name] for name in names.difference(without) & given.keys()}
+def _checks(request: SubmitRequest) -> dict[str, Any]:
+    return {name: one for name, one in request.params().items() if name in _HASHED - {*_FREE}}
+
+
+def _hash(request: SubmitRequest, terms: dict[str, Any]) -> str:
     return sha256(msgspec.json.encode(terms | {"exact": request.exact}, order="sorted")).hex()
 
 

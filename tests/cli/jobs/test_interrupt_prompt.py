@@ -147,7 +147,7 @@ def test_the_job_is_cancelled_if_the_person_says_so(files: Path, node: FakeNode)
         user.type("c\n")
         assert user.ended() == ExitCode.FAILED
         assert "(cancelled)" in user.said
-    assert node.of("cancel") == [{"job": JOB}]
+    assert node.of("cancel") == [{"job": JOB, "wait": False}]
 
 
 @pytest.mark.parametrize("script", [THROUGH, EMBEDDED])

@@ -257,7 +257,7 @@ def test_results_never_mix_with_anything_else(
 
 def test_only_a_job_that_goes_on_can_be_cancelled(invoke: Invoke, node: FakeNode) -> None:
     assert invoke("job", "cancel", JOB).exit_code == 0
-    assert node.of("cancel") == [{"job": JOB}]
+    assert node.of("cancel") == [{"job": JOB, "collect": True, "wait": False}]
     node.answers["job"] = lambda _: DONE
     result = invoke("job", "cancel", JOB, "--json")
     assert result.exit_code == ExitCode.FAILED
