@@ -47,6 +47,7 @@ from p2pfleet.ports.replies.sandbox import SandboxView
 from p2pfleet.ports.sandbox import SandboxReport
 from p2pfleet.runtime.activity import NO_UNIT
 from p2pfleet.runtime.basis import basis_view
+from p2pfleet.runtime.job_warnings import notice_ms, silent_volunteers
 from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.waiting import waiting_view
 
@@ -86,7 +87,7 @@ def job_view(node: Node, job: Job, now: Millis, custody: CustodyView) -> JobView
         )
     ended = job.ended("active", None, now)
     waiting_rows = 0 if job.publisher is None else job.publisher.judge.rows_waiting()
-    own = {} if job.publisher is None else {"uncollected": _uncollected_view(node, job)}
+    own = {} if job.publisher is None else _own_view(node, job, now)
     return {
         **cast("JobView", {**ended_view(ended), **own}),
         "rows": _rows_view(ended.audits.rows, waiting_rows),
@@ -98,10 +99,18 @@ def job_view(node: Node, job: Job, now: Millis, custody: CustodyView) -> JobView
         "not_for_tabs": not_for_tabs,
         "own_cores": 0 if job.halted else _own_cores(job),
         "expires_ms": job.manifest.expires_ms,
+        "notice_ms": notice_ms(job.manifest),
         "custody": custody,
         "key_delegate": delegate_view(job),
         "batch": None,
         "upload": None,
+    }
+
+
+def _own_view(node: Node, job: Job, now: Millis) -> dict[str, object]:
+    return {
+        "uncollected": _uncollected_view(node, job),
+        "silent": silent_volunteers(node, job, now),
     }
 
 
@@ -214,6 +223,7 @@ def ended_view(job: Ended) -> CoreView:
         **effort_view(job.manifest.effort),
         "replicas_max": job.manifest.stop.replicas_max,
         "seconds": round(job.lasted_ms / 1000, 3),
+        "published_ms": job.manifest.issued_ms,
         "reason": reason,
         "waiting": None,
         "failures": [{"unit": unit, "reason": reason} for unit, reason in job.failures],

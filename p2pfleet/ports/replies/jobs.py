@@ -156,6 +156,7 @@ class CoreView(LabelView, StopView, EffortView):
 
     Only its publisher has ``counted`` all units; another node's counts cover the votes that it saw.
     ``done`` is the number of units that need no more work, or ``None`` if this node cannot know.
+    ``seconds`` count from ``published_ms``, or from this node's start if that is later.
     """
 
     id: str
@@ -177,6 +178,7 @@ class CoreView(LabelView, StopView, EffortView):
     volunteers: int
     replicas_max: int
     seconds: float
+    published_ms: NotRequired[int]
     reason: str
     waiting: WaitingView | None
     failures: list[FailureView]
@@ -236,6 +238,14 @@ class UncollectedView(TypedDict):
     obstacle: str
 
 
+class SilentView(TypedDict):
+    """A volunteer that holds ``units``, and has given no result for at least ``seconds``."""
+
+    peer: str
+    units: int
+    seconds: int
+
+
 class JointView(TypedDict):
     """The fields of a :class:`CoreView` for a job and its retries together."""
 
@@ -258,6 +268,8 @@ class JointView(TypedDict):
     rows: RowsView | None
     energy: SpentView | None
     expires_ms: NotRequired[int]
+    notice_ms: NotRequired[int]
+    silent: NotRequired[list[SilentView]]
     disk_trouble: NotRequired[str]
     own_cores: NotRequired[int]
     alone: NotRequired[bool]
@@ -287,7 +299,9 @@ class JobView(CoreView, total=False):
     An own job has ``uncollected`` while any of its parts or retries is open. One that was cancelled
     stays active while it is ``collecting``. A task also stays active while it is ``paused``, and
     while it is ``republishing`` its missing rows. It has the names of its ``input`` and ``output``
-    if they are known, and ``expires_h`` if its owner has chosen that.
+    if they are known, and ``expires_h`` if its owner has chosen that. It is ``steerable`` if it
+    can be paused, resumed and changed. Its ``expires_ms`` is that of its earliest open part, and
+    counts as near from ``notice_ms`` on. ``silent`` volunteers hold units of an own job.
     """
 
     parts: list[PartView]
@@ -318,6 +332,23 @@ class JobView(CoreView, total=False):
     expires_h: float
     input: str
     output: str
+    steerable: bool
+    notice_ms: int
+    silent: list[SilentView]
+
+
+class UnfinishedView(TypedDict):
+    """An own job in ``status``, with the fields of its ``JobView``. ``state`` may be paused."""
+
+    id: str
+    name: str
+    state: str
+    input: NotRequired[str]
+    output: NotRequired[str]
+    expires_ms: NotRequired[int]
+    notice_ms: NotRequired[int]
+    steerable: NotRequired[bool]
+    uncollected: NotRequired[UncollectedView]
 
 
 def with_retries(job: JobView) -> JobView:

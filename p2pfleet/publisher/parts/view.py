@@ -11,7 +11,7 @@ from p2pfleet.evidence.failures import VOID
 from p2pfleet.evidence.joint_summary import joint_energy, merged_fields
 from p2pfleet.jobs.group import JobGroup, Member
 from p2pfleet.jobs.task_record import Record
-from p2pfleet.ports.replies.jobs import FailureView, JobView, PartView
+from p2pfleet.ports.replies.jobs import FailureView, JobView, PartView, SilentView
 from p2pfleet.publisher.results.items import LETTERS
 
 if TYPE_CHECKING:
@@ -22,7 +22,7 @@ INTERRUPTED: Final = "interrupted"
 
 _SUMS: Final = ("units", "open", "certified", "settled", "contested", "failed", "running", "votes")
 _RETRY_SUMS: Final = ("settled", "votes", "seconds")
-_RETRY_ACTIVE: Final = ("expires_ms", "disk_trouble", "own_cores", "alone")
+_RETRY_ACTIVE: Final = ("disk_trouble", "own_cores", "alone")
 _RETRY_LAST: Final = (
     "state", "reason", "waiting", "open", "certified", "contested", "failed", "running", "auditing",
 )  # fmt: skip
@@ -61,9 +61,11 @@ def task_view(
     record: Record, group: JobGroup, views: Sequence[JobView], delays_s: Sequence[float]
 ) -> JobView:
     """Merge the ``views`` of the parts, each published ``delays_s`` after the first own one."""
-    reused = {"reused": record.reused} if record.reused else {}
+    of_task: dict[str, Any] = {"reused": record.reused} if record.reused else {}
+    if record.has_keys and not record.cancelled and all(view["budget"] is None for view in views):
+        of_task["steerable"] = True
     if record.prepared and len(views) == 1 and record.usage is None and not record.postponed:
-        return cast("JobView", {**views[0], "name": record.name, **reused})
+        return cast("JobView", {**views[0], "name": record.name, **of_task})
     preparing = record.preparing and not record.cancelled and record.is_held()
     active = [view for view in views if view["state"] == "active"]
     unusual = [view for view in views if view["state"] != "completed"]
@@ -95,7 +97,8 @@ def task_view(
     merged = {
         **lead,
         **{name: sum(cast("Any", view)[name] for view in views) for name in _SUMS},
-        **reused,
+        **of_task,
+        **_warnings(active),
         "id": record.task,
         "name": record.name or views[0]["name"],
         "state": state,
@@ -123,6 +126,9 @@ def task_view(
         "prepared": record.prepared,
         "preparing": preparing,
     }
+    own = (view for view, part in zip(views, record.parts, strict=False) if not part.reused)
+    if published_ms := next(own, lead).get("published_ms"):
+        merged["published_ms"] = published_ms
     if record.postponed:
         merged["postponed"] = record.postponed
     if record.expected is not None and not record.prepared:
@@ -140,6 +146,7 @@ def retried_view(view: JobView, retries: Sequence[Member], again: Sequence[JobVi
         **{name: sum(one[name] for one in views) for name in _RETRY_SUMS},
         **{name: last[name] for name in _RETRY_LAST},
         **{one: last[one] for one in _RETRY_ACTIVE if one in last},
+        **_warnings(active),
         "volunteers": max(one["volunteers"] for one in active or views),
         "failures": _failures(retries[-1:], [last]),
         "basis": joint_basis([one["basis"] for one in views]),
@@ -165,6 +172,21 @@ def with_void(view: JobView, items: Sequence[int], earlier: int, rows: int) -> J
         whole |= {"failed": whole["failed"] + earlier, "done": whole["done"] + earlier}
         whole["reason"] = "" if whole["state"] == "completed" else whole["reason"]
     return {**view, "withdrawn": rows}
+
+
+def _warnings(active: Sequence[JobView]) -> dict[str, Any]:
+    """Return the earliest expiry of the ``active`` jobs, and the silent volunteers of all."""
+    if not (active := [view for view in active if "expires_ms" in view]):
+        return {}
+    silent: dict[str, SilentView] = {}
+    for one in (one for view in active for one in view.get("silent", ())):
+        held = silent[one["peer"]]["units"] if one["peer"] in silent else 0
+        silent[one["peer"]] = {**one, "units": held + one["units"]}
+    return {
+        "expires_ms": min(view["expires_ms"] for view in active),
+        "notice_ms": min(view["notice_ms"] for view in active),
+        "silent": [*silent.values()],
+    }
 
 
 def _failures(members: Sequence[Member], views: Sequence[JobView]) -> list[FailureView]:

@@ -396,6 +396,8 @@ class JobItems:
             basis = restated(basis, manifest, batching, counts["settled"])
         decided = sum(counts[state] for state in _DECIDED)
         done = items if completed else decided - counts["contested"]
+        for one in view.get("silent", ()):
+            one["units"] = one["units"] * items // manifest.units
         return {
             **view,
             "certified": counts["certified"],
