@@ -86,6 +86,19 @@ def active_own_jobs(path: Path, state: str = "active") -> list[JobId]:
     return []
 
 
+def open_own_manifests(path: Path) -> dict[JobId, Sealed]:
+    """Return the manifests of :func:`active_own_jobs`."""
+    if path.is_file():
+        with (
+            suppress(sqlite3.Error, msgspec.MsgspecError, TypeError),
+            closing(read_only(path)) as connection,
+        ):
+            query = "SELECT job, manifest FROM jobs WHERE own AND state = 'active'"
+            rows = connection.execute(query)
+            return {JobId(job): _sealed_decoder.decode(data) for job, data in rows}
+    return {}
+
+
 def stored_membership(path: Path) -> list[Sealed]:
     """Return a store's member pages and acceptances, without opening it for writing."""
     if path.is_file():

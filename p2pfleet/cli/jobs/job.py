@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import time
 from datetime import UTC, datetime
 
 import click
 
+from p2pfleet.cli import stakes
 from p2pfleet.cli.jobs import reattach
-from p2pfleet.cli.jobs.custody import custody_text, date_text
+from p2pfleet.cli.jobs.custody import custody_text
 from p2pfleet.cli.jobs.remove import remove
 from p2pfleet.cli.jobs.report import report
 from p2pfleet.cli.jobs.results import results
@@ -25,6 +27,7 @@ from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import JobView, SpentView, fold_retries, with_retries
 from p2pfleet.publisher.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S, is_over
 
+LIST_WIDTH, NAME_WIDTH_MIN = 100, 12
 _EXIT_CODES = exit_codes(ExitCode.NO_NODE, ExitCode.NO_PEERS)
 _job_argument = click.argument("job_id", metavar="ID", type=parse_job_text)
 
@@ -45,33 +48,52 @@ def job() -> None:
 )  # fmt: skip
 @located
 def list_jobs(output: Output, place: DataDir, own: bool, refresh: bool) -> None:
-    """List jobs.
+    """List jobs. Your own have their files, their uncollected rows and their expiry.
 
     If no node is running, list those published by the data folder's identity. The network is asked
     if the folder has no jobs, or active ones.
     """
+    from p2pfleet.client.stored_tasks import with_input
+
     jobs = with_job_node(output, place, lambda link: reattach.known_jobs(link, output, refresh))
-    found = [one for one in jobs if one["own"] or not own]
-    rows = [
-        (
-            one["id"][:12], one["name"], one["subject"], one["state"], one["own"], _done_text(one),
-            one["failed"] if one["counted"] else None,
-            *((None, None) if _restored(one) else (one["volunteers"], duration(one["seconds"]))),
-        )
-        for one in fold_retries(found)
-    ]  # fmt: skip
-    headings = (
-        "job",
-        "name",
-        "subject",
-        "state",
-        "own",
-        "done",
-        "failed units",
-        "volunteers",
-        "since",
-    )
-    output.result(found, table(headings, rows) if rows else ["no jobs"])
+    found = [with_input(place.folder, one) for one in jobs if one["own"] or not own]
+    folded, now_ms = fold_retries(found), time.time_ns() // 10**6
+    heading, *rows = _table(folded, now_ms)
+    lines = [heading] if rows else ["no jobs"]
+    for one, row in zip(folded, rows, strict=True):
+        held = stakes.uncollected_text(one)
+        details = stakes.stake_lines(one, held, place, now_ms) if one["own"] else []
+        lines += [row, *(f"  {line}" for line in details)]
+    output.result([_with_notice(one, place, now_ms) for one in found], lines)
+
+
+def _table(jobs: list[JobView], now_ms: int) -> list[str]:
+    """Format the list. The names get the room that the other columns leave."""
+    headings = "job", "name", "state", "own", "done", "failed", "volunteers", "age"
+    without_names = table(headings, [_row(one, "", now_ms) for one in jobs])
+    room = max(NAME_WIDTH_MIN, LIST_WIDTH + len("name") - max(map(len, without_names)))
+
+    def fitted(name: str) -> str:
+        return name if len(name) <= room else f"{name[: room - 3]}..."
+
+    return table(headings, [_row(one, fitted(one["name"]), now_ms) for one in jobs])
+
+
+def _row(job: JobView, name: str, now_ms: int) -> tuple[object, ...]:
+    """Return a job's cells in the list. Its age counts from the publication, across restarts."""
+    published_ms = job.get("published_ms")
+    return (
+        job["id"][:12], name, stakes.state_word(job), job["own"], _done_text(job),
+        job["failed"] if job["counted"] else None,
+        None if _restored(job) else job["volunteers"],
+        published_ms and duration((now_ms - published_ms) / 1000),
+    )  # fmt: skip
+
+
+def _with_notice(job: JobView, place: DataDir, now_ms: int) -> dict[str, object]:
+    """Return a job's JSON document."""
+    notice = stakes.notice_lines(with_retries(job), place, now_ms) if job["own"] else []
+    return {**job, "notice": "; ".join(notice)} if notice else {**job}
 
 
 def _restored(job: JobView) -> bool:
@@ -97,6 +119,7 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
     The name, purpose, subject and licence come from the publisher and are not verified.
     """
     from p2pfleet.cli.jobs.summary_text import account_lines
+    from p2pfleet.client.stored_tasks import with_input
     from p2pfleet.evidence.summary import ACCOUNT, Account  # imports trio, which is slow
 
     async def body(link: Link) -> tuple[JobView, Account | None]:
@@ -104,31 +127,53 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
         return found, await ACCOUNT.call(link, job=found["id"])
 
     view, account = with_job_node(output, place, body)
+    view, now_ms = with_input(place.folder, view), time.time_ns() // 10**6
     found = with_retries(view)
     hidden = [
         "failures", "reason", "custody", "energy", "priority", "deadline_ms", "budget", "basis",
         "counted", "done", "waiting", "auditing", "parts", "prepared", "preparing", "unpublished",
         "outlook", "uncollected", "collecting", "republishing",
-        "retries", "with_retries", "rows", "expires_ms", "disk_trouble",
+        "retries", "with_retries", "rows", "expires_ms", "disk_trouble", "seconds", "published_ms",
+        "paused", "steerable", "expires_h", "notice_ms", "silent",
     ]  # fmt: skip
     if not found["counted"]:
         hidden += ["open", "certified", "settled", "contested", "failed"]
     if _restored(found):
-        hidden += ["running", "votes", "volunteers", "seconds"]
-    lines = [f"{key:<14}{value}" for key, value in found.items() if key not in hidden]
+        hidden += ["running", "votes", "volunteers"]
+    fields = {**found, "state": stakes.state_word(found)}
+    lines = [f"{key:<14}{value}" for key, value in fields.items() if key not in hidden]
     if parts := found.get("parts"):
         lines.append(f"{'parts':<14}{', '.join(part['job'][:12] for part in parts)}")
     if retries := found.get("retries"):
         lines.append(f"{'retries':<14}{', '.join(retry[:12] for retry in retries)}")
     lines += [f"{'effort':<14}{effort_text(found)}"]
-    lines += [f"{'expires':<14}{date_text(found['expires_ms'])}"] if "expires_ms" in found else []
+    lines += _stake_lines(found, place, now_ms)
     lines += [f"{'custody':<14}{custody_text(found['custody'])}"] if found["custody"] else []
     lines += [f"{'energy':<14}{energy_text(found['energy'])}"] if found["energy"] else []
     if account and any(part.get("reused") for part in parts or ()):
         lines.append("the times and votes below include the earlier jobs whose rows it reuses")
     units = sum(part["units"] for part in parts or ()) or found["units"]
     lines += account_lines(account, units) if account else []
-    output.result({**view, "account": account}, lines + outcome(found)[1:])
+    document = _with_notice(view, place, now_ms) | {"account": account}
+    output.result(document, lines + outcome(found)[1:])
+
+
+def _stake_lines(job: JobView, place: DataDir, now_ms: int) -> list[str]:
+    expiry = stakes.expiry_text(job, now_ms)
+    if not expiry and job.get("paused") and "expires_h" in job:
+        expiry = f"{duration(job['expires_h'] * 3600)} after it is resumed"
+    labelled = {
+        "uncollected": [stakes.uncollected_text(job)],
+        "expires": [expiry],
+        "notice": stakes.notice_lines(job, place, now_ms) if job["own"] else [],
+        "silent": stakes.silent_lines(job.get("silent", ())),
+    }
+    return [
+        f"{'' if number else label:<14}{line}"
+        for label, lines in labelled.items()
+        for number, line in enumerate(lines)
+        if line
+    ]
 
 
 def effort_text(job: JobView) -> str:

@@ -4,15 +4,25 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
+from typing import Any
 
 import click
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.node.abilities import ability_lines
+from p2pfleet.cli.node.own_tasks import own_tasks
 from p2pfleet.cli.node.workers import mention_workers, order_workers, selected_pools, show_workers
 from p2pfleet.cli.options import located, parse_duration
-from p2pfleet.cli.output import Output, duration, exit_codes, table
-from p2pfleet.core.errors import Advice, ExitCode, Malformed, find_commands, suggest, usage_error
+from p2pfleet.cli.output import CommandFailed, Output, duration, exit_codes, table
+from p2pfleet.core.errors import (
+    Advice,
+    ExitCode,
+    Malformed,
+    P2pfleetError,
+    find_commands,
+    suggest,
+    usage_error,
+)
 from p2pfleet.core.model.ids import PeerId, parse_peer
 from p2pfleet.installation.build import described
 from p2pfleet.node.data_dir import DataDir
@@ -32,7 +42,10 @@ def client_of(place: DataDir) -> ControlClient:
 @click.command(epilog=NEEDS_NODE)
 @located
 def status(output: Output, place: DataDir) -> None:
-    """Show what the running node is doing, or why it is idle."""
+    """Show what the running node is doing, or why it is idle.
+
+    Your unfinished tasks are listed with their files and expiry, even if no node is running.
+    """
     from p2pfleet.core.model.network import plain_name
     from p2pfleet.evidence.row_text import counted
     from p2pfleet.node.project.description.document import key_change_text
@@ -42,7 +55,7 @@ def status(output: Output, place: DataDir) -> None:
         show_workers(output, pools)
         return
     mention_workers(output, place.folder, "status")
-    reply = client_of(place).call(STATUS.name)  # --json shows it as the node's release wrote it
+    reply = _status_reply(output, place)  # --json shows it as the node's release wrote it
     found = STATUS.decode(reply)
     energy = found["energy"]
     if "state" in found:
@@ -142,7 +155,21 @@ def status(output: Output, place: DataDir) -> None:
     if found["clock"]["warning"]:
         lines.insert(2, f"{'clock':<10}{found['clock']['warning']}")
     lines += [f"{'address':<10}{address}" for address in found["addresses"]]
-    output.result(reply, [find_commands(line, "resume", "doctor", "ui") for line in lines])
+    tasks = own_tasks(place, client_of(place))
+    advised = [find_commands(line, "resume", "doctor", "ui") for line in lines]
+    output.result(reply | tasks.fields, [*advised, *tasks.lines])
+
+
+def _status_reply(output: Output, place: DataDir) -> Any:
+    """Ask the node. Without one, list the folder's unfinished tasks before failing."""
+    try:
+        return client_of(place).call(STATUS.name)
+    except P2pfleetError as error:
+        if error.code != ExitCode.NO_NODE or not (tasks := own_tasks(place, None)).lines:
+            raise
+        if not output.as_json:
+            output.result(None, tasks.lines)
+        raise CommandFailed(error.message, error.suggestion, error.code, tasks.fields) from error
 
 
 def works_on_text(jobs: list[WorkedJob]) -> str:

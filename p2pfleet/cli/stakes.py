@@ -1,0 +1,112 @@
+"""Say what is at stake in an own job: its files, the results that others hold, and its expiry."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+
+from p2pfleet.cli.hints import command
+from p2pfleet.cli.output import duration
+from p2pfleet.evidence.row_text import ROW, at_stake_text, counted
+from p2pfleet.node.data_dir import DataDir
+from p2pfleet.ports.replies.jobs import JobView, SilentView, UnfinishedView
+
+LATER_H = 14 * 24
+WIDTH = 90
+
+
+def state_word(job: JobView) -> str:
+    """Return a job's state, or what its owner has made of an active one."""
+    if job.get("paused"):
+        return "paused"
+    return "collecting" if job.get("collecting") and not job.get("steerable") else job["state"]
+
+
+def file_lines(job: JobView | UnfinishedView) -> list[str]:
+    """Name a task's input and output, on one line if they fit."""
+    named = (("from", job.get("input")), ("to", job.get("output")))
+    lines = [f"{word} {_from_here(path)}" for word, path in named if path]
+    return [" ".join(lines)] if lines and len(" ".join(lines)) <= WIDTH else lines
+
+
+def _from_here(paths: str) -> str:
+    """Shorten the paths in the current folder. An input may list several."""
+    with suppress(OSError):  # that folder was deleted
+        here = os.path.join(os.getcwd(), "")
+        return ", ".join(path.removeprefix(here) for path in paths.split(", "))
+    return paths
+
+
+def uncollected_text(job: JobView) -> str:
+    """Say how many finished rows only other nodes hold; nothing if no part of the job is open."""
+    if (left := job.get("uncollected")) is None:
+        return ""
+    noun = ROW if job["rows"] else "unit"
+    if left["obstacle"]:
+        return f"{at_stake_text(left['at_stake'], noun)}, because {left['obstacle']}"
+    if left["out_of_reach"]:
+        return f"an unknown number of finished {noun}s, because {left['out_of_reach']}"
+    if left["halted"]:
+        known = f"about {counted(left['at_stake'], noun)}, now being fetched and checked"
+        return known if left["at_stake"] else "the other nodes are being asked what they hold"
+    if left["rows"]:
+        return f"about {counted(left['rows'], f'finished {noun}')}, only at hosts or volunteers"
+    rows = job["rows"]
+    if unchecked := rows["computed"] - rows["settled"] if rows else job["certified"]:
+        return f"{counted(unchecked, f'finished {noun}')}, fetched but not checked yet"
+    return f"no finished {noun}, as far as other nodes have said"
+
+
+def expiry_text(job: JobView | UnfinishedView, wall_ms: int) -> str:
+    """Give the date of a job's expiry and the time until then; nothing if it has none."""
+    if (at_ms := job.get("expires_ms")) is None:
+        return ""
+    span = duration(abs(at_ms - wall_ms) / 1000)
+    date = time.strftime("%Y-%m-%d %H:%M", time.localtime(at_ms / 1000))
+    return f"{date}, {f'in {span}' if at_ms >= wall_ms else f'{span} ago'}"
+
+
+def notice_lines(job: JobView | UnfinishedView, place: DataDir, wall_ms: int) -> list[str]:
+    """Warn of a near or past expiry, and name the remedies."""
+    short, at_ms = job["id"][:12], job.get("expires_ms")
+    if job["state"] == "expired":
+        resume = command(place, "job", "resume" if job.get("steerable") else "retry", short)
+        return [f"it has expired; to compute what is missing: {resume}"]
+    if at_ms is None or wall_ms < job.get("notice_ms", at_ms):
+        return []
+    when = f"expires in {duration((at_ms - wall_ms) / 1000)}"
+    collect = command(place, "job", "results", short, "--output", f"results-{short}")
+    lines = [
+        f"it {when if at_ms >= wall_ms else 'has begun to expire'}, "
+        "and results that are not collected by then are deleted",
+        f"to collect them: {collect}",
+    ]
+    if job.get("steerable") and job["state"] == "active" and not job.get("paused"):
+        later = command(place, "job", "set", short, "--expires-h", str(LATER_H))
+        lines.append(f"for more time: {later}")
+    return lines
+
+
+def stake_lines(
+    job: JobView | UnfinishedView, uncollected: str, place: DataDir, wall_ms: int
+) -> list[str]:
+    """Return the lines below a job in a list."""
+    expiry, notice = expiry_text(job, wall_ms), notice_lines(job, place, wall_ms)
+    return [
+        *file_lines(job),
+        *([f"uncollected: {uncollected}"] if uncollected else []),
+        *([f"expiry: {expiry}"] if expiry else []),
+        *(f"notice: {line}" for line in notice[:1]),
+        *notice[1:],
+    ]
+
+
+def silent_lines(silent: Sequence[SilentView]) -> list[str]:
+    """Name the volunteers that hold units and do not answer."""
+    return [
+        f"{one['peer']} holds {counted(one['units'], 'unit')}; "
+        f"no result for {duration(one['seconds'])}"
+        for one in silent
+    ]
