@@ -38,7 +38,8 @@ MEDIA_TYPES: Final = {
 BODY_MAX_BYTES: Final = 256 * 1024
 NODE_METHODS: Final = (
     "pause", "finish", "resume", "configure", "share", "cancel", "retry", "device_pair_cancel",
-    "device_remove", "project_ban", "project_unban", "trust", "untrust",
+    "device_remove", "project_ban", "project_unban", "trust", "untrust", "job_pause", "job_resume",
+    "job_set",
 )  # fmt: skip
 CHANGED_BY_ACTIONS: Final = (
     "status", "job", "jobs", "settings", "work", "timeline", "members", "invitations", "names",
@@ -122,6 +123,8 @@ class Dashboard:
         running = status is not None
         if query.page == "network":
             found |= pages.network_page(self._fleet, member, status)
+        if not running and query.page != "network":
+            found["unfinished"] = self._jobs.stored(member.reader)
         if running and query.page in ("machine", "settings"):
             found |= pages.machine_page(self._fleet, member)
             if upkeep and (other := described(status)) != upkeep["version"]:

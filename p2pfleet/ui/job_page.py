@@ -13,11 +13,19 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
+from p2pfleet.client.stored_tasks import unfinished_tasks, with_input
 from p2pfleet.core.errors import usage_error
 from p2pfleet.evidence.row_text import expected_units
 from p2pfleet.evidence.summary import ACCOUNT
 from p2pfleet.ports.control import ControlMethod, Reply
-from p2pfleet.ports.replies.jobs import JOB, JOBS, JobView, fold_retries, with_retries
+from p2pfleet.ports.replies.jobs import (
+    JOB,
+    JOBS,
+    JobView,
+    UnfinishedView,
+    fold_retries,
+    with_retries,
+)
 from p2pfleet.ports.replies.peers import REPUTATION
 from p2pfleet.publisher.results.outcomes import FOLLOW
 from p2pfleet.publisher.results.throughput import Throughput
@@ -33,6 +41,7 @@ MAP_UNITS_PER_S: Final = 7_000
 MAP_BATCH_GAIN: Final = 50
 """The most that batches make the map cheaper: it still has a letter for each item."""
 ACCOUNT_UNITS_PER_S: Final = 30
+STORED_S: Final = 10
 SAMPLES_MAX: Final = 2_000
 
 
@@ -66,7 +75,8 @@ class JobPages:
     def jobs(self, reader: NodeReader) -> list[PacedJob]:
         """Return the node's jobs, newest first, each with its ``rate`` and ``left_s``."""
         every_s = LARGE_LIVE_S if reader in self._with_large_job else LIVE_S
-        jobs = fold_retries(reader.read(JOBS, every_s) or [])
+        listed = fold_retries(reader.read(JOBS, every_s) or [])
+        jobs = [with_input(reader.folder, job) for job in listed]
         with self._lock:
             self._with_large_job.discard(reader)
             if any(job["state"] == "active" and job["units"] >= LARGE_UNITS for job in jobs):
@@ -78,6 +88,11 @@ class JobPages:
                 if job["state"] == "active"
             }
             return [_paced(job, watches.get(job["id"])) for job in reversed(jobs)]
+
+    def stored(self, reader: NodeReader) -> list[UnfinishedView]:
+        """Return the unfinished own jobs in the folder of a node that does not answer."""
+        read = partial(unfinished_tasks, reader.folder, round(time.time() * 1000))
+        return reader.in_background("unfinished", read, STORED_S, wait_s=2).value or []
 
     def job(self, reader: NodeReader, job_id: str, start: int, end: int | None) -> dict[str, Any]:
         """Return one job, with a map of its units from ``start`` to before ``end``.
@@ -91,7 +106,7 @@ class JobPages:
                 unlisted = reader.entry(JOB, LARGE_LIVE_S, job=job_id)
             if unlisted.value is None:
                 return {"job": None, "problem": str(unlisted.error)}
-            job = _paced(with_retries(unlisted.value), None)
+            job = _paced(with_input(reader.folder, with_retries(unlisted.value)), None)
         active = job["state"] == "active"
         version = job["state"], job["votes"], job["certified"], job["settled"], job["failed"]
 

@@ -4,8 +4,10 @@ import { barChart } from "./charts.js";
 import { h } from "./dom.js";
 import { count, duration, number, rounded, sentence } from "./format.js";
 import { jobState, progressBar, progressText } from "./jobs.js";
-import { card, foreign, hero, isCaught, note, notice, peerName, table, tiles, verdict, wideCard } from "./parts.js";
+import { badge, card, foreign, hero, isCaught, note, notice, peerName, table, tiles, verdict, wideCard } from "./parts.js";
 import { act, link, toast } from "./session.js";
+import { stakes } from "./stakes.js";
+import { scheduleCard, steeringButtons } from "./steering.js";
 import { unitMapCard } from "./unit-map.js";
 
 const DOWNLOADS = [["csv", "CSV"], ["parquet", "Parquet"], ["npz", "NumPy (.npz)"], ["zip", "Folder with certificates (.zip)"]];
@@ -17,27 +19,30 @@ export function jobPage(data) {
   if (!job) return [hero("warning", data.problem, h("p", h("a", { href: link({ page: "jobs" }) }, "Show all jobs")))];
   const age = data.account_age_s > 30 && note(`As of ${duration(data.account_age_s)} ago: a large job is summarised less often.`);
   return [
-    stateCard(job),
+    stateCard(job, account),
+    job.steerable && job.state === "active" && scheduleCard(job),
     job.basis && trustCard(job),
     throughputCard(data),
     job.own && unitMapCard(job, data.map),
     job.failures.length > 0 && failuresCard(job),
-    volunteersCard(account, data.reputation ?? [], age),
+    volunteersCard(account, data.reputation ?? [], job.silent ?? [], age),
     disputesCard(account),
   ];
 }
 
-function stateCard(job) {
+function stateCard(job, account) {
   const [tone, words] = jobState(job);
   const active = job.state === "active";
+  const lastedMs = active ? Date.now() - job.published_ms : account?.course.closed_ms - job.published_ms;
   return hero(
     tone,
     [foreign(job.name), `: ${words[0].toLowerCase()}${words.slice(1)}.`],
     job.purpose && note(foreign(job.purpose)),
     progressBar(job),
-    h("div.spread.note", h("span", progressText(job), job.seconds > 0 && ` · ${duration(job.seconds)}${active ? " so far" : ""}`), h("span.mono", job.id.slice(0, 12))),
+    h("div.spread.note", h("span", progressText(job), lastedMs > 0 && ` · ${duration(lastedMs / 1000)}${active ? " so far" : ""}`), h("span.mono", job.id.slice(0, 12))),
     job.reason && notice(foreign(sentence(job.reason))),
-    job.own && controls(job, active),
+    job.silent?.length > 0 && notice(`${count(job.silent.length, "volunteer")} with units of this job ${job.silent.length > 1 ? "have" : "has"} gone silent; see Volunteers below.`),
+    job.own && [stakes(job), controls(job, active)],
   );
 }
 
@@ -53,14 +58,6 @@ function controls(job, active) {
     event.preventDefault();
     download(event.target.elements.kind.value);
   };
-  const cancel = () => confirm("Cancel this job? Results that are final are kept.") && act("cancel", { job: job.id });
-  const retry = async () => {
-    toast("Publishing the missing units…", { stays: true });
-    const answer = await act("retry", { job: job.id, changes: {} });
-    if (!answer) return;
-    toast("The missing units are published as a new job.");
-    location.assign(link({ page: "job", job: answer.job }));
-  };
   const none = !job.settled && active;
   return h(
     "div.buttons",
@@ -72,8 +69,7 @@ function controls(job, active) {
       h("select", { name: "kind", "aria-label": "Format of the results" }, DOWNLOADS.map(([value, name]) => h("option", { value }, name))),
     ),
     h("button", { disabled: none, onclick: () => download("html") }, "Download report"),
-    active && h("button.danger", { "data-key": "cancel", onclick: cancel }, "Cancel job"),
-    !active && job.settled + job.certified < job.units && h("button", { "data-key": "retry", onclick: retry }, "Retry missing units"),
+    steeringButtons(job),
   );
 }
 
@@ -124,14 +120,16 @@ function failuresCard(job) {
   return wideCard("Failed units", table(["Input", "Reason"], rows), job.failed > rows.length && note(`And ${number(job.failed - rows.length)} more.`));
 }
 
-function volunteersCard(account, reputation, age) {
+function volunteersCard(account, reputation, silent, age) {
   if (!account) return wideCard("Volunteers", note("Loading…"));
   const records = new Map(reputation.map((one) => [one.peer, one]));
   const shares = new Map(account.shares.map((one) => [one.peer, one]));
-  const peers = [...new Set([...shares.keys(), ...Object.keys(account.executed)])];
+  const silence = new Map(silent.map((one) => [one.peer, one]));
+  const peers = [...new Set([...silence.keys(), ...shares.keys(), ...Object.keys(account.executed)])];
+  const silentNote = (one) => one && [" ", badge("warning", "Silent"), note(`Holds ${count(one.units, "unit")}; no result for ${duration(one.seconds)}.`)];
   peers.sort((a, b) => isCaught(records.get(b)) - isCaught(records.get(a)));
   const row = (peer) => [
-    peerName(peer),
+    [peerName(peer), silentNote(silence.get(peer))],
     verdict(records.get(peer)),
     number(account.executed[peer] ?? 0),
     number(shares.get(peer)?.votes ?? 0),

@@ -1,0 +1,65 @@
+// What is at stake in an own job: its files, the results that only other nodes hold, and its expiry.
+
+import { h } from "./dom.js";
+import { clock, count, duration, number, sentence } from "./format.js";
+import { badge, command, foreign, note, notice, wideCard } from "./parts.js";
+
+const nounOf = (job) => (job.rows ? "row" : "unit");
+
+export function atStake(job) {
+  const { at_stake: most } = job.uncollected;
+  return `up to ${count(most, nounOf(job))} ${most === 1 ? "is" : "are"} at stake`;
+}
+
+function uncollected(job) {
+  const { rows, out_of_reach: away, halted, obstacle } = job.uncollected;
+  const noun = nounOf(job);
+  if (obstacle) return !job.reason.includes(obstacle) && sentence(`${atStake(job)}, because ${obstacle}`);
+  if (away) return `Unknown, because ${away}.`;
+  if (halted) return collecting(job);
+  if (rows) return `About ${count(rows, `finished ${noun}`)}, only at hosts or volunteers.`;
+  const unchecked = job.rows ? job.rows.computed - job.rows.settled : job.certified;
+  return unchecked ? `${count(unchecked, `finished ${noun}`)}, fetched but not checked yet.` : `No finished ${noun}, as far as other nodes have said.`;
+}
+
+function collecting(job) {
+  const [safe, most, noun] = [job.rows?.settled ?? job.settled, job.uncollected.at_stake, nounOf(job)];
+  if (!most) return "Asking the other nodes what they hold.";
+  const range = { role: "progressbar", "aria-label": "Results collected", "aria-valuemax": safe + most, "aria-valuenow": safe };
+  return [`Collecting: ${count(safe, noun)} checked, about ${number(most)} to go.`, h("div.progress.thin", range, h("span.settled", { style: { width: `${(100 * safe) / Math.max(1, safe + most)}%` } }))];
+}
+
+function expiry({ expires_ms: atMs, paused, expires_h: hours }) {
+  if (!atMs) return paused && `None while it is paused${hours ? `; ${duration(hours * 3600)} after it is resumed` : ""}.`;
+  const span = duration(Math.abs(atMs - Date.now()) / 1000);
+  return `${clock(atMs, Infinity)}, ${atMs < Date.now() ? `${span} ago` : `in ${span}`}`;
+}
+
+function terms(job, held) {
+  const rows = [["Input", job.input && foreign(job.input)], ["Output", job.output && foreign(job.output)], ["Uncollected", held], ["Expiry", expiry(job)]];
+  const given = rows.filter(([, value]) => value);
+  return given.length > 0 && h("dl.terms.stakes", given.map(([name, value]) => [h("dt", name), h("dd", value)]));
+}
+
+const expiresSoon = (job) => job.notice_ms <= Date.now() && Date.now() < job.expires_ms;
+const expiryNotice = (job, remedy) => notice(`It expires in ${duration((job.expires_ms - Date.now()) / 1000)}, and results that are not collected by then are deleted. ${remedy}`);
+
+/** The facts and the notice for a job of a running node. */
+export function stakes(job) {
+  const later = job.steerable && !job.paused ? " For more time, change its expiry on its page." : "";
+  return [terms(job, job.uncollected && uncollected(job)), expiresSoon(job) && expiryNotice(job, `This node collects them while it runs and reaches their holders.${later}`)];
+}
+
+/** The unfinished jobs in the data folder of a node that does not run. */
+export function storedTasksCard({ unfinished, folder_option: folder }) {
+  const task = (job) =>
+    h(
+      "article.job",
+      { "data-key": job.id },
+      h("div.spread", h("h3", foreign(job.name)), badge(job.state === "paused" ? "paused" : "idle", sentence(job.state).slice(0, -1))),
+      h("p.note.mono", job.id.slice(0, 12)),
+      terms(job, job.expires_ms > Date.now() && "Unknown, because no other node was asked."),
+      expiresSoon(job) && [expiryNotice(job, "To collect them, start the node, or run:"), command(`p2pfleet job results ${job.id.slice(0, 12)} --output results-${job.id.slice(0, 12)}${folder}`)],
+    );
+  return unfinished?.length > 0 && wideCard("Your unfinished jobs", note("As they were when a node last ran here."), unfinished.map(task));
+}
