@@ -1,0 +1,110 @@
+"""The task's rows, and which of them a table or a node's store has.
+
+Each row has a vector of its own, so an output names its rows without the owner's row index.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import sqlite3
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+import pyarrow.parquet as pq
+
+from p2pfleet.adapters.store.database import read_only
+from p2pfleet.adapters.store.folder_reader import FolderReader
+from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.model.ids import cid_from_sha256
+from p2pfleet.core.wire.codec import decode
+from p2pfleet.core.wire.messages import Certificate
+from p2pfleet.tables.inputs import arrays_from_bundle
+from tests.tasks import tiny
+
+_WORDS = itertools.combinations_with_replacement(tiny.WORDS[5:], 8)
+TEXTS = [" ".join(words) for words in _WORDS][:640]
+VECTORS = np.array([tiny.unit(tiny.tokens_of(text).mean(0)) for text in TEXTS])
+ALL_ROWS = frozenset(range(len(TEXTS)))
+
+
+class Result(NamedTuple):
+    """A row, as one job has computed it."""
+
+    job: str
+    row: int
+
+
+def row_of(vector) -> int | None:
+    close = np.abs(VECTORS - np.asarray(vector, float)).max(1) < 1e-5
+    return int(close.argmax()) if close.any() else None
+
+
+class Table(NamedTuple):
+    """The rows of a file that have the right vector, a wrong one, or none."""
+
+    right: frozenset[int] = frozenset()
+    wrong: frozenset[int] = frozenset()
+    empty: frozenset[int] = frozenset()
+
+
+def read_table(file: Path) -> Table:
+    right, wrong, empty = set(), set(), set()
+    for line in pq.read_table(file).to_pylist():
+        if "embedding" in line:  # the other task writes labels
+            row, vector = TEXTS.index(line["text"]), line["embedding"]
+            if vector is None or set(vector) == {None}:
+                empty.add(row)
+            else:
+                (right if row_of(vector) == row else wrong).add(row)
+    return Table(frozenset(right), frozenset(wrong), frozenset(empty))
+
+
+def _query(folder: Path, query: str) -> list[tuple]:
+    """Read a store of any release. One that is just being created or moved gives nothing."""
+    with suppress(sqlite3.Error), closing(read_only(folder / "node.sqlite")) as store:
+        return store.execute(query).fetchall()
+    return []
+
+
+def stored_jobs(folder: Path, state: str = "%") -> list[str]:
+    """Return a node's jobs, in the order in which it has heard of them."""
+    found = _query(folder, f"SELECT job FROM jobs WHERE state LIKE '{state}' ORDER BY number")
+    return [job.hex() for (job,) in found]
+
+
+class Stored(NamedTuple):
+    """The results that a store has with a certificate and with their output.
+
+    Attributes:
+        voted: Those for which volunteers have voted.
+        own: Those that the publisher has computed although no volunteer had.
+    """
+
+    voted: frozenset[Result]
+    own: frozenset[Result]
+
+
+@functools.cache
+def _rows_in(output: bytes) -> set[int]:
+    """Return the rows of a unit's output. One of the other task has none."""
+    (vectors,) = arrays_from_bundle(output, len(output)).values()
+    return {row_of(vector) for vector in vectors} - {None}
+
+
+def stored_results(folder: Path) -> Stored:
+    voted, own = set(), set()
+    units = _query(folder, "SELECT detail FROM units WHERE state IN ('certified', 'settled')")
+    with FolderReader(folder) as reader:
+        for (detail,) in units:
+            certificate = decode(detail, Certificate, len(detail))
+            try:
+                output = reader.read(cid_from_sha256(certificate.digest))[0]
+            except (KeyError, OSError, P2pfleetError):
+                continue
+            (voted if certificate.votes else own).update(
+                Result(certificate.job.hex(), row) for row in _rows_in(output)
+            )
+    return Stored(frozenset(voted), frozenset(own))
