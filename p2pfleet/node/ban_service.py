@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Malformed, P2pfleetError, usage_error
-from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
+from p2pfleet.core.model.ids import Millis, PeerId, parse_peer, peer_text
 from p2pfleet.core.rules.hosts import hosts_in, kept_before
 from p2pfleet.core.state.peers.succession import generation
 from p2pfleet.core.wire import messages as ms
@@ -43,6 +43,7 @@ from p2pfleet.ports.replies.peers import (
 )
 from p2pfleet.runtime.crypto.signing import open_sealed
 from p2pfleet.runtime.driver import Driver
+from p2pfleet.runtime.job_warnings import silent_volunteers
 
 log = logging.getLogger(__name__)
 
@@ -231,6 +232,10 @@ class BanService:
             for peer in peers - {node.me}
             for text in [peer_text(peer)]
         ]
+        now, own_jobs = Millis(self._clock.monotonic_ms()), [j for j in node.jobs.values() if j.own]
+        silent = {one["peer"]: one for j in own_jobs for one in silent_volunteers(node, j, now)}
+        for one in (one for one in volunteers if one["peer"] in silent):
+            one["silent_s"] = silent[one["peer"]]["seconds"]
         tabs, keys_by_block = self._visitors()
         blocks: list[BlockView] = [
             {"block": block, "tabs": tabs[block], **row(block, keys)}

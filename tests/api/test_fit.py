@@ -80,7 +80,7 @@ class Interrupted:
         """Nothing comes."""
         raise KeyboardInterrupt
 
-    def cancel(self) -> None:
+    def cancel(self, collect=True) -> None:
         """Nobody wants it any more."""
         self.cancelled = True
 

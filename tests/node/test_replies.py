@@ -16,6 +16,7 @@ import p2pfleet
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.notes import Note
 from p2pfleet.node.ban_service import BanService
+from p2pfleet.node.job_control import JobControl
 from p2pfleet.node.job_service import JobService
 from p2pfleet.node.project.figures.service import FiguresService
 from p2pfleet.node.project.web.host_watch import HostWatch
@@ -30,7 +31,7 @@ from tests.compat.released import DATA
 from tests.support.node.methods import METHODS
 
 PACKAGE = Path(p2pfleet.__file__).parent
-SERVICES = (NodeService, JobService, BanService, FiguresService, HostWatch)
+SERVICES = (NodeService, JobService, JobControl, BanService, FiguresService, HostWatch)
 REPLIES = {
     name: get_type_hints(getattr(service, name))["return"]
     for service in SERVICES

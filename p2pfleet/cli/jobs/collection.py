@@ -65,7 +65,8 @@ class Stake:
     def warn(self, output: Output, then: str) -> None:
         """Say what is at stake, if anything is, and what happens ``then``."""
         if self.rows:
-            output.fields["at_stake"] = output.fields.get("at_stake", 0) + self.rows
+            field = "at_stake" if self.noun == ROW else "units_at_stake"
+            output.fields[field] = output.fields.get(field, 0) + self.rows
             rows = at_stake_text(self.rows, self.noun)
             output.note(f"warning: {rows}, because {self.why}. {then}".rstrip())
 

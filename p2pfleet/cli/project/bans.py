@@ -13,7 +13,7 @@ import click
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.jobs.collection import count_unchecked
 from p2pfleet.cli.options import owners_folder
-from p2pfleet.cli.output import Output, exit_codes, table
+from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.cli.project.servers import DELIVER_S
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import peer_text
@@ -68,6 +68,11 @@ def volunteers(output: Output, folder: Path) -> None:
     headings = "volunteer", "name", "connected", "agreed", "wrong", "banned", "last result"
     nobody = "No volunteer has a name, or a counted result in a stored job."
     lines = table(headings, people) if people else [nobody]
+    lines += [
+        f"{one['name'] or one['peer']} holds units, and has been silent for {duration(seconds)}"
+        for one in found["volunteers"]
+        if (seconds := one.get("silent_s"))
+    ]
     if blocks:
         lines += ["", *table(("visitors from", "tabs", "agreed", "wrong", "banned"), blocks)]
     listed = {"volunteers": found["volunteers"], "blocks": found["blocks"]}

@@ -92,12 +92,16 @@ class Conduct(TypedDict):
 
 
 class VolunteerView(Conduct):
-    """``last_result_ms`` is as in ``Store.last_results``. Nodes of 0.6.0 or earlier omit it."""
+    """``last_result_ms`` is as in ``Store.last_results``. Nodes of 0.6.0 or earlier omit it.
+
+    A volunteer that holds units and should have answered has ``silent_s``.
+    """
 
     peer: str
     name: str
     connected: bool
     last_result_ms: NotRequired[int | None]
+    silent_s: NotRequired[int]
 
 
 class BlockView(Conduct):

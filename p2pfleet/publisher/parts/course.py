@@ -25,17 +25,17 @@ def with_course(
     owner it has ended all the same, and nothing waits for it.
     """
     open_ones = [one["uncollected"] for one in members if "uncollected" in one]
+    is_stopped = all(one["halted"] for one in open_ones)
     found: dict[str, Any] = {} if record is None else _described(record)
     if open_ones:
         found["uncollected"] = left = _joint(open_ones)
-        if left["halted"] and not left["obstacle"]:
+        is_steered = record is not None and bool(record.redo)
+        if left["halted"] and not left["obstacle"] and (is_stopped or is_steered):
             found["collecting"] = True
     if with_retries(view)["state"] == "completed" and not (record and record.redo):
         found.pop("paused", None)
         return cast("JobView", {**view, **found})
-    course = _course(found, all(one["halted"] for one in open_ones)) or (
-        {"reason": trouble} if trouble else {}
-    )
+    course = _course(found, is_stopped) or ({"reason": trouble} if trouble else {})
     if "with_retries" in view:
         found["with_retries"] = {**view["with_retries"], **course}
         course = course if view["state"] == "active" else {}

@@ -154,7 +154,7 @@ function disputesCard(account) {
   const more = account.disputed - shown.reduce((sum, one) => sum + (one.units ?? 1), 0);
   return wideCard(
     "Disputes",
-    account.disputed ? table(["Unit", "Decided by", "Overruled"], shown.map(row)) : note("No certificate has a vote against it."),
+    account.disputed ? table(["Unit", "Decided by", "Overruled"], shown.map(row)) : note("No answer was overruled."),
     more > 0 && note(`And ${number(more)} more.`),
   );
 }

@@ -42,7 +42,9 @@ def peers(home: Path, monkeypatch: pytest.MonkeyPatch, known: list[Any]) -> list
             raise P2pfleetError("The job is not known.", "", ExitCode.USAGE)
         return answers[method] if method in answers else await usual(node, method, **params)
 
-    service = SimpleNamespace(views=lambda: known, own_jobs=lambda: (known, 0))
+    service = SimpleNamespace(
+        views=lambda: known, own_jobs=lambda: (known, 0), config=SimpleNamespace(data_dir=home)
+    )
     monkeypatch.setattr(EmbeddedNode, "call", call)
     monkeypatch.setattr(EmbeddedNode, "job_service", service, raising=False)
     monkeypatch.setitem(sys.modules, "p2pfleet.node.app", FakeApp())

@@ -157,3 +157,5 @@ def test_a_frozen_volunteer_is_shown_as_silent(project, page, tmp_path):
         assert page.get_by_role("region", name="Priority and expiry").count() == 0
         check_widths(page, "silent")
         assert f"{peer} holds" in p2pfleet("job", "show", job, "--data-dir", project.laptop).stdout
+        listed = p2pfleet("project", "volunteers", "--data-dir", project.laptop).stdout
+        assert "holds units, and has been silent" in listed

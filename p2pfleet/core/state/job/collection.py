@@ -18,6 +18,8 @@ class Collection(msgspec.Struct):
         ask_at: When to repeat the Halt to the holders.
         summaries: By peer and shard, the frames that the peer has listed since the last vote.
         votes: The number of votes at that time.
+        answered_at: When a host last listed its frames.
+        is_unanswered: The hosts are connected, but have been silent for too long.
         obstacle: Why the collection cannot go on; empty while it can.
     """
 
@@ -27,4 +29,6 @@ class Collection(msgspec.Struct):
     ask_at: Millis
     summaries: dict[PeerId, dict[int, tuple[AuthorPosition, ...]]] = {}
     votes: int = 0
+    answered_at: Millis | None = None
+    is_unanswered: bool = False
     obstacle: str = ""

@@ -20,6 +20,7 @@ from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.wire.messages import Halt
 
 ASK_MS = 1_000
+ANSWER_MS = 3 * ASK_MS
 CONNECT_MS = 10_000
 """How long the holders may be out of reach before that is reported, as after a start."""
 PATIENCE_MS = 10_000
@@ -28,6 +29,7 @@ QUIET_MS = 30_000
 """A host counts the votes of peers that the publisher has excluded, so its count may stay ahead."""
 
 NO_HOST = "the project's host cannot be reached"
+NO_ANSWER = "the project's host does not answer"
 NO_VOLUNTEER = "none of the job's volunteers is connected"
 UNDELIVERED = "no connected peer delivers their results"
 
@@ -48,7 +50,8 @@ class Uncollected(NamedTuple):
 def out_of_reach(node: NodeState, job: Job) -> str:
     """Return why this node cannot learn which results others hold; empty if it can."""
     if node.consent.hosts:
-        return "" if node.connected_hosts() else NO_HOST
+        is_unanswered = job.collection is not None and job.collection.is_unanswered
+        return NO_HOST if not node.connected_hosts() else NO_ANSWER if is_unanswered else ""
     had_volunteers = any(peer != node.me for log in job.logs.values() for peer in log.entries)
     return NO_VOLUNTEER if had_volunteers and not _holders(node, job) else ""
 
@@ -81,6 +84,8 @@ def advance(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     assert state is not None
     if job.settlement.votes != state.votes:  # a summary from before may lack the rest of them
         state.votes, state.summaries = job.settlement.votes, {}
+    has_had_time = now - max(state.since, state.answered_at or 0) >= PATIENCE_MS
+    state.is_unanswered = (state.is_unanswered or has_had_time) and _awaits_hosts(node, job, now)
     reason = out_of_reach(node, job)
     if reason or job.deferred or any(map(job.frame_sync.behind, job.logs)):
         state.since = now
@@ -123,9 +128,20 @@ def _is_confirmed(node: NodeState, job: Job, now: Millis) -> bool:
 def _has_waited(node: NodeState, job: Job, now: Millis) -> bool:
     """Whether the ordinary exchange of frames has had the time to bring all votes."""
     assert job.collection is not None
+    if _awaits_hosts(node, job, now):
+        return False
     if _decided_at_hosts(node, job) > _decided(job):
         return now - max(job.collection.since, job.settlement.active_at) >= QUIET_MS
     return now - job.collection.since >= PATIENCE_MS
+
+
+def _awaits_hosts(node: NodeState, job: Job, now: Millis) -> bool:
+    """Whether the connected hosts owe an answer. One that hangs may hold any number of results."""
+    assert job.collection is not None
+    hosts, at = node.connected_hosts(), job.collection.answered_at
+    if not hosts or (at is not None and now - at < ANSWER_MS):
+        return False
+    return all(one in node.membership.halt_aware and not _has_all_of(job, one) for one in hosts)
 
 
 def _has_all_of(job: Job, peer: PeerId) -> bool:

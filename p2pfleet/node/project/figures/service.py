@@ -199,15 +199,16 @@ class FiguresService:
 
     @rpc
     async def others_jobs(self) -> list[OthersJob]:
-        """Count, by publisher, what the open jobs of others may have waiting at other nodes."""
+        """Count, by publisher, what the open jobs of others may have waiting at other nodes.
+
+        Each counts whole, since volunteers go on until they hear of the change.
+        """
         node, amounts = self._node, Counter[tuple[PeerId, str]]()
         for job in (one for one in node.jobs.values() if not one.own):
-            publisher, units = job.manifest.publisher, job.manifest.units
-            finished = units - min(node.parts.open_units(job.id), default=0)
-            task = self._tasks.get(job.id)
+            publisher, task = job.manifest.publisher, self._tasks.get(job.id)
             if task is None or task.kind in TIMED:
-                amounts[publisher, "unit"] += finished
-            elif finished:
+                amounts[publisher, "unit"] += job.manifest.units
+            else:
                 amounts[publisher, "row"] += sum(p.total for p in task.open if p.job == job.id)
         return [
             {"publisher": peer_text(publisher), "amount": amount, "noun": noun}

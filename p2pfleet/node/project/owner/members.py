@@ -14,7 +14,7 @@ import msgspec
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.config.network_file import load_network, save_network
-from p2pfleet.core.errors import Malformed, suggest, usage_error
+from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import parse_peer, peer_text
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.node.data_dir import is_on, join_network, remembered_network
@@ -23,6 +23,9 @@ from p2pfleet.ports.replies.peers import MEMBERS, Member
 
 if TYPE_CHECKING:
     from p2pfleet.core.wire.messages import MemberEntry
+
+_CHANGING_S = 30.0
+"""How long a node may take to start or stop."""
 
 
 @dataclass(frozen=True)
@@ -74,10 +77,8 @@ def known_members(network: NetworkFile, folder: Path) -> list[Member]:
     rows += map(_listed, listed(network).values())
     if not is_on(folder, network):
         return rows
-    client = ControlClient(folder)
-    heard = MEMBERS.call_sync(client) if client.alive() else _stored_rows(network, folder)
     merged = {row["peer"]: row for row in rows}
-    for row in heard:
+    for row in _heard_rows(network, folder):
         # The file may be newer or older than what the node has heard; a removal in either shows.
         mine = merged.get(row["peer"], row)
         admitted = row["admitted"] and mine["admitted"]
@@ -88,6 +89,21 @@ def known_members(network: NetworkFile, folder: Path) -> list[Member]:
         if peer in merged:
             merged[peer]["machine"] = name
     return list(merged.values())
+
+
+def _heard_rows(network: NetworkFile, folder: Path) -> list[Member]:
+    """Ask the folder's node or its store. While a node starts or stops, neither answers."""
+    from p2pfleet.adapters.store.data_folder import FolderInUse
+
+    client, until = ControlClient(folder), time.monotonic() + _CHANGING_S
+    while True:
+        try:
+            return MEMBERS.call_sync(client) if client.alive() else _stored_rows(network, folder)
+        except P2pfleetError as error:
+            is_passing = isinstance(error, FolderInUse) or error.code == ExitCode.NO_NODE
+            if not is_passing or time.monotonic() > until:
+                raise
+        time.sleep(0.2)
 
 
 def _stored_rows(network: NetworkFile, folder: Path) -> list[Member]:

@@ -138,6 +138,25 @@ def test_a_job_stays_open_while_its_host_is_away():
     assert bench.node.ended[job].state == "cancelled"
 
 
+@pytest.mark.parametrize("answers_once", [False, True])
+def test_a_job_stays_open_while_its_host_hangs(answers_once):
+    bench, job, _ = halted_with_host()
+    meet(bench, HOST)
+    if answers_once:
+        summary(bench, HOST, job, night(job, 7))
+    bench.wait(2 * collecting.QUIET_MS)
+    assert bench.node.jobs[job].collection.obstacle == collecting.NO_ANSWER
+    assert collecting.uncollected(bench.node, bench.node.jobs[job]).at_stake == 100
+    summary(bench, HOST, job)
+    assert bench.node.ended[job].state == "cancelled"
+
+
+def test_a_host_says_that_it_has_nothing_of_an_unknown_job():
+    bench, _, _ = hosting()
+    (sent,) = only(ef.Send, bench.tell(ev.HaltReceived(PAULA, digest("another"))))
+    assert (sent.peers, sent.message.positions) == ((PAULA,), ())
+
+
 @pytest.mark.parametrize(("decided", "closes"), [(0, True), (5, False)])
 def test_a_host_that_does_not_know_halt_gets_time_and_more_if_it_has_more(decided, closes):
     bench, job, _ = halted_with_host()
@@ -176,7 +195,7 @@ def test_a_lost_output_keeps_the_job_open_and_holds_up_no_other_result():
     frames = poll.closed({who: {0: GOOD, 1: lost} for who in (ALICE, BOB)})
     attend(bench, bench.hear(*frames, keeps(job), source=HOST))
     for _ in range(60):
-        attend(bench, bench.wait(1_000))
+        attend(bench, bench.wait(1_000) + summary(bench, HOST, job))
     assert [bench.state(0), bench.state(1)] == ["settled", "certified"]
     assert 1 not in executed_units(bench.effects), "that would be new work"
     assert bench.node.jobs[job].collection.obstacle == collecting.UNDELIVERED

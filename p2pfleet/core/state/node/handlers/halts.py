@@ -9,6 +9,7 @@ from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node import collecting
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.state import NodeState
+from p2pfleet.core.wire.messages import FramesSummary
 
 
 def on_requested(node: NodeState, event: ev.HaltRequested, now: Millis) -> list[Effect]:
@@ -23,8 +24,11 @@ def on_requested(node: NodeState, event: ev.HaltRequested, now: Millis) -> list[
 def on_received(node: NodeState, event: ev.HaltReceived, now: Millis) -> list[Effect]:
     """Stop working, and list the frames for the publisher. A host passes the Halt on."""
     job, peer = node.jobs.get(event.job), event.peer
-    if job is None or job.own or not node.membership.here(peer):
+    if not node.membership.here(peer) or (job is not None and job.own):
         return []
+    if job is None:  # the publisher waits for a host's answer
+        nothing = FramesSummary(event.job, (), serving=False, whole=False)
+        return [Send((peer,), nothing)] if node.is_host else []
     from_publisher = peer == job.manifest.publisher
     if not (from_publisher or peer in job.participants.hosts):
         return []
@@ -58,6 +62,8 @@ def on_summary(node: NodeState, event: ev.FramesSummaryReceived, now: Millis) ->
         return []
     if job.collection is not None:
         job.collection.summaries.setdefault(event.peer, {})[event.shard] = event.positions
+        if event.peer in job.participants.hosts:
+            job.collection.answered_at = now
         return advance(node, job, now)
     is_volunteer = event.peer not in (job.manifest.publisher, *job.participants.hosts)
     return collecting.tell(node, job, (event.peer,)) if job.hosting and is_volunteer else []
