@@ -226,16 +226,16 @@ class BanService:
                 "peer": text,
                 "name": names.get(text, ""),
                 "connected": node.membership.here(peer),
-                **row(text, [peer]),
+                **row(text, [peer]),  # type: ignore[typeddict-item]  # mypy wants silent_s in it
                 "last_result_ms": last_results.get(peer),
             }
             for peer in peers - {node.me}
             for text in [peer_text(peer)]
         ]
-        now, own_jobs = Millis(self._clock.monotonic_ms()), [j for j in node.jobs.values() if j.own]
-        silent = {one["peer"]: one for j in own_jobs for one in silent_volunteers(node, j, now)}
-        for one in (one for one in volunteers if one["peer"] in silent):
-            one["silent_s"] = silent[one["peer"]]["seconds"]
+        silent = self._silent()
+        for listed in volunteers:
+            if listed["peer"] in silent:
+                listed["silent_s"] = silent[listed["peer"]]
         tabs, keys_by_block = self._visitors()
         blocks: list[BlockView] = [
             {"block": block, "tabs": tabs[block], **row(block, keys)}
@@ -248,6 +248,16 @@ class BanService:
         bans = [one.view() for one in reversed(own)]
         bans += [{**one.view(), "by_owner": True} for one in self._owners]
         return {"volunteers": volunteers, "blocks": blocks, "bans": bans}
+
+    def _silent(self) -> dict[str, int]:
+        """Return the silent volunteers of own jobs, each with the seconds without a result."""
+        node = self._driver.node
+        return {
+            one["peer"]: one["seconds"]
+            for job in node.jobs.values()
+            if job.own
+            for one in silent_volunteers(node, job, Millis(self._clock.monotonic_ms()))
+        }
 
     @rpc
     async def project_ban(self, who: str, reason: str = "") -> ProjectBan:

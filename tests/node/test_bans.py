@@ -53,7 +53,7 @@ class Owner:
         self.node = self.bench.node
         self.names = Names(folder, lambda _: False, lambda _: True)
         self.gate = BanGate(lambda: (BOB, CAROL))
-        clock = SimpleNamespace(wall_ms=lambda: 1)
+        clock = SimpleNamespace(wall_ms=lambda: 1, monotonic_ms=lambda: 1)
         self.bans = BanService(folder, self, self.names, self.gate, clock)
         self.refused: list[PeerId] = []
 

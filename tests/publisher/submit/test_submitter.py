@@ -42,7 +42,9 @@ def test_the_same_request_goes_on_with_an_unfinished_job_if_it_says_so(desk: Des
 @pytest.mark.parametrize("how", ["resume_completed", "rows"])
 def test_a_completed_job_is_resumed_until_its_results_are_fetched(desk: Desk, how: str) -> None:
     job = desk.submit()
-    desk.node.ended[job] = SimpleNamespace(id=job, own=True, state="completed")
+    desk.node.ended[job] = SimpleNamespace(
+        id=job, own=True, state="completed", closed_elsewhere=False
+    )
     (desk.folder / "rows").write_bytes(b"rows")
     asked = {how: str(desk.folder / "rows") if how == "rows" else True}
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.node.ban_service import BanService
+from p2pfleet.node.job_control import JobControl
 from p2pfleet.node.job_service import JobService
 from p2pfleet.node.project.figures.service import FiguresService
 from p2pfleet.node.project.web.host_watch import HostWatch
@@ -15,7 +16,7 @@ JOB = JobId(b"\xab" * 32)
 METHODS = rpc_methods(
     [
         object.__new__(one)
-        for one in (NodeService, JobService, BanService, FiguresService, HostWatch)
+        for one in (NodeService, JobService, JobControl, BanService, FiguresService, HostWatch)
     ],
     lambda _: JOB,
 )
