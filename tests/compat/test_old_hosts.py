@@ -16,7 +16,9 @@ from tests.compat.releases import since
 from tests.compat.stored_tasks import DESCRIBED
 from tests.e2e.hosted_locally import LocalProject
 from tests.e2e.local import p2pfleet
+from tests.reuse.commands import assert_right, vectors
 from tests.support.e2e.hosted_jobs import PARTS, await_line, collected, start_task
+from tests.support.e2e.rationed_fleet import ROWS, TASK, UNITS, rationed_fleet
 from tests.support.waiting import wait_until
 from tests.tasks.tiny import WORDS, text_model
 
@@ -114,6 +116,32 @@ def test_the_same_command_collects_what_a_released_one_left_with_a_host(
             publish_and_leave(start_task(project, *options.split()))
         nodes = [project.volunteer(name).client for name in ("ann", "bob")]
         collect_from_the_host(project, project.hosts[0].client, nodes, *options.split())
+
+
+@releases(*since("0.6.0"))
+@pytest.mark.filterwarnings("ignore:model has no modules")
+def test_a_task_at_a_released_host_is_paused_and_finished_by_released_volunteers(
+    old, tmp_path, monkeypatch
+):
+    with rationed_fleet(tmp_path, monkeypatch) as fleet:
+        monkeypatch.setattr(control, "STABLE_METHODS", (*control.STABLE_METHODS, "jobs"))
+        fleet.host.stop()
+        run_released(fleet, old, fleet.host.data_dir)
+        job = fleet.do(*TASK, "--detach")["job"]["id"]
+        fleet.night(UNITS // 2)
+        for worker in fleet.workers:
+            worker.call("stop")
+        kept = sum(one["custody"]["outputs_kept"] for one in fleet.at_host("active"))
+        finished = min(fleet.finished_rows(), kept * len(ROWS) // UNITS)
+        assert len(ROWS) > fleet.do("job", "pause", job)["rows"]["settled"] >= finished > 0
+
+        fleet.do("job", "set", job, "--priority", "high")
+        fleet.do("job", "resume", job)
+        nodes = [run_released(fleet, old, fleet.join(one, slots=1)) for one in ("cem", "dee")]
+        fleet.do("job", "watch", job, "--wait-for-peers")
+        assert fleet.do("job", "results", job, "--output", "out.parquet")["basis"]["own"] == 0
+        assert_right(vectors(), ROWS)
+        assert all(node.call("status")["executed"] for node in nodes)
 
 
 @releases(*since("0.5.0"))

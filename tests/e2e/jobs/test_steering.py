@@ -1,83 +1,22 @@
 """The owner pauses, changes, replaces and cancels a task while its rows wait at a host."""
 
-import subprocess
-import sys
 from pathlib import Path
 
 import pyarrow.parquet as pq
 import pytest
 
-from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.core.state.node import collecting
-from p2pfleet.tasks.text.encoder import TextEncoder
-from tests.e2e.hosted_locally import LocalProject
 from tests.reuse.commands import TEXTS, assert_right, command, vectors
 from tests.support.e2e.hosted_jobs import await_line, collected, start_task
+from tests.support.e2e.rationed_fleet import ROWS, ROWS_A_UNIT, TASK, UNITS, rationed_fleet
 from tests.support.waiting import wait_until
-from tests.tasks import tiny
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore:model has no modules")]
-
-ROWS, ROWS_A_UNIT, ROOT = TEXTS[:768], 8, Path(__file__).parents[3]
-UNITS = len(ROWS) // ROWS_A_UNIT
-TASK = "embed", "model", "in.txt", "--batch", 1, "--own-cores", 0, "--wait-for-peers"
-
-
-class Fleet(LocalProject):
-    """A project whose two volunteers compute only as many units as they are allowed."""
-
-    def __enter__(self):
-        super().__enter__()
-        self.host, self.workers = self.hosts[0], []
-        return self
-
-    def allow(self, units):
-        for name in ("ann", "bob"):
-            (self.folder / f"{name}.units").write_text(str(units))
-            if len(self.workers) < 2:
-                self._start(self.join(name, slots=1))
-
-    def _start(self, folder):
-        script = ROOT / "tests" / "support" / "e2e" / "rationed.py"
-        with folder.with_suffix(".log").open("w") as log:
-            words = sys.executable, "-P", script, "run", "--data-dir", folder
-            process = subprocess.Popen(words, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
-        self.enter_context(process)
-        self.callback(process.terminate)
-        self.workers.append(ControlClient(folder, timeout_s=60))
-
-    def do(self, *words, code=0):
-        return command(*words, "--data-dir", self.laptop, code=code)
-
-    def at_host(self, state=None):
-        return [job for job in self.host.client.call("jobs") if state in (None, job["state"])]
-
-    def night(self, units):
-        """Let each volunteer compute ``units``, until the host has half as many results."""
-        self.allow(units)
-
-        def has_results():
-            jobs = self.at_host("active")
-            stored = sum(job["custody"]["outputs_kept"] for job in jobs)
-            return stored >= max(units // 2, sum(job["certified"] for job in jobs))
-
-        wait_until("the host has results", has_results)
-
-    def finished_rows(self):
-        """Count the rows that were certified at the host, also in jobs that have ended."""
-        return ROWS_A_UNIT * sum(job["certified"] + job["settled"] for job in self.at_host())
 
 
 @pytest.fixture
 def fleet(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(TextEncoder, "window", 256)
-    monkeypatch.setattr(TextEncoder, "rows_per_unit", lambda *_: ROWS_A_UNIT)
-    monkeypatch.setattr("p2pfleet.client.task_request.DETACHED_PART_UNITS", 1)
-    monkeypatch.setattr("p2pfleet.cli.jobs.reattach.SETTLE_S", 0.5)
-    tiny.text_model(Path("model"))
-    Path("in.txt").write_text("\n".join(ROWS))
-    with Fleet(tmp_path) as project:
+    with rationed_fleet(tmp_path, monkeypatch) as project:
         yield project
 
 
