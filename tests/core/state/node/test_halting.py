@@ -91,6 +91,7 @@ def test_a_publisher_that_does_not_repeat_its_halt_gets_its_volunteers_back():
 def test_a_host_passes_the_halt_on_also_to_volunteers_that_come_later():
     bench, job, _ = hosting()
     meet(bench, ALICE)
+    assert not halts(bench.tell(ev.HaltReceived(ALICE, job))), "a volunteer cannot halt it"
     assert halts(bench.tell(ev.HaltReceived(PAULA, job))) == {ALICE}, "Bob is too old for it"
     assert halts(meet(bench, CAROL)) == {CAROL}
     assert halts(summary(bench, CAROL, job)) == {CAROL}
