@@ -21,7 +21,9 @@ def state_word(job: JobView) -> str:
     """Return a job's state, or what its owner has made of an active one."""
     if job.get("paused"):
         return "paused"
-    return "collecting" if job.get("collecting") and not job.get("steerable") else job["state"]
+    if job.get("collecting") and not job.get("steerable"):
+        return "cancelled" if job["uncollected"]["out_of_reach"] else "collecting"
+    return job["state"]
 
 
 def file_lines(job: JobView | UnfinishedView) -> list[str]:
@@ -44,8 +46,8 @@ def uncollected_text(job: JobView) -> str:
     if (left := job.get("uncollected")) is None:
         return ""
     noun = ROW if job["rows"] else "unit"
-    if left["obstacle"]:
-        return f"{at_stake_text(left['at_stake'], noun)}, because {left['obstacle']}"
+    if why := left["obstacle"] or (left["halted"] and left["out_of_reach"]):
+        return f"{at_stake_text(left['at_stake'], noun)}, because {why}"
     if left["out_of_reach"]:
         return f"an unknown number of finished {noun}s, because {left['out_of_reach']}"
     if left["halted"]:
@@ -55,7 +57,7 @@ def uncollected_text(job: JobView) -> str:
         return f"about {counted(left['rows'], f'finished {noun}')}, only at hosts or volunteers"
     rows = job["rows"]
     if unchecked := rows["computed"] - rows["settled"] if rows else job["certified"]:
-        return f"{counted(unchecked, f'finished {noun}')}, fetched but not checked yet"
+        return f"none; this machine has yet to check {counted(unchecked, f'fetched {noun}')}"
     return f"no finished {noun}, as far as other nodes have said"
 
 

@@ -331,6 +331,15 @@ class JobService:
         """Describe the jobs that the core knows: ended ones, then open ones, each oldest first."""
         return [self._groups.view(job) for job in self._listed()]
 
+    def ended_states(self) -> list[str]:
+        """Return the state of each ended job. A part that only a steered task ended is stopped."""
+        states = []
+        for job in self._node.ended.values():
+            task = self._records.get(self._records.owner(job.id))
+            is_stopped = job.state == "cancelled" and task is not None and not task.cancelled
+            states.append("stopped" if is_stopped else job.state)
+        return states
+
     def own_jobs(self) -> tuple[list[JobView], int]:
         """Describe the known own jobs, and count the unknown ones in this node's jobs record."""
         missing = sum(not self._node.book.knows(job) for job in self._node.directory.named)

@@ -140,7 +140,7 @@ class NodeService:
         kept_bytes = sum(one.driver.node.kept_bytes for one in self.machine.nodes)
         project = self.keeper.project
         node, process = self.driver.node, psutil.Process()
-        ended = Counter(job.state for job in node.ended.values() if job.state != REMOVED)
+        ended = Counter(state for state in self.jobs.ended_states() if state != REMOVED)
         resume_ms = self.machine.controller.decision.resume_ms
         heard_s = self.machine.controller.heard_s()
         return {

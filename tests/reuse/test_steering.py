@@ -54,6 +54,7 @@ def test_a_pause_and_a_new_priority_survive_a_crash_and_the_same_command(net, no
     job = begun()
     command("job", "pause", job)
     command("job", "set", job, "--priority", "low")
+    assert command("status")["jobs"] == {"active": 0, "stopped": 1}
     node.kill()
     node.start()
     assert command("job", "show", job)["paused"]
@@ -65,6 +66,13 @@ def test_a_pause_and_a_new_priority_survive_a_crash_and_the_same_command(net, no
     )  # fmt: skip
     assert begun("--priority", "high") == job
     assert finish(net, job)["priority"] == "high"
+
+
+def test_an_expired_task_goes_on_with_a_later_expiry(net):
+    job = begun("--expires-h", 0.0005)
+    assert command("job", "watch", job, code=1)["state"] == "expired"
+    assert command("job", "set", job, "--expires-h", 5)["state"] == "active"
+    assert len(finish(net, job)["parts"]) == 2
 
 
 def test_an_expired_task_is_resumed_and_its_retry_can_be_steered(net):

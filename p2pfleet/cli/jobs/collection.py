@@ -83,8 +83,7 @@ class CollectionProgress:
         if not left or (now := time.monotonic()) < self._line_at:
             return
         noun = ROW if all(job["rows"] for job in jobs) else "unit"
-        checked = sum(job["rows"]["settled"] if job["rows"] else job["settled"] for job in jobs)
-        facts = f"{counted(checked, noun)} checked"
+        facts = _checked(jobs)
         if rows := sum(one["rows"] for one in left):
             facts += f", about {rows:,} still to fetch"
         if any(one["out_of_reach"] for one in left):
@@ -92,6 +91,13 @@ class CollectionProgress:
         if (line := f"collecting the finished {noun}s: {facts}") != self._line:
             self._output.note(line)
             self._line, self._line_at = line, now + LINE_EVERY_S
+
+
+def _checked(jobs: Sequence[JobView]) -> str:
+    if all(job["rows"] for job in jobs):
+        rows = sum(job["rows"]["settled"] for job in jobs if job["rows"])
+        return f"{counted(rows, ROW)} checked"
+    return f"{counted(sum(job['settled'] for job in jobs), 'unit')} checked"
 
 
 async def collected(link: Link, output: Output, jobs: Sequence[str]) -> list[JobView]:
@@ -203,7 +209,10 @@ async def _of_own(link: Link, output: Output, skip: bool, ends_jobs: bool) -> St
     for job in reached:
         output.note(f"stopping the unfinished job {job[:12]}")
         await link.call("cancel", job=job, wait=False)
-    return Stake.of([*await collected(link, output, reached), *unreached])
+    stopped = await collected(link, output, reached)
+    for one in stopped:
+        output.note(f"the job {one['id'][:12]} has {_checked([one])}")
+    return Stake.of([*stopped, *unreached])
 
 
 async def _own_jobs(link: Link) -> list[JobView]:

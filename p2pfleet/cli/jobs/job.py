@@ -54,6 +54,8 @@ def list_jobs(output: Output, place: DataDir, own: bool, refresh: bool) -> None:
     if the folder has no jobs, or active ones.
     """
     from p2pfleet.client.stored_tasks import with_input
+    from p2pfleet.jobs.earlier_keys import earlier_folders
+    from p2pfleet.jobs.job_note import SUBMITTED
 
     jobs = with_job_node(output, place, lambda link: reattach.known_jobs(link, output, refresh))
     found = [with_input(place.folder, one) for one in jobs if one["own"] or not own]
@@ -64,6 +66,9 @@ def list_jobs(output: Output, place: DataDir, own: bool, refresh: bool) -> None:
         held = stakes.uncollected_text(one)
         details = stakes.stake_lines(one, held, place, now_ms) if one["own"] else []
         lines += [row, *(f"  {line}" for line in details)]
+    for folder in earlier_folders(place.folder):
+        if any((folder / SUBMITTED).glob("*.json")):
+            output.note(f"the jobs of an earlier key are not listed; they are in {folder}")
     output.result([_with_notice(one, place, now_ms) for one in found], lines)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from p2pfleet.cli.jobs.saving import Saved
+from p2pfleet.cli.stakes import state_word
 from p2pfleet.core.model.bound_words import worded
 from p2pfleet.evidence.row_text import ROW, RowCount, counted, one_signature_text
 from p2pfleet.ports.replies.jobs import JobView, with_retries
@@ -35,7 +36,7 @@ def row_summary(
         count.total += saved.rows[0] - rows["total"]
         done = saved.rows[0] - saved.rows[1]
         why = "; the column 'error' says why" if job.get("prepared", True) and saved.written else ""
-    state = "" if job["state"] == "completed" else f" (the job is {job['state']})"
+    state = "" if job["state"] == "completed" else f" (the job is {state_word(job)})"
     lines = [f"{done:,} of {count.size} {verb}{state}"]
     if done < count.total and job["state"] != "active":
         lines[0] += f", {count.total - done:,} without a result{why}"

@@ -110,7 +110,7 @@ def set_terms(output: Output, /, place: DataDir, job_id: str, **terms: Any) -> N
     """Change the priority or the expiry of an unfinished task. Its finished rows are kept.
 
     The open parts are stopped and collected, and their missing rows are published again. A paused
-    task stays paused, and its expiry counts from when it is resumed.
+    task stays paused, and its expiry counts from when it is resumed. An expired task goes on.
     """
     if all(value is None for value in terms.values()):
         raise usage_error("Nothing to change was given.", "Add --priority or --expires-h.")

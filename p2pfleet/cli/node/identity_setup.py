@@ -29,7 +29,7 @@ def make_identity(
         if not said:
             output.note(
                 f"generating an identity for the network {name}: about "
-                f"{duration(max(1.0, expected))} on average; this happens only once"
+                f"{duration(max(1.0, expected))} on average"
             )
         elif seconds - said >= _SAY_EVERY_S:
             output.note(f"still generating the identity ({duration(seconds)} so far)")

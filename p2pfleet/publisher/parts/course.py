@@ -24,6 +24,9 @@ def with_course(
     A job whose results cannot be collected now stays open, so that nobody deletes them. For its
     owner it has ended all the same, and nothing waits for it.
     """
+    if not members:  # it only reuses rows, whose jobs were published for other tasks
+        view = view.copy()
+        view.pop("published_ms", None)
     open_ones = [one["uncollected"] for one in members if "uncollected" in one]
     is_stopped = all(one["halted"] for one in open_ones)
     found: dict[str, Any] = {} if record is None else _described(record)

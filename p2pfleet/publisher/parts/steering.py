@@ -55,13 +55,15 @@ class Steering:
             await self._redo(record, replace(record, paused=False, closed=False), stopped)
 
     async def change(self, task: JobId, terms: Mapping[str, Any]) -> None:
-        """Give a task another ``priority`` or ``expires_h``. A paused task stays paused."""
+        """Give a task another ``priority`` or ``expires_h``. An expired task then goes on."""
         for name, value in terms.items():
             TERMS[name].check(value)
         async with self.groups.changing:
-            record = await self._running(task)
-            changed = replace(record, steered={**record.steered, **terms})
+            record = await self._running(task, "expired")
+            changed = replace(record, steered={**record.steered, **terms}, closed=False)
             outdated = [] if record.paused else self.groups.outdated(record, terms)
+            if self.groups.view(task)["state"] == "expired":
+                outdated = [part.job for part in record.parts]
             await self._redo(record, changed, outdated)
 
     async def _redo(self, before: Record, record: Record, jobs: list[str]) -> None:
@@ -78,12 +80,15 @@ class Steering:
                 await records.keep(replace(records[record.id], **as_before))
             raise
 
-    async def _running(self, task: JobId) -> Record:
-        """Return the record of a task that has not ended, with its retries as parts."""
+    async def _running(self, task: JobId, *also: str) -> Record:
+        """Return the record of a task that is active or in a state of ``also``.
+
+        Its retries become parts.
+        """
         record = self._steerable(task)
         await self.groups.refresh(task)
         state = with_retries(self.groups.view(task))["state"]
-        if record.cancelled or state != "active":
+        if record.cancelled or state not in ("active", *also):
             resume = suggest(
                 "To publish its missing rows again: {}", f"job resume {record.task[:12]}"
             )
@@ -91,7 +96,7 @@ class Steering:
                 "completed": "Nothing is left to compute.",
                 "expired": resume,
             }
-            state = "cancelled" if state == "active" else state
+            state = "cancelled" if record.cancelled and state != "completed" else state
             raise P2pfleetError(
                 f"The job {record.task[:12]} has already ended ({state}).",
                 advice.get(state, _SAME_COMMAND),

@@ -19,7 +19,7 @@ function uncollected(job) {
   if (halted) return collecting(job);
   if (rows) return `About ${count(rows, `finished ${noun}`)}, only at hosts or volunteers.`;
   const unchecked = job.rows ? job.rows.computed - job.rows.settled : job.certified;
-  return unchecked ? `${count(unchecked, `finished ${noun}`)}, fetched but not checked yet.` : `No finished ${noun}, as far as other nodes have said.`;
+  return unchecked ? `None. This machine has yet to check ${count(unchecked, `fetched ${noun}`)}.` : `No finished ${noun}, as far as other nodes have said.`;
 }
 
 function collecting(job) {

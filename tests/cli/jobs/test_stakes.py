@@ -140,7 +140,14 @@ def test_a_task_without_a_recorded_input_has_the_name_in_its_row_index(invoke, h
     [
         ({"uncollected": left(rows=2000)}, "active", "about 2,000 finished rows, only at hosts"),
         ({"uncollected": left(out_of_reach=NO_HOST)}, "active", f"rows, because {NO_HOST}"),
-        ({"rows": ROWS | {"settled": 1_199_000}}, "active", "1,000 finished rows, fetched but not"),
+        ({"rows": ROWS | {"settled": 1_199_000}}, "active", "has yet to check 1,000 fetched rows"),
+        (
+            {
+                "collecting": True, "steerable": False,
+                "uncollected": left(halted=True, at_stake=70, out_of_reach=NO_HOST),
+            },
+            "cancelled", f"up to 70 rows are at stake, because {NO_HOST}",
+        ),
         ({}, "active", "no finished row"),
         (
             {"paused": True, "uncollected": left(halted=True, at_stake=70, obstacle=NO_HOST)},
