@@ -69,10 +69,9 @@ def test_a_task_in_parts_goes_on_after_two_sleeps_of_40_days(client: Client, mon
     with client:
         classify(client, 40)
         views = ControlClient(Path("data")).call("jobs")
-    task, *retries = views
-    assert len(task["parts"]) == 2
-    assert [one["state"] for one in views] == ["expired", "expired", "completed"]
-    assert retries[0]["units"] == task["units"] - task["settled"]
+    (task,) = views
+    assert (task["state"], task["settled"]) == ("completed", task["units"])
+    assert len(task["parts"]) == 4, "two, and one more after each expiry"
 
 
 @pytest.mark.parametrize(("kind", "method"), [(FilePacks, "_make_room"), (SqliteStore, "apply")])

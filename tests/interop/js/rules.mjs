@@ -372,6 +372,7 @@ const MESSAGE = either({
   places: fields(tag('places'), TABS, TABS, TABS, TABS, TABS, boolean, bytes(0, 16_384),
     listOf(fields(text(0, 32), text(0, 32), TABS), 0, 64), text(0, 32)),
   progress: fields(tag('progress'), TASK_FIGURES),
+  halt: fields(tag('halt'), hash),
   amounts: fields(
     tag('amounts'), listOf(fields(hash, hash, KIND, integer(1, 1_000_000), counter), 1, 32)
   ),

@@ -53,7 +53,8 @@ class Fleet(LocalProject):
         def has_results():
             jobs = self.at_host("active")
             stored = sum(job["custody"]["outputs_kept"] for job in jobs)
-            return stored >= max(units // 2, sum(job["certified"] for job in jobs))
+            settled = sum(job["settled"] for job in jobs)  # if the publisher is there
+            return stored >= max(units // 2 - settled, sum(job["certified"] for job in jobs))
 
         wait_until("the host has results", has_results)
 
