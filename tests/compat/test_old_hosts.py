@@ -129,11 +129,10 @@ def test_a_task_at_a_released_host_is_paused_and_finished_by_released_volunteers
         run_released(fleet, old, fleet.host.data_dir)
         job = fleet.do(*TASK, "--detach")["job"]["id"]
         fleet.night(UNITS // 2)
+        finished = fleet.finished_rows()
+        assert len(ROWS) > fleet.do("job", "pause", job)["rows"]["settled"] >= finished > 0
         for worker in fleet.workers:
             worker.call("stop")
-        kept = sum(one["custody"]["outputs_kept"] for one in fleet.at_host("active"))
-        finished = min(fleet.finished_rows(), kept * len(ROWS) // UNITS)
-        assert len(ROWS) > fleet.do("job", "pause", job)["rows"]["settled"] >= finished > 0
 
         fleet.do("job", "set", job, "--priority", "high")
         fleet.do("job", "resume", job)

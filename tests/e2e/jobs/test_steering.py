@@ -29,7 +29,7 @@ def test_a_task_of_several_parts_is_paused_changed_and_resumed(fleet):
     wait_until("the host has heard of it", lambda: not fleet.at_host("active"))
     finished = fleet.finished_rows()
     assert (paused["state"], paused["paused"], "at_stake" in paused) == ("active", True, False)
-    assert len(ROWS) > paused["rows"]["settled"] >= finished >= len(ROWS) // 4
+    assert len(ROWS) > paused["rows"]["settled"] >= finished >= len(ROWS) // 8
 
     changed = fleet.do("job", "set", job["id"], "--priority", "high", "--expires-h", 600)
     assert (changed["paused"], changed["priority"], fleet.at_host("active")) == (True, "high", [])
@@ -70,7 +70,7 @@ def test_the_same_command_with_other_terms_continues_and_a_trial_stops_nothing(f
     wait_until("the first part has ended", lambda: len(fleet.at_host("active")) == 1)
     (part,) = fleet.at_host("active")
     assert (urgent["id"], part["priority"]) == (job["id"], "high")
-    assert part["units"] <= UNITS - UNITS // 4
+    assert part["units"] <= UNITS - UNITS // 8
 
     fleet.allow(10 * UNITS)
     done = fleet.do(*TASK, "--priority", "high", "--expires-h", 500, "--output", "out.parquet")

@@ -47,14 +47,15 @@ class Fleet(LocalProject):
         return [job for job in self.host.client.call("jobs") if state in (None, job["state"])]
 
     def night(self, units):
-        """Let each volunteer compute ``units``, until the host has half as many results."""
+        """Let each volunteer compute ``units``, until the host has a quarter as many results."""
         self.allow(units)
+        least = max(1, units // 4)  # two votes make a result, and not all of theirs meet
 
         def has_results():
             jobs = self.at_host("active")
-            stored = sum(job["custody"]["outputs_kept"] for job in jobs)
-            settled = sum(job["settled"] for job in jobs)  # if the publisher is there
-            return stored >= max(units // 2 - settled, sum(job["certified"] for job in jobs))
+            copies = [job["custody"] for job in jobs]  # they count equal outputs once
+            is_stored = all(one["outputs_kept"] == one["outputs"] for one in copies)
+            return is_stored and sum(job["certified"] + job["settled"] for job in jobs) >= least
 
         wait_until("the host has results", has_results)
 
