@@ -119,9 +119,9 @@ def cancel_and_remove(options: str, project: Project) -> None:
     end_task(project)
     project.end(project.waiting)
     project.inspect()
-    before = project.own_jobs()
+    before = project.own_jobs() - project.own_jobs("removed")
     if job(f"remove {options}", project).code == 0:
-        removed = before - project.own_jobs()
+        removed = before - (project.own_jobs() - project.own_jobs("removed"))
         project.oracle.owner_deletes(removed)
         if options:
             project.oracle.notices.append(Notice(frozenset(removed), len(TEXTS)))

@@ -262,7 +262,7 @@ class Project:
                 return True
             return False
 
-        for name in self.volunteers:
+        for name in filter(self.nodes.__contains__, self.volunteers):  # a new one has not run yet
             self.wait(f"{name} takes {method}", lambda name=name: has_heard(name))
 
     @contextmanager
