@@ -217,7 +217,8 @@ class BanService:
                 "banned": who in banned,
             }
 
-        peers = {*node.membership.candidates(), *map(parse_peer, names), *last_results}
+        silent = self._silent()
+        peers = {*node.membership.candidates(), *map(parse_peer, (*names, *silent)), *last_results}
         for job in node.jobs.values():
             if job.own:  # also those whose frames others forward
                 peers.update(job.settlement.answered.keys() - job.settlement.gateways.keys())
@@ -232,7 +233,6 @@ class BanService:
             for peer in peers - {node.me}
             for text in [peer_text(peer)]
         ]
-        silent = self._silent()
         for listed in volunteers:
             if listed["peer"] in silent:
                 listed["silent_s"] = silent[listed["peer"]]
