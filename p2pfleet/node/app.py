@@ -37,8 +37,8 @@ from p2pfleet.node.assembly.services import Services, load_services
 from p2pfleet.node.ban_service import BanService
 from p2pfleet.node.data_dir import pool_of
 from p2pfleet.node.disk_use import open_packs, watch_records
+from p2pfleet.node.jobs.overdue import OverdueJobs
 from p2pfleet.node.machine import Machine, ProjectNode, open_machine
-from p2pfleet.node.overdue import OverdueJobs
 from p2pfleet.node.project.description.requirement_watch import RequirementWatch
 from p2pfleet.node.project.folders import project_configs
 from p2pfleet.node.project.web.earlier_keys import adopt_earlier_jobs

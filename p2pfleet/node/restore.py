@@ -66,7 +66,7 @@ async def restore(
     """Submit the events that belong between ``Started`` and ``RestoreFinished``.
 
     ``notes`` is the folder of this node's notes on the jobs that it published, and ``overdue``
-    comes from :mod:`p2pfleet.node.overdue`. Raises :class:`P2pfleetError` for a damaged store.
+    comes from :mod:`p2pfleet.node.jobs.overdue`. Raises :class:`P2pfleetError` for a damaged store.
     """
     await _requirement(submit, store, network, me)
     await _roster(submit, store, network, me)

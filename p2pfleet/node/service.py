@@ -31,7 +31,7 @@ from p2pfleet.core.state.job.job import REMOVED
 from p2pfleet.energy.usage import DAYS_MAX, ledger_view
 from p2pfleet.installation import relaunch
 from p2pfleet.installation.build import build_id
-from p2pfleet.node.job_service import JobService
+from p2pfleet.node.jobs.job_service import JobService
 from p2pfleet.node.machine import Machine
 from p2pfleet.node.notices import Notices
 from p2pfleet.node.own_machines import OwnMachines

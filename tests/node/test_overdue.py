@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from p2pfleet.core import events as ev
 from p2pfleet.core.wire.messages import job_id
-from p2pfleet.node.overdue import SAVE_EVERY_S, OverdueJobs
+from p2pfleet.node.jobs.overdue import SAVE_EVERY_S, OverdueJobs
 from tests.core.bench import Bench
 from tests.core.samples import DAY_MS, MALLORY, WALL_MS, manifest, seal, unseal
 

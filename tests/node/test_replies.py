@@ -16,8 +16,8 @@ import p2pfleet
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.notes import Note
 from p2pfleet.node.ban_service import BanService
-from p2pfleet.node.job_control import JobControl
-from p2pfleet.node.job_service import JobService
+from p2pfleet.node.jobs.job_control import JobControl
+from p2pfleet.node.jobs.job_service import JobService
 from p2pfleet.node.project.figures.service import FiguresService
 from p2pfleet.node.project.web.host_watch import HostWatch
 from p2pfleet.node.service import NodeService

@@ -1,4 +1,4 @@
-"""Which terms make a task another one."""
+"""The terms that make a task another one."""
 
 import json
 

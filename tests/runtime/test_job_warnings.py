@@ -1,4 +1,4 @@
-"""When an expiry counts as near, and when a volunteer counts as silent."""
+"""The rules for a near expiry and for a silent volunteer."""
 
 from __future__ import annotations
 

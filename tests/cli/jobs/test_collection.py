@@ -1,12 +1,12 @@
-"""What a command says and asks when it cannot collect the results that it would orphan."""
+"""The warning and the question of a command that cannot collect the results which it orphans."""
 
 from pathlib import Path
 
 import pytest
 import trio
 
-from p2pfleet.cli.jobs import collection
 from p2pfleet.cli.output import CommandFailed, Output
+from p2pfleet.cli.steering import collection
 from tests.cli.fake_node import DONE
 
 NO_HOST = "the project's host cannot be reached"

@@ -1,4 +1,4 @@
-"""What ``status``, ``job list`` and ``job show`` say about files, uncollected rows and expiry."""
+"""Files, uncollected rows and expiry in ``status``, ``job list`` and ``job show``."""
 
 from __future__ import annotations
 

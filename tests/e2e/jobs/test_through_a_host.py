@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from p2pfleet.core.state.node.state import TOO_LARGE
-from p2pfleet.node.job_service import NOT_HOSTED
+from p2pfleet.node.jobs.job_service import NOT_HOSTED
 from tests.e2e.hosted_locally import LocalProject, assert_right, blobs_of, configure, executed
 from tests.e2e.local import COMMAND, NodeProcess, affine_model, document, finished, inputs, p2pfleet
 from tests.support.e2e.hosted_jobs import UNITS, assert_only_audited, custody, detach, job_files

@@ -1,4 +1,4 @@
-"""Why the other commands and options are not drawn.
+"""The commands and options that are not drawn, each with its reason.
 
 ``tests/cli/test_owner_commands.py`` holds this list against the command line's own. If a new
 command or option can end or replace a job, a key, a host or a publisher, or can write over an

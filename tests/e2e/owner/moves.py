@@ -1,4 +1,4 @@
-"""What the owner may do to a running task. ``sequence.py`` draws from ``MOVES``.
+"""The moves of the owner on a running task. ``sequence.py`` draws from ``MOVES``.
 
 A move leaves the project in working order: whoever removes a host or a publisher also sets up the
 next one. Its main command may refuse, since a refusal loses nothing.

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.node.ban_service import BanService
-from p2pfleet.node.job_control import JobControl
-from p2pfleet.node.job_service import JobService
+from p2pfleet.node.jobs.job_control import JobControl
+from p2pfleet.node.jobs.job_service import JobService
 from p2pfleet.node.project.figures.service import FiguresService
 from p2pfleet.node.project.web.host_watch import HostWatch
 from p2pfleet.node.rpc import rpc_methods

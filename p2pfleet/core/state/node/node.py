@@ -29,7 +29,6 @@ from p2pfleet.core.state.node import input_routes
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.directory import Directory
 from p2pfleet.core.state.node.handlers import (
-    abandoned,
     audits,
     bans,
     blobs,
@@ -38,14 +37,12 @@ from p2pfleet.core.state.node.handlers import (
     directory,
     figures,
     frames,
-    halts,
     hosts,
     jobs,
     peers,
     places,
     private,
     project,
-    reload,
     requests,
     restart,
     shards,
@@ -54,6 +51,7 @@ from p2pfleet.core.state.node.handlers import (
     visitors,
 )
 from p2pfleet.core.state.node.handlers.advance import advance
+from p2pfleet.core.state.node.handlers.lifetime import abandoned, halts, reload
 from p2pfleet.core.state.node.job_registry import JobRegistry, worked_for
 from p2pfleet.core.state.node.repair import Repair
 from p2pfleet.core.state.node.rounds import counts, custody_context

@@ -1,0 +1,1 @@
+"""The node's methods on jobs, and the cleanup after them."""
