@@ -141,6 +141,7 @@ def test_a_colleagues_rows_are_counted_and_the_owners_collected_before_the_host_
     assert_right(vectors(), ROWS)
 
 
+@pytest.mark.long
 def test_a_waiting_command_sits_out_a_pause(fleet):
     Path("in.txt").write_text("\n".join(TEXTS[:992]))
     task = start_task(fleet, "--batch", "1")
