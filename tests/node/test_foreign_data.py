@@ -11,7 +11,7 @@ import pytest
 
 from p2pfleet.core.effects import CloseJob, DeleteJob, ForgetJob, SaveUnits, UnitRow
 from p2pfleet.core.model.ids import cid_of, sha256
-from p2pfleet.node.jobs.job_cleanup import delete_foreign_data
+from p2pfleet.node.job_cleanup import delete_foreign_data
 from p2pfleet.node.project.figures.page import PublicFigures
 from p2pfleet.runtime.crypto.signing import stored_manifest
 from tests.support.node.stored_jobs import DAY_S, MODEL, TABLE, Node

@@ -25,7 +25,7 @@ from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.verified import VerifiedAdmission
 from p2pfleet.node.data_dir import pool_of
-from p2pfleet.node.jobs.job_cleanup import ForeignData
+from p2pfleet.node.job_cleanup import ForeignData
 from p2pfleet.node.machine import Machine
 from p2pfleet.node.project.description.page_routes import stored_page_routes
 from p2pfleet.node.project.owner.entry_points import published_endpoints

@@ -15,7 +15,7 @@ from p2pfleet.core.wire.verified import VerifiedAdmission
 from p2pfleet.jobs.job_note import SUBMITTED
 from p2pfleet.node.assembly.parts import Parts
 from p2pfleet.node.ban_service import BanService
-from p2pfleet.node.jobs.job_cleanup import FinishedJobs
+from p2pfleet.node.job_cleanup import FinishedJobs
 from p2pfleet.node.jobs.job_service import JobService
 from p2pfleet.node.notices import Notices
 from p2pfleet.node.own_machines import OwnMachines, Reporter

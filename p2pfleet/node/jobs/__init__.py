@@ -1,1 +1,1 @@
-"""The node's methods on jobs, and the cleanup after them."""
+"""The methods of a node on its jobs, and its count of how long they are overdue."""

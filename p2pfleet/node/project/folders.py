@@ -216,7 +216,7 @@ def finish_leaving(home: Path) -> None:
                 if not any((folder / "submitted").glob("*")):  # it holds only other people's data
                     shutil.rmtree(folder / "packs", ignore_errors=True)
                 if (folder / "node.sqlite").exists():
-                    from p2pfleet.node.jobs.job_cleanup import delete_foreign_data
+                    from p2pfleet.node.job_cleanup import delete_foreign_data
 
                     with suppress(P2pfleetError):  # a damaged database must not prevent leaving
                         delete_foreign_data(folder)

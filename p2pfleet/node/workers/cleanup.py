@@ -60,7 +60,7 @@ def _open_jobs(folder: Path) -> set[JobId]:
 
 
 def _is_due(folder: Path, ended: dict[JobId, StoredJob]) -> bool:
-    from p2pfleet.node.jobs.job_cleanup import RETAINED_S
+    from p2pfleet.node.job_cleanup import RETAINED_S
 
     if not (folder / "node.sqlite").exists():
         return False
@@ -72,7 +72,7 @@ def _is_due(folder: Path, ended: dict[JobId, StoredJob]) -> bool:
 
 
 def _clean(folder: Path, ended: dict[JobId, StoredJob]) -> None:
-    from p2pfleet.node.jobs.job_cleanup import delete_foreign_data
+    from p2pfleet.node.job_cleanup import delete_foreign_data
 
     delete_foreign_data(folder, ended)
     left = len(_open_jobs(folder))

@@ -12,7 +12,7 @@ from p2pfleet.core.model.ids import JobId, cid_of, sha256
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.wire.messages import job_id
 from p2pfleet.node.disk_use import open_packs
-from p2pfleet.node.jobs.job_cleanup import FinishedJobs, ForeignData
+from p2pfleet.node.job_cleanup import FinishedJobs, ForeignData
 from tests.spec.folders import SIGNERS, Folder
 
 MODEL, TABLE = b"m" * 400, b"t" * 10

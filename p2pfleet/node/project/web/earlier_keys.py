@@ -21,7 +21,7 @@ from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.model.ids import JobId, peer_text
 from p2pfleet.core.wire.verified import VerifiedAcceptance
 from p2pfleet.node.disk_use import open_packs
-from p2pfleet.node.jobs.job_cleanup import delete_foreign_data
+from p2pfleet.node.job_cleanup import delete_foreign_data
 from p2pfleet.node.renewal import current_peer
 from p2pfleet.runtime.crypto.signing import open_sealed
 
