@@ -83,7 +83,7 @@ _GROUPS = {
         "tasks.commands:rerank": "Score each pair of a query and a passage in INPUTS.",
         "tasks.commands:generate": "Answer each prompt in INPUTS with a language model.",
         "jobs.submit:submit": "Publish a job that runs MODEL on each of INPUTS.",
-        "jobs.convert:convert": "Convert MODEL to ONNX, and check it against its own library.",
+        "convert:convert": "Convert MODEL to ONNX, and check it against its own library.",
         "jobs.job:job": "Inspect and manage jobs.",
         "tasks.cache:cache": "List or delete the cached results of --local and Client.local.",
         "jobs.verify:verify": (
@@ -101,7 +101,7 @@ _GROUPS = {
         "node.control:peers": "List connected or banned peers.",
     },
     "Develop": {
-        "jobs.unit:unit": "Debug single work units of a job.",
+        "dev.unit:unit": "Debug single work units of a job.",
         "dev.testnet:testnet": "Run a test network of real nodes on this machine.",
         "dev.sim:sim": "Run a scenario in the deterministic simulator.",
     },

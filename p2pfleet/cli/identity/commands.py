@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 import click
 
 from p2pfleet.cli.identity.renew import renew
+from p2pfleet.cli.jobs.collection import collect_first, no_collect_option
 from p2pfleet.cli.options import FILE, located
 from p2pfleet.cli.output import Output, exit_codes
-from p2pfleet.cli.steering.collection import collect_first, no_collect_option
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error

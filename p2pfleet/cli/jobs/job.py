@@ -16,10 +16,10 @@ from p2pfleet.cli.jobs.results import results
 from p2pfleet.cli.jobs.retry import retry
 from p2pfleet.cli.jobs.row_summary import row_summary
 from p2pfleet.cli.jobs.session import is_embedded, with_job_node
+from p2pfleet.cli.jobs.steering import cancel, pause, resume, set_terms
 from p2pfleet.cli.jobs.waiting import outcome, succeeded, wait_for_job
 from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import Output, duration, exit_codes, table
-from p2pfleet.cli.steering.commands import cancel, pause, resume, set_terms
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.evidence.row_text import RowCount, expected_units
 from p2pfleet.node.data_dir import DataDir

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pfleet.cli.hints import command
+from p2pfleet.cli.jobs.collection import showing_collection
 from p2pfleet.cli.jobs.custody import CUSTODY_TIMEOUT_S, CustodyWait, date_text
 from p2pfleet.cli.jobs.interrupt_prompt import InterruptPrompt
 from p2pfleet.cli.jobs.row_summary import row_summary
@@ -24,7 +25,6 @@ from p2pfleet.cli.jobs.saving import (
 from p2pfleet.cli.jobs.session import Stopped, with_embedded_node, with_running_node
 from p2pfleet.cli.jobs.waiting import outcome, poll, succeeded, wait_for_job
 from p2pfleet.cli.output import CommandFailed, Output
-from p2pfleet.cli.steering.collection import showing_collection
 from p2pfleet.client.destination import Destination
 from p2pfleet.client.disk_need import disk_needs, disk_warnings
 from p2pfleet.core.errors import Advice, ExitCode, P2pfleetError

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pfleet.adapters.control.socket_path import SOCKET_NAME
-from p2pfleet.cli.jobs.convert import converter, yes_option
+from p2pfleet.cli.convert import converter, yes_option
 from p2pfleet.cli.jobs.estimate import ask_capacity, show_estimate
 from p2pfleet.cli.jobs.publication import Outcome, Submission, finish, publish
 from p2pfleet.cli.jobs.terms import (

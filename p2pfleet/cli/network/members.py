@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.cli.jobs.collection import collect_first, no_collect_option
 from p2pfleet.cli.options import (
     BY_DEFAULT,
     FILE,
@@ -16,7 +17,6 @@ from p2pfleet.cli.options import (
     owners_folder,
 )
 from p2pfleet.cli.output import Output, duration, exit_codes
-from p2pfleet.cli.steering.collection import collect_first, no_collect_option
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.core.errors import ExitCode, suggest, usage_error
 from p2pfleet.core.model.ids import peer_text

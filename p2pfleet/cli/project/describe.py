@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from p2pfleet.cli.jobs.collection import collect_first, no_collect_option
 from p2pfleet.cli.node.init import agree_option, finish_setup, note_upnp
 from p2pfleet.cli.options import (
     BY_DEFAULT,
@@ -32,7 +33,6 @@ from p2pfleet.cli.project.visitors import (
     visitors_option,
     visitors_setting,
 )
-from p2pfleet.cli.steering.collection import collect_first, no_collect_option
 from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE, load_config
 from p2pfleet.config.page import DEFAULT_PAGE_PORT
 from p2pfleet.core.errors import ExitCode, suggest, usage_error

@@ -13,6 +13,7 @@ import click
 from msgspec.structs import replace
 
 from p2pfleet.adapters.control.client import RESTART, ControlClient
+from p2pfleet.cli.jobs.collection import collect_first, no_collect_option
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.node.init import agree_option, finish_setup, note_upnp
 from p2pfleet.cli.node.joining import restart_node
@@ -22,7 +23,6 @@ from p2pfleet.cli.project import describe
 from p2pfleet.cli.project.keep_before import note_kept, parse_date
 from p2pfleet.cli.project.reach import note_spread
 from p2pfleet.cli.project.texts import recovery_advice
-from p2pfleet.cli.steering.collection import collect_first, no_collect_option
 from p2pfleet.config.network_file import MAX_BOOTSTRAP, NETWORK_FILE, load_network, save_network
 from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error

@@ -8,11 +8,11 @@ from typing import Any
 import click
 
 from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.cli.jobs.collection import collect_first, no_collect_option
 from p2pfleet.cli.node.workers import leave_pool, mention_workers, selected_pools
 from p2pfleet.cli.options import machines_folder
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.cli.project.withdrawal import withdraw_name
-from p2pfleet.cli.steering.collection import collect_first, no_collect_option
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.core.errors import ExitCode, suggest, usage_error
 from p2pfleet.core.model.choice import SHARE_MAX

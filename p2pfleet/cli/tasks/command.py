@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, get_args
 import click
 import msgspec
 
-from p2pfleet.cli.jobs.convert import yes_option
+from p2pfleet.cli.convert import yes_option
 from p2pfleet.cli.jobs.submit import JobSource, launch
 from p2pfleet.cli.jobs.terms import EXIT_CODES, PublishingCommand, job_options, table_options
 from p2pfleet.cli.options import located

@@ -1,6 +1,6 @@
 """The command of each task."""
 
-from p2pfleet.cli.jobs.convert import precision_option
+from p2pfleet.cli.convert import precision_option
 from p2pfleet.cli.tasks.command import task_command
 from p2pfleet.tasks import options
 

@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 import trio
 
+from p2pfleet.cli.jobs import collection
 from p2pfleet.cli.output import CommandFailed, Output
-from p2pfleet.cli.steering import collection
 from tests.cli.fake_node import DONE
 
 NO_HOST = "the project's host cannot be reached"

@@ -29,6 +29,7 @@ from p2pfleet.core.state.node import input_routes
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.directory import Directory
 from p2pfleet.core.state.node.handlers import (
+    abandoned,
     audits,
     bans,
     blobs,
@@ -37,6 +38,7 @@ from p2pfleet.core.state.node.handlers import (
     directory,
     figures,
     frames,
+    halts,
     hosts,
     jobs,
     peers,
@@ -44,14 +46,13 @@ from p2pfleet.core.state.node.handlers import (
     private,
     project,
     requests,
-    restart,
     shards,
     trust,
     units,
     visitors,
 )
 from p2pfleet.core.state.node.handlers.advance import advance
-from p2pfleet.core.state.node.handlers.lifetime import abandoned, halts, reload
+from p2pfleet.core.state.node.handlers.stored import reload, restart
 from p2pfleet.core.state.node.job_registry import JobRegistry, worked_for
 from p2pfleet.core.state.node.repair import Repair
 from p2pfleet.core.state.node.rounds import counts, custody_context

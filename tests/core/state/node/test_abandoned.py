@@ -11,8 +11,8 @@ from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.ids import JobId, Millis, PeerId, cid_from_sha256
 from p2pfleet.core.state.node import job_registry
 from p2pfleet.core.state.node.handlers import frames
+from p2pfleet.core.state.node.handlers.abandoned import FULL_PAUSE_MS
 from p2pfleet.core.state.node.handlers.jobs import free_votes
-from p2pfleet.core.state.node.handlers.lifetime.abandoned import FULL_PAUSE_MS
 from p2pfleet.core.state.node.handlers.models import RETRY_MS
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.runtime.views import idle_reason

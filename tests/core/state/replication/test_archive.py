@@ -9,7 +9,7 @@ from p2pfleet.core.model.ids import Millis, cid_from_sha256
 from p2pfleet.core.state.node import job_registry
 from p2pfleet.core.state.node.handlers import frames
 from p2pfleet.core.state.node.handlers.jobs import free_votes
-from p2pfleet.core.state.node.handlers.lifetime import reload
+from p2pfleet.core.state.node.handlers.stored import reload
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.replication import archive
 from p2pfleet.core.wire import messages as ms

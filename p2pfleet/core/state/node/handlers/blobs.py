@@ -11,10 +11,9 @@ from p2pfleet.core.rules.custody import SMALL_BYTES
 from p2pfleet.core.state.job import neighbours
 from p2pfleet.core.state.job.aggregator import FED_SHARDS_MAX
 from p2pfleet.core.state.job.private import Private
-from p2pfleet.core.state.node.handlers import models, shards
+from p2pfleet.core.state.node.handlers import abandoned, models, shards
 from p2pfleet.core.state.node.handlers.advance import advance, open_next
 from p2pfleet.core.state.node.handlers.jobs import end, must_keep
-from p2pfleet.core.state.node.handlers.lifetime import abandoned
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.volunteer.volunteer import LISTEN_MS
 from p2pfleet.core.wire.messages import Leaving

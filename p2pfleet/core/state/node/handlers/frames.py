@@ -12,9 +12,9 @@ from p2pfleet.core.rules.admission import judge_frame, weight
 from p2pfleet.core.state.job import archiving, intake
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.job.relay import Route
+from p2pfleet.core.state.node.handlers import abandoned
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.handlers.jobs import end, free_votes, must_keep
-from p2pfleet.core.state.node.handlers.lifetime import abandoned
 from p2pfleet.core.state.node.rounds import counts, rows
 from p2pfleet.core.state.node.state import TOO_LARGE, NodeState
 from p2pfleet.core.state.voting.settlement import Corner

@@ -7,10 +7,9 @@ from p2pfleet.core.effects import Effect, Leave, Report, Send
 from p2pfleet.core.errors import Accept, Ignore
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.rules.admission import judge_record
-from p2pfleet.core.state.node.handlers import bans, hosts, places, project
+from p2pfleet.core.state.node.handlers import bans, halts, hosts, places, project
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.handlers.departures import gone
-from p2pfleet.core.state.node.handlers.lifetime import halts
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.peers.clock_skew import FRESH_MS
 from p2pfleet.core.wire.messages import Deliver

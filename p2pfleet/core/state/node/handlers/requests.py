@@ -6,8 +6,8 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Send
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.needs import known_before_1_7
+from p2pfleet.core.state.node.handlers import halts
 from p2pfleet.core.state.node.handlers.advance import advance
-from p2pfleet.core.state.node.handlers.lifetime import halts
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.node.tab_offer import own_skips, possible_gateways, tabs_offer
 from p2pfleet.core.wire.messages import AuthorPosition, Offer, OfferWanted, Synced

@@ -12,7 +12,7 @@ from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.handlers.frames import votes_fit
-from p2pfleet.core.state.node.handlers.restart import replay, resume
+from p2pfleet.core.state.node.handlers.stored.restart import replay, resume
 from p2pfleet.core.state.node.parts import is_wanted
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.volunteer.volunteer import Volunteer

@@ -1,1 +1,0 @@
-"""The commands that stop or change a job, and the collection of results that precedes it."""

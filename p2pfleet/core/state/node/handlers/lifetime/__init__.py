@@ -1,1 +1,0 @@
-"""The handlers that halt a job, give up an abandoned one, or bring an archived one back."""
