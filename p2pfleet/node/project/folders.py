@@ -24,6 +24,7 @@ from p2pfleet.core.model.choice import SHARE_MAX, Weight
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.durable_file import os_errors_explained, replace_file
 from p2pfleet.node.data_dir import DEFAULT_NETWORK, is_on, join_network, make_folder, network_folder
+from p2pfleet.node.project import transitions
 
 if TYPE_CHECKING:
     from p2pfleet.adapters.store import JsonFile
@@ -178,12 +179,7 @@ def apply_projects(home: Path) -> bool:
 
 def reload_network(folder: Path) -> bool:
     """Give the project's running node its description; return whether there is such a node."""
-    from p2pfleet.adapters.control.client import ControlClient
-
-    client = ControlClient(folder)
-    if running := client.alive():
-        client.call("reload_network")
-    return running
+    return transitions.reload_network(folder)
 
 
 def leave(home: Path, folder: Path) -> bool:

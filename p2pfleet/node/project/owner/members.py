@@ -14,18 +14,16 @@ import msgspec
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.config.network_file import load_network, save_network
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, suggest, usage_error
+from p2pfleet.core.errors import Malformed, suggest, usage_error
 from p2pfleet.core.model.ids import parse_peer, peer_text
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.node.data_dir import is_on, join_network, remembered_network
 from p2pfleet.node.project.owner.records import Issued, folder_key, issued_file
+from p2pfleet.node.project.transitions import despite_transitions, reload_network
 from p2pfleet.ports.replies.peers import MEMBERS, Member
 
 if TYPE_CHECKING:
     from p2pfleet.core.wire.messages import MemberEntry
-
-_CHANGING_S = 30.0
-"""How long a node may take to start or stop."""
 
 
 @dataclass(frozen=True)
@@ -92,18 +90,10 @@ def known_members(network: NetworkFile, folder: Path) -> list[Member]:
 
 
 def _heard_rows(network: NetworkFile, folder: Path) -> list[Member]:
-    """Ask the folder's node or its store. While a node starts or stops, neither answers."""
-    from p2pfleet.adapters.store.data_folder import FolderInUse
-
-    client, until = ControlClient(folder), time.monotonic() + _CHANGING_S
-    while True:
-        try:
-            return MEMBERS.call_sync(client) if client.alive() else _stored_rows(network, folder)
-        except P2pfleetError as error:
-            is_passing = isinstance(error, FolderInUse) or error.code == ExitCode.NO_NODE
-            if not is_passing or time.monotonic() > until:
-                raise
-        time.sleep(0.2)
+    client = ControlClient(folder)
+    return despite_transitions(
+        lambda: MEMBERS.call_sync(client) if client.alive() else _stored_rows(network, folder)
+    )
 
 
 def _stored_rows(network: NetworkFile, folder: Path) -> list[Member]:
@@ -245,8 +235,4 @@ def _update_folder(folder: Path, network: NetworkFile) -> bool:
     if not is_on(folder, network):
         return False
     join_network(folder, network)
-    client = ControlClient(folder)
-    if not client.alive():
-        return False
-    client.call("reload_network")
-    return True
+    return reload_network(folder)
