@@ -83,7 +83,7 @@ class SharedForkServer(ForkServer):
 
 
 STARTER = SharedForkServer(
-    [f"p2pfleet.cli.jobs.{name}" for name in ("submit", "job", "unit", "verify", "credit")]
+    [f"p2pfleet.cli.jobs.{name}" for name in ("submit", "job", "verify", "credit")]
 )
 
 
