@@ -1,11 +1,12 @@
 // The developer's page: what is the network doing?
 
-import { legend, scoreChart } from "./charts.js";
+import { legend } from "./charts.js";
 import { h } from "./dom.js";
 import { clock, count, number, sentence, shortPeer } from "./format.js";
 import { jobSummary } from "./jobs.js";
 import { membersCard } from "./members.js";
 import { badge, card, command, foreign, hero, isCaught, nameOf, note, notice, onlyVolunteers, peerName, table, verdict, wideCard } from "./parts.js";
+import { reputationCard } from "./reputation.js";
 import { act, link } from "./session.js";
 import { volunteersCard } from "./volunteers.js";
 
@@ -111,22 +112,6 @@ function graphCard(all, members, frame) {
       peers.map(vertex),
     ),
     legend([["direct", ["Direct", h("span.note", lines(false).length)]], ["relayed", ["Relayed", h("span.note", lines(true).length)]]]),
-  );
-}
-
-function reputationCard(peers) {
-  const rated = peers.filter((one) => one.record?.history.length);
-  if (!rated.length) return card("Reputation over time", note("A publisher rates volunteers by their results in its own jobs. This node has rated none yet."));
-  const caught = rated.filter((one) => isCaught(one.record));
-  const series = rated.map(({ record }) => ({ points: record.history, kind: isCaught(record) ? "caught" : "honest" }));
-  return card(
-    "Reputation over time",
-    note("The expected share of right results, as this node rates each volunteer."),
-    scoreChart(`Reputation of ${count(rated.length, "volunteer")}, ${caught.length} caught lying`, series),
-    legend([
-      rated.length > caught.length && ["honest", `${count(rated.length - caught.length, "volunteer")} with no wrong result`],
-      ...caught.slice(0, 8).map((one) => ["caught", h("span", foreign(one.name), `: ${count(one.record.contradicted, "wrong result")}`)]),
-    ]),
   );
 }
 
