@@ -1,7 +1,7 @@
 """Network emulation: hosts in network namespaces, with impaired links and NAT.
 
 Needs root, network namespaces, TUN devices and, for NAT, nftables, but no external program or
-library. testnet/README.md explains the design.
+library. testnet/scenarios.md explains the design.
 """
 
 from p2pfleet.testnet.netns.internet import Host, Internet, Router, obstacle, sweep
