@@ -477,10 +477,14 @@ class DelegateAnswered(_Event, frozen=True, tag="DelegateAnswered"):
 
 
 class ManifestReceived(_Event, frozen=True, tag="ManifestReceived"):
-    """A manifest, from ``source`` (the node's own id: published here)."""
+    """A manifest, from ``source`` (the node's own id: published here).
+
+    A ``gossiped`` one came over the announcements topic, and any other on the stream of ``source``.
+    """
 
     source: PeerId
     manifest: VerifiedManifest
+    gossiped: bool = False
 
 
 class ClosureReceived(_Event, frozen=True, tag="ClosureReceived"):

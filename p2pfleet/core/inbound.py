@@ -105,13 +105,13 @@ def message_event(
             return ev.ProofReceived(peer, one, two)
 
 
-def body_event(peer: PeerId, verified: vf.Verified) -> ev.Event | Ignore:
+def body_event(peer: PeerId, verified: vf.Verified, gossiped: bool = False) -> ev.Event | Ignore:
     """Return the event for a signed body that ``peer`` delivered."""
     match verified:
         case vf.VerifiedFrame():
             return ev.FrameReceived(peer, verified)
         case vf.VerifiedManifest():
-            return ev.ManifestReceived(peer, verified)
+            return ev.ManifestReceived(peer, verified, gossiped)
         case vf.VerifiedClosure():
             return ev.ClosureReceived(peer, verified)
         case vf.VerifiedRequirement():

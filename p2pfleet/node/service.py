@@ -279,7 +279,7 @@ class NodeService:
     @rpc
     async def peers(self) -> list[PeerView]:
         """List the connected peers."""
-        return [peer_view(self.driver.node, one.peer, one.address) for one in self.network.peers()]
+        return [peer_view(self.driver.node, one) for one in self.network.peers()]
 
     @rpc
     async def bans(self) -> list[BanView]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final, Protocol
+from typing import Final, Literal, Protocol
 
 import msgspec
 import trio
@@ -37,11 +37,25 @@ class PageRoute(msgspec.Struct, frozen=True):
     address: str = ""
 
 
+class Origin(msgspec.Struct, frozen=True):
+    """The source of the address that led to a connection.
+
+    Attributes:
+        by: ``inbound`` if the peer dialled this node. A ``remembered`` address is from an earlier
+            connection, in this run or before. ``page`` is the port of a project's page, and
+            ``peer`` is a relay that the address of the peer ``through`` names.
+    """
+
+    by: Literal["bootstrap", "dht", "mdns", "peer", "inbound", "remembered", "page"]
+    through: PeerId | None = None
+
+
 class Connected(msgspec.Struct, frozen=True):
     """The first connection to ``peer`` opened. Further ones are not reported."""
 
     peer: PeerId
     address: str
+    origin: Origin | None = None
 
 
 class Disconnected(msgspec.Struct, frozen=True):

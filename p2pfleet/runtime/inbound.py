@@ -182,7 +182,7 @@ def interpret(
             return ev.AddressesChanged(addresses)
         case Announced(peer=peer, data=data):
             try:
-                return _attributed(peer, body_event(peer, open_bytes(data)))
+                return _attributed(peer, body_event(peer, open_bytes(data), gossiped=True))
             except Malformed as error:
                 return peer, _fault(f"malformed announcement: {error}", error)
         case Received(peer=peer, data=data):

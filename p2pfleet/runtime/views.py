@@ -26,7 +26,7 @@ from p2pfleet.core.state.peers.reputation import ReputationTable
 from p2pfleet.core.state.publisher.stalls import STRANDED_MS
 from p2pfleet.core.wire.names import PROTOCOL_VERSION
 from p2pfleet.core.wire.versions import upgrade_sentence
-from p2pfleet.ports.network import Ban
+from p2pfleet.ports.network import Ban, Connected
 from p2pfleet.ports.replies.energy import DecisionView
 from p2pfleet.ports.replies.jobs import (
     CLOSED,
@@ -34,6 +34,7 @@ from p2pfleet.ports.replies.jobs import (
     CustodyView,
     DelegateView,
     EffortView,
+    HeardView,
     JobView,
     LabelView,
     RowsView,
@@ -200,7 +201,7 @@ def ended_view(job: Ended) -> CoreView:
     decided = seen - job.counts.get("contested", 0)
     rows = job.audits.rows
     items = settled if rows is None else max(settled, rows.items)  # more than units, in batches
-    return {
+    view: CoreView = {
         "id": job.id.hex(),
         "name": job.manifest.name,
         **label_view(job.manifest.labels),
@@ -233,6 +234,20 @@ def ended_view(job: Ended) -> CoreView:
         "key_delegate": None,
         "energy": None,
     }
+    if not job.own:
+        view["heard"] = _heard_view(job)
+    return view
+
+
+def _heard_view(job: Ended) -> HeardView:
+    """Say how another publisher's job first reached this node.
+
+    Outside gossip, only its publisher pushes a manifest. Other peers send it to repair a summary.
+    """
+    if job.heard is None:
+        return {"from": None, "by": "disk"}
+    sent = "publisher" if job.heard.source == job.manifest.publisher else "repair"
+    return {"from": peer_text(job.heard.source), "by": "gossip" if job.heard.gossiped else sent}
 
 
 def _rows_view(rows: RowTally | None, waiting: int) -> RowsView | None:
@@ -393,13 +408,13 @@ def story_view(story: list[tuple[JobId, int, str, int]]) -> list[EventView]:
     ]
 
 
-def peer_view(node: Node, peer: PeerId, address: str) -> PeerView:
-    """Describe a connected peer: its signed peer record and its reputation here."""
-    record = node.membership.records.get(peer)
-    view = record_view(node.standing, peer)
-    return {
+def peer_view(node: Node, connected: Connected) -> PeerView:
+    """Describe a connected peer: how it was found, its signed record and its reputation here."""
+    record = node.membership.records.get(connected.peer)
+    view = record_view(node.standing, connected.peer)
+    described: PeerView = {
         "peer": view["peer"],
-        "address": address,
+        "address": connected.address,
         "roles": [] if record is None else list(record.roles),
         "slots": 0 if record is None else record.slots,
         "software": "" if record is None else record.software,
@@ -410,6 +425,11 @@ def peer_view(node: Node, peer: PeerId, address: str) -> PeerView:
         "contradicted": view["contradicted"],
         "score": view["score"],
     }
+    if (origin := connected.origin) is not None:
+        described["found_by"] = origin.by
+        if origin.through is not None:
+            described["found_through"] = peer_text(origin.through)
+    return described
 
 
 def ban_view(ban: Ban) -> BanView:

@@ -64,8 +64,8 @@ def signed(me: PeerId, body: ms.SignedBody) -> ev.Event:
 
 
 def delivered(source: PeerId, verified: Verified) -> ev.Event | None:
-    """Return the event for a signed body, or ``None`` if it never reaches the core."""
-    event = body_event(source, verified)
+    """Return the event for a gossiped body, or ``None`` if it never reaches the core."""
+    event = body_event(source, verified, gossiped=True)
     return None if isinstance(event, Ignore) else event
 
 

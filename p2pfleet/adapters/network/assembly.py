@@ -53,6 +53,7 @@ from p2pfleet.adapters.network.libp2p_host import library_host, limit_answers, n
 from p2pfleet.adapters.network.nat.circuit import remote_endpoint
 from p2pfleet.adapters.network.nat.traversal import Nat
 from p2pfleet.adapters.network.nat.upnp import Published
+from p2pfleet.adapters.network.origins import DHT, MDNS, Origins
 from p2pfleet.adapters.network.own_addresses import OwnAddresses, listen
 from p2pfleet.adapters.network.own_machines import OwnMachines
 from p2pfleet.adapters.network.pages import PageDialler, serve_page_channel, through_page
@@ -138,8 +139,9 @@ class Assembly:
         self.refusals = Refusals(self.libp2p, gate)
         self.gater.explain = self.refusals.tell_non_member
         self.admission = Admission(
-            config, swarm, me, self.bans, self.gater, self.pages, essential, self.refusals
-        )
+            config, swarm, me, self.bans, self.gater, self.pages, essential, self.refusals,
+            Origins(self.libp2p),
+        )  # fmt: skip
         self.sessions = Sessions(
             config,
             self.libp2p,
@@ -169,7 +171,7 @@ class Assembly:
             self.libp2p,
             network,
             self.sessions.__len__,
-            self.dialler.learn,
+            partial(self.dialler.learn, origin=DHT),
             self.report,
             records,
             address_filter.passes_on,
@@ -323,7 +325,7 @@ class Assembly:
         if peer == self.peer:
             self.copies.heard_at(addresses)
         else:
-            self.dialler.learn(peer, addresses)
+            self.dialler.learn(peer, addresses, MDNS)
 
     def _makes_room(self, newcomer: PeerId, here: Sequence[Session]) -> PeerId | None:
         shares = self.admission.shares

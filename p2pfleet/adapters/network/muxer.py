@@ -43,6 +43,7 @@ from p2pfleet.adapters.network.guard.memory_budget import MemoryBudget
 from p2pfleet.adapters.network.guard.rate_limits import Budget
 from p2pfleet.adapters.network.noise_io import NoiseIO
 from p2pfleet.adapters.network.patches import replace
+from p2pfleet.ports.network import Origin
 
 logger = logging.getLogger(__name__)
 
@@ -277,6 +278,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
         self.on_close: Any = None
         self.heard = trio.current_time()
         self.watched = False
+        self.origin: Origin | None = None
         self._waiting: trio.CancelScope | None = None
         self._pings = 0
         self._pong = trio.Event()

@@ -60,6 +60,8 @@ REPLACED = (
     ("libp2p.kad_dht.kad_dht:KadDHT", "_inbound_limiter"),
     ("libp2p.kad_dht.routing_table:KBucket", "_ping_peer"),
     ("libp2p.kad_dht.utils", "consume_envelope"),
+    # Tell the DHT's dials from others. Test: discovery/test_origins.py
+    ("libp2p.host.basic_host:BasicHost", "new_stream"),
     # Gossip ids are content hashes; sequence numbers never repeat. Test: test_patches.py
     ("libp2p.pubsub.gossipsub:GossipSub", "mcache"),
     ("libp2p.pubsub.pubsub:Pubsub", "counter"),

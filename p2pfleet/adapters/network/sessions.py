@@ -224,7 +224,7 @@ class Sessions:
                     session.strange = True
                     nursery.cancel_scope.cancel()
                 else:
-                    session.event = Connected(session.peer, self._address(session))
+                    session.event = self._report_of(session)
                     await self._events.send(session.event)
                     session.open.set()
                     session.settled.set()
@@ -268,8 +268,11 @@ class Sessions:
         for connection in self._connections(identity):
             await connection.close()
 
-    def _address(self, session: Session) -> str:
-        return with_peer(str(next(iter(self._addresses(session)), "")), session.peer)
+    def _report_of(self, session: Session) -> Connected:
+        """Describe a session by its oldest open connection."""
+        address = with_peer(str(next(iter(self._addresses(session)), "")), session.peer)
+        origins = (one.muxed_conn.origin for one in self._connections(session.identity))
+        return Connected(session.peer, address, next(origins, None))
 
     def _addresses(self, session: Session) -> list[Any]:
         return [

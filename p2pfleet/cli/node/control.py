@@ -23,15 +23,16 @@ from p2pfleet.core.errors import (
     suggest,
     usage_error,
 )
-from p2pfleet.core.model.ids import PeerId, parse_peer
+from p2pfleet.core.model.ids import PeerId, parse_peer, short_peer
 from p2pfleet.installation.build import described
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.replies.energy import FINISH, PAUSE, RESUME
 from p2pfleet.ports.replies.node import MEASURING, MORE_DISK, STATUS, Grants, WorkedJob
-from p2pfleet.ports.replies.peers import BANS, PEERS
+from p2pfleet.ports.replies.peers import BANS, PEERS, PeerView
 from p2pfleet.ports.replies.sandbox import BrowserView, DeviceView, GpuWork, ProbeView, SandboxView
 
 NEEDS_NODE = exit_codes(ExitCode.NO_NODE)
+_FOUND_BY = {"dht": "DHT", "mdns": "mDNS", "inbound": "it dialled us", "page": "project's page"}
 
 
 def client_of(place: DataDir) -> ControlClient:
@@ -313,17 +314,25 @@ def peers(output: Output, place: DataDir, banned: bool, unban: str | None) -> No
     found = PEERS.call_sync(client_of(place))
     rows = [
         (
-            peer["peer"], ", ".join(peer["roles"]), peer["slots"], peer["agreed"],
-            peer["contradicted"], peer["score"], peer["grade"],
+            peer["peer"], found_text(peer), ", ".join(peer["roles"]), peer["slots"],
+            peer["agreed"], peer["contradicted"], peer["score"], peer["grade"],
             peer["numeric_class"][:8], peer["software"], peer["address"],
         )
         for peer in found
     ]  # fmt: skip
     headings = (
-        "peer", "roles", "slots", "agreed", "contradicted", "score", "grade", "class",
-        "software", "address",
+        "peer", "found by", "roles", "slots", "agreed", "contradicted", "score", "grade",
+        "class", "software", "address",
     )  # fmt: skip
     output.result(found, table(headings, rows) if rows else ["no peer is connected"])
+
+
+def found_text(peer: PeerView) -> str | None:
+    """Name the source that led to a peer. A running node of an older release does not know it."""
+    if through := peer.get("found_through"):
+        return f"relay of {short_peer(parse_peer(through))}"
+    source = peer.get("found_by")
+    return source and _FOUND_BY.get(source, source)
 
 
 def check_peer(text: str) -> PeerId:

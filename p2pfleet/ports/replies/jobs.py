@@ -151,12 +151,18 @@ class UploadView(TypedDict):
     summary: str
 
 
+HeardView = TypedDict("HeardView", {"from": str | None, "by": str})
+"""The peer from which a node first got a job, and the way: gossip, publisher (it sent the job
+directly), repair (anti-entropy), or disk (the node has restarted, and no longer knows the peer)."""
+
+
 class CoreView(LabelView, StopView, EffortView):
     """A job's state in the core.
 
     Only its publisher has ``counted`` all units; another node's counts cover the votes that it saw.
     ``done`` is the number of units that need no more work, or ``None`` if this node cannot know.
     ``seconds`` count from ``published_ms``, or from this node's start if that is later.
+    Another publisher's job has ``heard``, except on nodes of 0.6.0 or earlier.
     """
 
     id: str
@@ -179,6 +185,7 @@ class CoreView(LabelView, StopView, EffortView):
     replicas_max: int
     seconds: float
     published_ms: NotRequired[int]
+    heard: NotRequired[HeardView]
     reason: str
     waiting: WaitingView | None
     failures: list[FailureView]

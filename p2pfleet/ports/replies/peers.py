@@ -18,7 +18,17 @@ class Score(TypedDict):
 
 
 class PeerView(Score):
+    """A connected peer. Nodes of 0.6.0 or earlier do not say how they found it.
+
+    Attributes:
+        found_by: The source that led to this connection: bootstrap, dht, mdns, inbound (the peer
+            dialled this node), remembered (an address from an earlier connection), page (the port
+            of a project's page), or peer (it is the relay of the peer ``found_through``).
+    """
+
     address: str
+    found_by: NotRequired[str]
+    found_through: NotRequired[str]
     roles: list[str]
     slots: int
     software: str

@@ -43,7 +43,7 @@ OWN_OBJECTS = {
 }  # fmt: skip
 OWN_ATTRIBUTES = {
     "peerstore.keep", "admission.dial_circuit", "self._parts.admission.alone",
-    "self.gater.explain",
+    "self.gater.explain", "muxed.origin",
     "self._parts.watched", "self._router.score", "self._router.fleet_topic", "self._pubsub.fleet",
 }  # fmt: skip
 

@@ -36,12 +36,13 @@ from p2pfleet.adapters.network.guard.fault_isolation import describe
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.interfaces import on_own_lan, own_interfaces
 from p2pfleet.adapters.network.names import follow_dnsaddr, is_dnsaddr
+from p2pfleet.adapters.network.origins import BOOTSTRAP, DHT, REMEMBERED
 from p2pfleet.adapters.network.pages import PageDialler
 from p2pfleet.adapters.network.sessions import Sessions
 from p2pfleet.core.model.ids import PeerId, short_peer
 from p2pfleet.core.rules.rates.backoff import backoff
 from p2pfleet.ports.clock import Clock
-from p2pfleet.ports.network import AddressBook, PageRoute
+from p2pfleet.ports.network import AddressBook, Origin, PageRoute
 from p2pfleet.system import local_network
 
 logger = logging.getLogger(__name__)
@@ -59,13 +60,13 @@ _TOLD_IS_OLDER_MS = 30 * 86_400_000
 
 
 class _Known:
-    """One peer that might be dialled."""
+    """One peer that might be dialled. Each address has the origin that told it first."""
 
     def __init__(self, peer: PeerId, bootstrap: bool) -> None:
         self.peer = peer
         self.bootstrap = bootstrap
         self.proven = False
-        self.addresses: OrderedDict[str, None] = OrderedDict()
+        self.addresses: OrderedDict[str, Origin] = OrderedDict()
         self.failures = 0
         self.not_before = 0.0
 
@@ -74,10 +75,10 @@ class _Known:
         """The sort key of the dial queue; the smallest is dialled first."""
         return max(0, self.failures - (_PROVEN_IS_WORTH if self.proven else 0)), not self.proven
 
-    def add(self, address: str, proven: bool) -> bool:
+    def add(self, address: str, origin: Origin, proven: bool) -> bool:
         """Add an address, in front if it is proven; return whether it is new."""
         new = address not in self.addresses
-        self.addresses[address] = None
+        self.addresses.setdefault(address, origin)
         if proven:
             self.addresses.move_to_end(address, last=False)
         while len(self.addresses) > _MAX_ADDRESSES:
@@ -127,10 +128,10 @@ class Dialler:
         self._wake.set()
         found = [parse_bootstrap(text) for text in addresses if not is_dnsaddr(text)]
         for peer, address in found:
-            self._learn(peer, [address], bootstrap=True)
+            self._learn(peer, [address], BOOTSTRAP, bootstrap=True)
         for peer, address in reversed(found):
             if (known := self._known.get(peer)) is not None:
-                known.add(address, proven=True)
+                known.add(address, BOOTSTRAP, proven=True)
 
     def use_pages(self, routes: Sequence[PageRoute]) -> None:
         """Replace the pages. Their peers count as bootstrap nodes, even without an address."""
@@ -154,7 +155,7 @@ class Dialler:
             dialable = parse_dialable(text)
             address = usable(text) if dialable is None else dialable[1]
             if address is not None and (dialable is None or dialable[0] == peer):
-                self._learn(peer, [address])
+                self._learn(peer, [address], REMEMBERED)
                 self._booked.add(peer)
                 if (known := self._known.get(peer)) is not None:
                     known.proven = True
@@ -177,18 +178,23 @@ class Dialler:
         self._wake.set()
 
     def seek(self, peers: dict[PeerId, list[str]]) -> None:
-        """Dial these peers even beyond ``target_peers``. Replaces the earlier set."""
+        """Dial these peers even beyond ``target_peers``. Replaces the earlier set.
+
+        Their addresses are from the DHT.
+        """
         self._sought = frozenset(peers)
         for peer, addresses in peers.items():
-            self._learn(peer, addresses)
+            self._learn(peer, addresses, DHT)
         self._wake.set()
 
-    def learn(self, peer: PeerId, addresses: list[str]) -> None:
+    def learn(self, peer: PeerId, addresses: list[str], origin: Origin) -> None:
         """Add unverified addresses of ``peer``."""
-        if self._learn(peer, addresses):
+        if self._learn(peer, addresses, origin):
             self._wake.set()
 
-    def _learn(self, peer: PeerId, addresses: list[str], bootstrap: bool = False) -> bool:
+    def _learn(
+        self, peer: PeerId, addresses: list[str], origin: Origin, bootstrap: bool = False
+    ) -> bool:
         if peer == self._me or not addresses:
             return False
         known = self._known.get(peer)
@@ -197,7 +203,7 @@ class Dialler:
             self._forget()
         known.bootstrap |= bootstrap
         self._heard(addresses[:_MAX_ADDRESSES])
-        new = [known.add(address, proven=False) for address in addresses[:_MAX_ADDRESSES]]
+        new = [known.add(address, origin, proven=False) for address in addresses[:_MAX_ADDRESSES]]
         if any(new):
             # The peer may have moved, so shorten its back-off. Of two nodes that learn of each
             # other at once, the smaller id dials first.
@@ -219,10 +225,10 @@ class Dialler:
         """Note a connection. ``address`` is given if we dialled it, and is saved as proven."""
         if address is None:
             return
-        self._learn(peer, [address])
+        self._learn(peer, [address], REMEMBERED)
         known = self._known.get(peer)
         if known is not None:
-            known.add(address, proven=True)
+            known.add(address, REMEMBERED, proven=True)
         if self._saved.get(peer) == address:
             return
         self._saved[peer] = address
@@ -232,7 +238,7 @@ class Dialler:
 
     async def told(self, peer: PeerId, addresses: list[str]) -> None:
         """Note the addresses that an inbound peer with a session reports for itself."""
-        self.learn(peer, addresses)
+        self.learn(peer, addresses, REMEMBERED)
         if addresses and peer not in self._booked:
             await self._write(peer, addresses[0], _TOLD_IS_OLDER_MS)
 
@@ -290,7 +296,8 @@ class Dialler:
         async with trio.open_nursery() as nursery:
             if names := [one for one in self._config.bootstrap if is_dnsaddr(one)]:
                 first_s = self._config.retry_first_s
-                nursery.start_soon(follow_dnsaddr, names, self.learn, lambda: self.lonely, first_s)
+                learn = partial(self.learn, origin=BOOTSTRAP)
+                nursery.start_soon(follow_dnsaddr, names, learn, lambda: self.lonely, first_s)
             while True:
                 self._wake = trio.Event()
                 next_at = trio.current_time() + _TICK_S
@@ -368,7 +375,8 @@ class Dialler:
         identity = library_id(known.peer)
         addresses = _likely_first(list(known.addresses))
         ways: list[tuple[str, Callable[[], Awaitable[None]]]] = [
-            (one, partial(self._dial_address, identity, one)) for one in addresses
+            (one, partial(self._dial_address, identity, one, known.addresses[one]))
+            for one in addresses
         ]
         if (route := self._pages.route(identity)) and self._pages.is_due(identity):
             direct = sum(not is_relayed(one) for one in addresses[:_BEFORE_PAGE])
@@ -391,8 +399,8 @@ class Dialler:
             self._failed(known)
         return False
 
-    async def _dial_address(self, identity: Any, address: str) -> None:
-        await self._admission.dial_address(identity, Multiaddr(address))
+    async def _dial_address(self, identity: Any, address: str, origin: Origin) -> None:
+        await self._admission.dial_address(identity, Multiaddr(address), origin)
 
 
 def _likely_first(addresses: list[str]) -> list[str]:

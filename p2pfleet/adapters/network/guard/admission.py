@@ -29,11 +29,13 @@ from p2pfleet.adapters.network.guard.refusals import NoPlace, Refusals
 from p2pfleet.adapters.network.guard.socket_meter import ATTEMPT_BYTES
 from p2pfleet.adapters.network.identity import library_id, peer_of
 from p2pfleet.adapters.network.names import resolve_host
+from p2pfleet.adapters.network.origins import Origins
 from p2pfleet.adapters.network.patches import replace
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.rules.rates.token_bucket import TokenBucket
 from p2pfleet.core.rules.subnets import address_group, is_loopback, site_of
 from p2pfleet.core.wire.names import ADDRESS_FULL_PROTOCOL, FULL_PROTOCOL
+from p2pfleet.ports.network import Origin
 
 MAX_CONNECTIONS_PER_PEER = 2
 _NOBODY = "this node is not accepting connections"
@@ -85,7 +87,9 @@ class Admission:
         pages: Pages,
         essential: Callable[[PeerId], bool],
         refusals: Refusals,
+        origins: Origins,
     ) -> None:
+        self._origins = origins
         self.essential = essential
         self._refusals = refusals
         self._avoided: frozenset[PeerId] = frozenset()
@@ -315,6 +319,7 @@ class Admission:
         peer = peer_of(identity)
         assert peer is not None
         before = list(self._swarm.connections.get(identity, ()))
+        muxed.origin = self._origins.of_new(identity, direction, before)
         with counting(self._adding, peer):
             conn = await self._add_conn(muxed, direction)
         if self.ban(identity) is not None:  # banned while this connection was being added
@@ -336,16 +341,19 @@ class Admission:
 
     async def dial(self, identity: Any) -> Any:
         """The swarm's ``dial_peer`` with admission control. The DHT calls it directly."""
-        return await self._dial_once(identity, lambda: self._dial_peer(identity))
+        origin = self._origins.of_library_dial(identity)
+        return await self._dial_once(identity, origin, lambda: self._dial_peer(identity))
 
-    async def dial_address(self, identity: Any, address: Any) -> None:
+    async def dial_address(self, identity: Any, address: Any, origin: Origin) -> None:
         """Dial one address of a peer, unless it is connected or being dialled.
 
         Raises what the library raises.
         """
         self._swarm.unblock_peer(identity)
         if not is_relayed(address):
-            await self._dial_once(identity, lambda: self._swarm.dial_addr(address, identity))
+            await self._dial_once(
+                identity, origin, lambda: self._swarm.dial_addr(address, identity)
+            )
             return
         relay = parse_dialable(str(address).partition(CIRCUIT)[0])
         dial_circuit = self.dial_circuit
@@ -353,8 +361,9 @@ class Admission:
             raise SwarmException("connections through relays are switched off")
         # Dial the relay before taking a dial slot, because that needs a slot too.
         if not self._swarm.get_connections(library_id(relay[0])):
-            await self.dial_address(library_id(relay[0]), Multiaddr(relay[1]))
-        await self._dial_once(identity, lambda: dial_circuit(identity, address))
+            named = Origin("peer", peer_of(identity))
+            await self.dial_address(library_id(relay[0]), Multiaddr(relay[1]), named)
+        await self._dial_once(identity, origin, lambda: dial_circuit(identity, address))
 
     async def dial_page(self, identity: Any) -> None:
         """Like :meth:`dial_address`, through the peer's page. Also raises :class:`OSError`."""
@@ -368,7 +377,7 @@ class Admission:
                 raise
 
         self._swarm.unblock_peer(identity)
-        await self._dial_once(identity, dial)
+        await self._dial_once(identity, Origin("page"), dial)
 
     async def inbound_circuit(self, raw: Any, way: Any, arrived: Callable[[Any], None]) -> None:
         """Serve one relayed connection until it ends. ``arrived`` gets the authenticated peer."""
@@ -386,7 +395,7 @@ class Admission:
         except SwarmException as error:
             refused(None, f"through a relay: {describe(error.__cause__ or error)}")
 
-    async def _dial_once(self, identity: Any, dial: Callable[[], Any]) -> Any:
+    async def _dial_once(self, identity: Any, origin: Origin, dial: Callable[[], Any]) -> Any:
         while identity in self._dials:
             await self._dials[identity].wait()
         connected = self._swarm.get_connections(identity)
@@ -399,7 +408,7 @@ class Admission:
         try:
             # Where only web ports are open, dials that will time out hold all the slots.
             async with nullcontext() if self._pages.is_due(identity) else self._dialling:
-                with trio.fail_after(self._config.dial_s):
+                with trio.fail_after(self._config.dial_s), self._origins.dialling(identity, origin):
                     return await dial()
         except trio.TooSlowError as error:
             raise SwarmException("dialling took too long") from error

@@ -57,6 +57,13 @@ SNAPSHOT_BYTES_MAX = 4 * 2**20
 LONG_AWAY_MS = 3_600_000
 
 
+class Heard(msgspec.Struct, frozen=True):
+    """The peer that first delivered a job's manifest, and whether by gossip. It is not stored."""
+
+    source: PeerId
+    gossiped: bool
+
+
 class Ended(msgspec.Struct, frozen=True):
     """What a node remembers of a job that needs no more work.
 
@@ -80,6 +87,7 @@ class Ended(msgspec.Struct, frozen=True):
     lasted_ms: int
     failures: tuple[tuple[int, str], ...]
     audits: AuditTally = AuditTally()
+    heard: Heard | None = None
 
     @property
     def closed_elsewhere(self) -> bool:
@@ -149,6 +157,7 @@ class Job(msgspec.Struct):
     collection: Collection | None = None
     unit_ms: int = 1
     output_bytes: int = 0
+    heard: Heard | None = None
 
     @classmethod
     def create(
@@ -294,6 +303,7 @@ class Job(msgspec.Struct):
                 (number, self.settlement.units[number].reason) for number in failed[:FAILURES_KEPT]
             ),
             audits=AuditTally() if self.publisher is None else self.publisher.judge.settling.tally,
+            heard=self.heard,
         )
 
     def prune(self, uncredited: Container[int]) -> None:

@@ -23,6 +23,7 @@ from multiaddr import Multiaddr
 from p2pfleet.adapters.network.discovery import peerstore, record_store
 from p2pfleet.adapters.network.discovery.peerstore import BoundedPeerStore, read_record
 from p2pfleet.adapters.network.identity import library_id
+from p2pfleet.adapters.network.origins import DHT
 from p2pfleet.core.model.ids import PeerId, peer_text
 from tests.adapters.network.harness import QUICK, Book, kademlia, node, parts, seed_of, trio_test
 
@@ -178,7 +179,7 @@ async def test_proven_peers_are_dialled_before_unverified_ones() -> None:
         dialler = parts(one).dialler
         dialler._known[friend].failures = 2
         for number in range(5000):
-            dialler.learn(PeerId(seed_of(number)), [f"/ip4/203.0.113.{number % 250}/tcp/4001"])
+            dialler.learn(PeerId(seed_of(number)), [f"/ip4/203.0.113.{number % 250}/tcp/4001"], DHT)
         assert len(dialler._known) <= quiet.known_peers
         assert min(dialler._known.values(), key=lambda known: known.promise).peer == friend
         for _ in range(50):

@@ -11,6 +11,7 @@ import trio
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.admission import MAX_PAUSE_S
 from p2pfleet.adapters.network.guard.bans import MAX_BAN_MS, MAX_BANS, Bans
+from p2pfleet.adapters.network.origins import DHT
 from p2pfleet.adapters.store import BanFile
 from p2pfleet.core.errors import Forged, P2pfleetError, Proven, Reject
 from p2pfleet.core.model.ids import PeerId, sha256
@@ -247,7 +248,7 @@ async def test_a_banned_peer_is_disconnected_and_refused_across_restarts_until_i
     async with node(2) as other:
         async with victim() as first:
             at = first.addresses
-            parts(other).dialler.learn(first.peer, [at[0].partition("/p2p/")[0]])
+            parts(other).dialler.learn(first.peer, [at[0].partition("/p2p/")[0]], DHT)
             await meet(first, other)
             for _ in range(QUICK.reject_limit):
                 first.report(other.peer, WRONG)
@@ -256,7 +257,9 @@ async def test_a_banned_peer_is_disconnected_and_refused_across_restarts_until_i
             await until(lambda: bool(book.load_bans()))
         async with victim() as second:
             assert [ban.peer for ban in second.bans()] == [other.peer]
-            parts(other).dialler.learn(second.peer, [second.addresses[0].partition("/p2p/")[0]])
+            parts(other).dialler.learn(
+                second.peer, [second.addresses[0].partition("/p2p/")[0]], DHT
+            )
             await trio.sleep(1.5)  # long enough to come back in, were it let in
             assert second.peers() == ()
             assert second.unban(other.peer)
@@ -276,7 +279,7 @@ async def test_a_peer_banned_while_its_connection_is_being_added_is_disconnected
             return conn
 
         parts(victim).admission._add_conn = banned_meanwhile
-        parts(other).dialler.learn(victim.peer, [victim.addresses[0].partition("/p2p/")[0]])
+        parts(other).dialler.learn(victim.peer, [victim.addresses[0].partition("/p2p/")[0]], DHT)
         await until(lambda: bool(victim.bans()))
         await until(lambda: not parts(victim).swarm.connections)
         await until(lambda: not parts(other).swarm.connections)
@@ -295,7 +298,7 @@ async def test_no_muxer_is_negotiated_with_a_banned_peer_and_others_still_connec
 
         parts(victim).admission._upgrade = noticed
         victim.report(other.peer, Proven("two answers"))
-        parts(other).dialler.learn(victim.peer, [victim.addresses[0].partition("/p2p/")[0]])
+        parts(other).dialler.learn(victim.peer, [victim.addresses[0].partition("/p2p/")[0]], DHT)
         await until(lambda: parts(victim).admission.came_back > 0)
         assert upgraded == []
         async with node(3, victim.addresses) as third:
@@ -363,7 +366,7 @@ async def test_a_held_off_peer_does_not_delay_its_address() -> None:
 
         parts(victim).admission.refusal = noticed
         parts(victim).bans.hold_off(other.peer)
-        parts(other).dialler.learn(victim.peer, [victim.addresses[0].partition("/p2p/")[0]])
+        parts(other).dialler.learn(victim.peer, [victim.addresses[0].partition("/p2p/")[0]], DHT)
         await until(lambda: bool(turned_away))
         await until(lambda: not parts(victim).admission._shaking)
         assert parts(victim).admission.came_back == 0

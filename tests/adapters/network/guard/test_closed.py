@@ -21,6 +21,7 @@ from p2pfleet.adapters.network.guard.swarm_key import (
     key_stream,
 )
 from p2pfleet.adapters.network.identity import library_id
+from p2pfleet.adapters.network.origins import DHT
 from p2pfleet.ports.network import Connected, Received
 from tests.adapters.network.harness import Book, meet, next_of, node, noise, part, parts, trio_test
 from tests.support.network.fakes import KEY, Gate
@@ -209,7 +210,7 @@ async def test_a_member_does_not_reveal_its_identity_to_a_non_member_that_it_dia
     async with node(3) as stranger, node(1, gate=Gate(1)) as a:
         identity = library_id(stranger.peer)
         with pytest.raises(SwarmException, match="closed network"):
-            await parts(a).admission.dial_address(identity, Multiaddr(stranger.addresses[0]))
+            await parts(a).admission.dial_address(identity, Multiaddr(stranger.addresses[0]), DHT)
         noise = parts(a).swarm.upgrader.security_multistream.transports["/noise"]
         with pytest.raises(NotAMember):
             await noise.secure_outbound(Recorded(), identity)

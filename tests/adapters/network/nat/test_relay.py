@@ -28,6 +28,7 @@ from p2pfleet.adapters.network.nat.circuit import (
     write_message,
 )
 from p2pfleet.adapters.network.nat.reachability import observed_by
+from p2pfleet.adapters.network.origins import DHT
 from p2pfleet.adapters.network.streams import StreamFailed, open_stream
 from p2pfleet.core.errors import Reject
 from p2pfleet.core.model.ids import JobId, peer_text
@@ -50,7 +51,7 @@ def way(one: Any) -> Any:
 
 
 async def call(one: Any, other: Any) -> None:
-    await parts(one).admission.dial_address(library_id(other.peer), way(other))
+    await parts(one).admission.dial_address(library_id(other.peer), way(other), DHT)
 
 
 async def ask(one: Any, other: Any, protocol: str, message: Any, kind: Any) -> Any:
@@ -318,7 +319,7 @@ async def test_a_publisher_relays_only_until_another_relay_works() -> None:
 
         for each in (one, other):
             address = Multiaddr(member.addresses[0].partition("/p2p/")[0])
-            await parts(each).admission.dial_address(library_id(member.peer), address)
+            await parts(each).admission.dial_address(library_id(member.peer), address, DHT)
         assert await reserve(one, member)
         ways = [Multiaddr(text) for text in circuits[0].addresses()]
         parts(other).libp2p.get_peerstore().add_addrs(library_id(one.peer), ways, 60)

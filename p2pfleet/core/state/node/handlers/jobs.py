@@ -24,7 +24,7 @@ from p2pfleet.core.model.job import Confidence
 from p2pfleet.core.rules import claims, custody, sortition
 from p2pfleet.core.rules.admission import judge_closure, judge_manifest
 from p2pfleet.core.state.job import archiving
-from p2pfleet.core.state.job.job import REMOVED, Ended, Job
+from p2pfleet.core.state.job.job import REMOVED, Ended, Heard, Job
 from p2pfleet.core.state.node import eviction, job_registry
 from p2pfleet.core.state.node.handlers import hosts, models, shards
 from p2pfleet.core.state.node.handlers.advance import advance, close, continue_series, sign_snapshot
@@ -104,6 +104,7 @@ def on_manifest(node: NodeState, event: ev.ManifestReceived, now: Millis) -> lis
         effects.extend(job.frame_sync.introduce(job, node.membership.present(), now))
     else:
         node.book.sources[job.id] = source
+        job.heard = Heard(source, event.gossiped)
         effects.append(Report(source, Accept()))
         if node.membership.here(source):
             job.participants.join(source)
