@@ -7,6 +7,7 @@ all even if the starting command dies.
 
 from __future__ import annotations
 
+import itertools
 import os
 import secrets
 import socket
@@ -23,11 +24,19 @@ import msgspec
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.config.network_file import NETWORK_FILE, load_network, save_network
-from p2pfleet.config.toml_file import write_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
+from p2pfleet.local.cars import begin_day, remove_car, send_car, set_up_car
 from p2pfleet.local.fork_server import PROGRAM, ForkedProcess, ForkServer
+from p2pfleet.local.records import (
+    ASK_TIMEOUT_S,
+    RECORD_FILE,
+    NodeRecord,
+    choose_roles,
+    load_records,
+    save_records,
+)
 from p2pfleet.node.data_dir import DataDir, join_network, make_folder
 from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.node.signals import Interruptions
@@ -36,7 +45,6 @@ from p2pfleet.system import usable_cores, usable_memory
 from p2pfleet.system.console import quote
 from p2pfleet.system.files import open_file, opened, try_lock
 from p2pfleet.system.sessions import (
-    ProcessName,
     is_alive,
     name_process,
     signal_session,
@@ -46,44 +54,19 @@ from p2pfleet.system.sessions import (
 from p2pfleet.system.signals import GRACEFUL, KILL, THAW
 from p2pfleet.system.sockets import allow_restart
 
-RECORD_FILE = "testnet.json"
 LOG_FILE = "node.log"
 MAX_NODES = 200
-MAX_RECORD_BYTES = 2**20
 PEERS_WANTED = 4
+ENTRY_POINTS = 3
+"""Enough that a newcomer needs no particular node, and few enough that it needs the DHT."""
 BEGIN_AT_ONCE = 6 * usable_cores()
 STOP_TIMEOUT_S = 10.0
 _LOOK_EVERY_S = 0.2
 _LOOK_S_A_NODE = 0.02
-_ASK_TIMEOUT_S = 10.0
 _TAIL_LINES = 8
 _TAIL_BYTES = 8192
 
 Note = Callable[[str], None]
-
-
-class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One node: its process (``None`` once stopped), and the peer and address that it reported.
-
-    A ``publisher`` runs no units. ``options`` are those of ``testnet node``, for a restart.
-    """
-
-    number: int
-    liar: bool
-    process: ProcessName | None = None
-    peer: str = ""
-    address: str = ""
-    publisher: bool = False
-    options: tuple[str, ...] = ("--slots", "1")
-
-    def runs_elsewhere(self, folder: Path) -> bool:
-        """Whether the node answers in ``folder`` although its id is of another PID namespace."""
-        if self.process is None or is_alive(self.process):
-            return False
-        with suppress(P2pfleetError):
-            ping = ControlClient(folder, _ASK_TIMEOUT_S).call("ping")
-            return isinstance(ping, dict) and ping.get("pid") == self.process.pid
-        return False
 
 
 @dataclass(frozen=True)
@@ -96,11 +79,6 @@ class Seat:
 
 
 HERE = Seat()
-
-
-class _Record(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    nodes: tuple[NodeRecord, ...]
-    version: int = 1
 
 
 class LocalNetwork:
@@ -142,17 +120,33 @@ class LocalNetwork:
         foreground: bool = False,
         publisher: bool = False,
         only_for: Sequence[DataDir] = (),
+        cars: int = 0,
+        day: bool = False,
+        names: Sequence[str] = (),
+        entry_points: int = 1,
     ) -> None:
-        """Start ``nodes`` volunteers, the last ``liars`` lying, and wait until each has ``peers``.
+        """Start ``nodes`` volunteers, and wait until each has ``peers``.
 
-        Node 0 is also the bootstrap node. An earlier network in the folder keeps its name and
-        identities. ``while_we_live`` ends the nodes with this process, however it ends. ``seats``
-        places them elsewhere than on loopback. ``slow_s`` is added to each unit's time.
-        ``foreground`` runs units at normal priority, for a user who waits for them. ``publisher``
-        makes node 0 a publisher instead: only it must see all others, and they link its models
-        instead of downloading them. The volunteers trust that publisher, or those whose data
-        folders are ``only_for``, so their jobs run natively on every system. On any error, all
-        started nodes are stopped.
+        The nodes start with node 0's address alone, and discover each other. An earlier network in
+        the folder keeps its name and identities. On any error, all started nodes are stopped.
+
+        Args:
+            nodes: The number of volunteers, including liars and cars.
+            liars: How many vote for wrong outputs; :func:`choose_roles` says which.
+            interruptions: Held off while a process starts or stops.
+            slots: The units that each node runs at once.
+            while_we_live: End the nodes with this process, however it ends.
+            seats: Places for the nodes other than loopback.
+            peers: The connections to wait for at each node.
+            slow_s: Added to each unit's time.
+            foreground: Run units at normal priority, for a user who waits for them.
+            publisher: Make node 0 a publisher instead. Only it must see all others, and they trust
+                it and link its models instead of downloading them.
+            only_for: The data folders of trusted publishers, whose jobs run natively everywhere.
+            cars: How many have the vehicle profile and a scripted car, which starts parked.
+            day: The cars follow a day, from :meth:`begin_day` on.
+            names: A description of each node, in place of its default label.
+            entry_points: How many nodes the network file lists in the end.
         """
         seats = seats or (HERE,) * nodes
         with self._locked():
@@ -162,11 +156,10 @@ class LocalNetwork:
                     f"a testnet is already running in {self.directory}.",
                     f"Stop it first: p2pfleet testnet down --dir {quote(self.directory)}",
                 )
-            parameters, port = self._earlier()
+            parameters, ports, earlier = self._parameters(), self._earlier_ports(), self.nodes
             save_network(self.network_file, NetworkFile(parameters))
-            self.nodes = self.nodes[:0]
+            self.nodes = tuple(msgspec.structs.replace(one, process=None) for one in earlier)
             try:
-                first = seats[0] if seats[0].port else replace(seats[0], port=port)
                 options = ["--slots", str(slots), *(["--while-stdin"] if while_we_live else [])]
                 options += ["--slow", str(slow_s)] if slow_s else []
                 if foreground:
@@ -179,23 +172,33 @@ class LocalNetwork:
                 for trusted in [self.folder(0)] if publisher else [one.folder for one in only_for]:
                     make_folder(trusted)
                     options += ["--only-for", peer_text(folder_key(trusted).peer)]
+                lying, driving = choose_roles(nodes, liars, cars, earlier)
                 records = [
-                    NodeRecord(number, number >= nodes - liars, options=tuple(options))
-                    for number in range(nodes)
+                    NodeRecord(
+                        number,
+                        number in lying,
+                        options=tuple(options),
+                        car=number in driving,
+                        day=day and number in driving,
+                        name=name,
+                    )
+                    for number, name in enumerate(names or [""] * nodes)
                 ]
-                self._start(_publisher(0) if publisher else records[0], first, interruptions)
+                self.nodes = (_publisher(0) if publisher else records[0], *records[1:])
+                self._set_up_cars()
+                self._start(self.nodes[0], _at(seats[0], ports.get(0)), interruptions)
                 self._wait_until_up(1, 0, time.monotonic() + 120)
-                bootstrap = tuple(node.address for node in self.nodes)
-                save_network(self.network_file, NetworkFile(parameters, bootstrap))
+                self._list_entry_points(parameters, 1)
                 deadline = time.monotonic() + 120 + 15 * nodes
-                for record in records[1:]:
-                    self._start(record, seats[record.number], interruptions)
+                for number, record in enumerate(records[1:], 1):
+                    self._start(record, _at(seats[number], ports.get(number)), interruptions)
                     self._wait_until_few_begin(deadline)
                 self._wait_until_up(nodes, min(nodes - 1, 1 if publisher else peers), deadline)
                 while publisher and time.monotonic() < deadline:
                     if self._is_ready(0, nodes - 1):
                         break
                     self._pause()
+                self._list_entry_points(parameters, entry_points)
             except BaseException:
                 with interruptions.held():
                     self._stop()
@@ -203,7 +206,7 @@ class LocalNetwork:
 
     def set_up_alone(self) -> None:
         """Make node 0's folder that of a network without other nodes, and start nothing."""
-        network = NetworkFile(self._earlier()[0])
+        network = NetworkFile(self._parameters())
         save_network(self.network_file, network)
         join_network(self.folder(0), network)
 
@@ -223,22 +226,41 @@ class LocalNetwork:
             self._wait_until_up(number + 1, 0, time.monotonic() + 120)
         return number
 
-    def _earlier(self) -> tuple[NetworkParameters, int]:
-        """Return the parameters and node 0's port, reusing those of an earlier network."""
+    def _parameters(self) -> NetworkParameters:
+        """Return the parameters of the earlier network in the folder, or new ones."""
         if not self.network_file.exists():
-            return NetworkParameters(f"testnet-{secrets.token_hex(4)}", testnet=True), 0
+            return NetworkParameters(f"testnet-{secrets.token_hex(4)}", testnet=True)
         network = load_network(self.network_file)
         if not network.parameters.testnet:
             raise usage_error(
                 f"{self.network_file} belongs to another network, so no testnet is started there.",
                 "Choose another --dir.",
             )
-        port = 0
-        for address in network.bootstrap[:1]:
-            with suppress(ValueError, IndexError):
-                port = int(address.split("/")[4])
-        # Publishers remember the bootstrap address, so it should stay if it can.
-        return network.parameters, port if port and _is_free(port) else 0
+        return network.parameters
+
+    def _earlier_ports(self) -> dict[int, int]:
+        """Return the port of each earlier entry point by number, since publishers remember them."""
+        listed = load_network(self.network_file).bootstrap if self.network_file.exists() else ()
+        return {
+            node.number: int(node.address.split("/")[4])
+            for node in self.nodes
+            if node.address in listed
+        }
+
+    def _list_entry_points(self, parameters: NetworkParameters, most: int) -> None:
+        """Write the network file. Cars come last, because a drive changes their address."""
+        up = sorted((node for node in self.nodes if node.address), key=lambda node: node.car)
+        addresses = tuple(node.address for node in up[:most])
+        save_network(self.network_file, NetworkFile(parameters, addresses))
+
+    def _set_up_cars(self) -> None:
+        index = itertools.count()
+        for node in self.nodes:
+            make_folder(folder := self.folder(node.number))
+            if node.car:
+                set_up_car(folder, next(index) if node.day else None)
+            else:
+                remove_car(folder)
 
     def _start(self, record: NodeRecord, seat: Seat, interruptions: Interruptions) -> None:
         make_folder(self.folder(record.number))
@@ -252,6 +274,7 @@ class LocalNetwork:
             "--role", "publisher" if record.publisher else "volunteer", *record.options,
         ]  # fmt: skip
         command += ["--role", "bootstrap"] if record.number == 0 else []
+        command += ["--name", record.name] if record.name else []
         return command + (["--liar"] if record.liar else [])
 
     def _spawn(self, record: NodeRecord, listen: str, interruptions: Interruptions) -> None:
@@ -277,7 +300,7 @@ class LocalNetwork:
         A start takes a second or more of one core, so a hundred at once would time out.
         """
         while time.monotonic() < deadline:
-            begin = [node for node in self.nodes if not node.peer]
+            begin = [node for node in self.nodes if node.process and not node.peer]
             if len(begin) < BEGIN_AT_ONCE:
                 return
             self._pause()
@@ -309,7 +332,7 @@ class LocalNetwork:
     def _ask_how(self, nodes: Sequence[NodeRecord]) -> list[int]:
         """Record the identity and address of each node that answers; return their peer counts."""
         seen = []
-        for node in nodes:
+        for node in (one for one in nodes if one.process):
             self._check_runs(node)
             if (status := self.status(node.number)) is not None:
                 self._learn(node.number, status)
@@ -363,25 +386,71 @@ class LocalNetwork:
         if process is not None:
             signal_session(process, what)
 
+    def kill(self, number: int) -> None:
+        """Kill a node if it runs, and wait for its end."""
+        self.signal(number, KILL)
+        process = self.nodes[number].process
+        stop_processes([] if process is None else [process], STOP_TIMEOUT_S)
+
     def restart(self, number: int, interruptions: Interruptions) -> None:
         """Kill a node if it runs, and start it again at its address."""
         with self._locked():
             self.reload()
             record = self.nodes[number]
             if number not in self._commands:  # another process started it
-                if not record.address.startswith(f"/ip4/{HERE.address}/"):
+                if record.address and not record.address.startswith(f"/ip4/{HERE.address}/"):
                     raise usage_error(
                         f"node {number} does not run on the loopback device.",
                         "Only the scenario that started it can restart it.",
                     )
                 self._commands[number] = self._command(record)
-            self.signal(number, KILL)
-            stop_processes([] if record.process is None else [record.process], STOP_TIMEOUT_S)
+            self.kill(number)
             if (child := self._children.get(number)) is not None:
                 child.wait(STOP_TIMEOUT_S)
                 if child.stdin is not None:
                     child.stdin.close()
-            self._spawn(record, record.address.partition("/p2p/")[0], interruptions)
+            listen = record.address.partition("/p2p/")[0] or f"/ip4/{HERE.address}/tcp/0"
+            self._spawn(record, listen, interruptions)
+
+    def begin_day(self) -> None:
+        """Start the day of the cars that follow one."""
+        now_s = time.time()
+        for node in self.nodes:
+            if node.day:
+                begin_day(self.folder(node.number), now_s)
+
+    def drive(self, number: int) -> None:
+        """Make a car drive off, and return at once. Raises :class:`P2pfleetError`."""
+        send_car(self._car_folder(number), "driving")
+
+    def park(self, number: int) -> None:
+        """Bring a car home, and return at once. Raises :class:`P2pfleetError`."""
+        send_car(self._car_folder(number), "parked")
+
+    def _car_folder(self, number: int) -> Path:
+        if self.node(number).car:
+            return self.folder(number)
+        numbers = ", ".join(str(node.number) for node in self.nodes if node.car)
+        raise usage_error(
+            f"node {number} is not a car.",
+            f"Choose one of the cars: {numbers}."
+            if numbers
+            else "This testnet has none. Stop it, and start it again with --cars 3.",
+        )
+
+    def node(self, number: int) -> NodeRecord:
+        """Return a node's record. Raises :class:`P2pfleetError` if there is no such node."""
+        if not self.nodes:
+            raise P2pfleetError(
+                f"there is no testnet in {self.directory}.",
+                f"Start one: p2pfleet testnet up --dir {quote(self.directory)}",
+                ExitCode.NO_NODE,
+            )
+        if not 0 <= number < len(self.nodes):
+            raise usage_error(
+                f"there is no node {number}.", f"The nodes are 0 to {len(self.nodes) - 1}."
+            )
+        return self.nodes[number]
 
     def reload(self) -> None:
         """Read the list of nodes again; another command may have changed it."""
@@ -397,7 +466,7 @@ class LocalNetwork:
     def ask(self, number: int, method: str, **params: Any) -> object:
         """Call a node's control method; return ``None`` on an error or without an answer."""
         try:
-            return ControlClient(self.folder(number), _ASK_TIMEOUT_S).call(method, **params)
+            return ControlClient(self.folder(number), ASK_TIMEOUT_S).call(method, **params)
         except P2pfleetError:
             return None
 
@@ -437,28 +506,10 @@ class LocalNetwork:
     # ---- the record ----------------------------------------------------------------------
 
     def _save(self) -> None:
-        text = msgspec.json.format(msgspec.json.encode(_Record(self.nodes)), indent=1)
-        write_file(self.directory / RECORD_FILE, text.decode("utf-8") + "\n")
+        save_records(self.directory, self.nodes)
 
     def _load(self) -> tuple[NodeRecord, ...]:
-        path = self.directory / RECORD_FILE
-        try:
-            with path.open("rb") as stream:
-                data = stream.read(MAX_RECORD_BYTES)
-            return msgspec.json.decode(data, type=_Record).nodes
-        except FileNotFoundError:
-            return ()
-        except OSError as error:
-            raise P2pfleetError(
-                f"{path} cannot be read: {error.strerror or error}.", "Check its permissions."
-            ) from error
-        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            raise P2pfleetError(
-                f"{path} is damaged: {error}.",
-                "If its nodes are still running, stop them by hand (ps shows 'testnet node'); "
-                "then remove the file.",
-                ExitCode.DAMAGED,
-            ) from error
+        return load_records(self.directory)
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
@@ -481,6 +532,13 @@ class LocalNetwork:
 
 def _publisher(number: int) -> NodeRecord:
     return NodeRecord(number, False, publisher=True, options=("--slots", "0", "--while-stdin"))
+
+
+def _at(seat: Seat, earlier_port: int | None) -> Seat:
+    """Return ``seat`` with its node's earlier port, unless it has a port or that one is taken."""
+    if seat.port or not earlier_port or not _is_free(earlier_port):
+        return seat
+    return replace(seat, port=earlier_port)
 
 
 def _is_free(port: int) -> bool:

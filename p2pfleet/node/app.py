@@ -20,6 +20,7 @@ import trio
 from p2pfleet import __version__
 from p2pfleet.adapters.control.server import serve_control
 from p2pfleet.adapters.store import FilePacks, SqliteStore, load_or_create_identity, lock_data_dir
+from p2pfleet.config.addresses import on_loopback
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import DiskTrouble, ExitCode, Malformed, P2pfleetError, usage_error
@@ -263,6 +264,9 @@ async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> Non
     if parts.members is not None:
         network.reconsider()
         nursery.start_soon(_forward_proofs, parts.members, driver)
+    if (car := machine.sources.car) and all(map(on_loopback, config.listen)):
+        # Loopback never goes down. In a scenario's namespaces, the emulator cuts the link.
+        nursery.start_soon(car.switch_link, network.set_link)
     nursery.start_soon(receive, network, config.network.id, driver.submit, clock, driver.traffic)
 
 

@@ -24,6 +24,7 @@ from p2pfleet.adapters.telemetry.home_assistant_discovery import (
 from p2pfleet.adapters.telemetry.machine import MachineSource, MachineTelemetry, absent_sensors
 from p2pfleet.adapters.telemetry.mqtt import MqttSource, MqttTelemetry, profile_of
 from p2pfleet.adapters.telemetry.replay import Replay, ReplaySource
+from p2pfleet.adapters.telemetry.scripted_car import ScriptedCar, ScriptedSource
 from p2pfleet.adapters.telemetry.sensors.heat import cpu_heat
 from p2pfleet.adapters.telemetry.tariffs import (
     EvccTariffSource,
@@ -46,7 +47,9 @@ from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.power.metering import Metering
 from p2pfleet.system.cpu_time import own_cpu_s
 
-Source = MqttSource | HomeAssistantSource | MachineSource | ReplaySource | TariffSource
+Played = ReplaySource | ScriptedSource
+"""Sources that stand in for all sensors, and bring their own clock."""
+Source = MqttSource | HomeAssistantSource | MachineSource | Played | TariffSource
 
 log = logging.getLogger(__name__)
 
@@ -71,9 +74,10 @@ def read_sources(sections: Sections, folder: Path, mistakes: Mistakes) -> tuple[
         one = _read(section, Source, f"telemetry.{number}", folder, mistakes)
         if one is not None:
             found.append(one)
-    replays = [one for one in found if isinstance(one, ReplaySource)]
-    if replays and len(found) > 1:
-        mistakes.add("telemetry", "a replay has its own clock and must be the only source")
+    if any(isinstance(one, Played) for one in found) and len(found) > 1:
+        mistakes.add(
+            "telemetry", "a replay or a scripted car has its own clock and must be the only source"
+        )
     if sections.home_assistant:
         one = _read(sections.home_assistant, Discovery, "home_assistant", folder, mistakes)
         found += [] if one is None else [one]
@@ -92,6 +96,10 @@ def _read(
     return read_section(placed, kind, key, mistakes)
 
 
+def _is_played(config: NodeConfig) -> bool:
+    return any(isinstance(source, Played) for source in config.sources)
+
+
 def _told_elsewhere(config: NodeConfig) -> frozenset[str]:
     """Return the sensors of all sources but this machine."""
     others = (one for one in config.sources if not isinstance(one, MachineSource))
@@ -105,7 +113,7 @@ def _machine(source: MachineSource, config: NodeConfig) -> MachineTelemetry:
 class OpenSources:
     """The configured sources, ready to run, and the policy's clock.
 
-    In a replay, ``clock`` runs ``rate`` times as fast as real time.
+    In a replay and with a scripted ``car``, ``clock`` runs ``rate`` times as fast as real time.
     """
 
     def __init__(
@@ -118,6 +126,7 @@ class OpenSources:
         self.clock, self.rate = clock, 1.0
         self.telemetry: list[Telemetry] = []
         self.discovery: Discovery | None = None
+        self.car: ScriptedCar | None = None
         self._config, self._metering, self._moved_bytes = config, metering, moved_bytes
         for source in config.sources:
             match source:
@@ -127,6 +136,10 @@ class OpenSources:
                     played = Replay(Path(source.file), source.rate)
                     self.clock, self.rate = played.clock, source.rate
                     self.telemetry.append(played)
+                case ScriptedSource():
+                    self.car = ScriptedCar(Path(source.file))
+                    self.clock, self.rate = self.car.clock, self.car.rate
+                    self.telemetry.append(self.car)
                 case MqttSource():
                     self.telemetry.append(MqttTelemetry(source))
                 case HomeAssistantSource():
@@ -144,7 +157,7 @@ class OpenSources:
         needed = {name for _, names in lacking(strict) for name in names}
         running = {type(source) for source in self.telemetry}
         added: list[Telemetry] = []
-        if needed & MACHINE_SENSORS and not running & {Replay, MachineTelemetry}:
+        if needed & MACHINE_SENSORS and not running & {Replay, ScriptedCar, MachineTelemetry}:
             machine = MachineSource(charge=not _has_car(self._config))
             added.append(_machine(machine, self._config))
         solar = preferences.power_source in ("solar", "solar-or-cheap")
@@ -236,7 +249,7 @@ def _device_id(file: Path) -> str:
 
 def unheard(config: NodeConfig) -> list[str]:
     """Warn of each preference that keeps the node paused because no source has its sensor."""
-    if any(isinstance(source, ReplaySource) for source in config.sources):
+    if _is_played(config):
         return []
     told = OWN_SENSORS | MACHINE_SENSORS
     for source in config.sources:
@@ -257,7 +270,7 @@ def unheard(config: NodeConfig) -> list[str]:
 
 def unreadable(config: NodeConfig) -> list[tuple[str, str]]:
     """Return the fault and the remedy for each limit whose sensor this machine cannot read now."""
-    if any(isinstance(source, ReplaySource) for source in config.sources):
+    if _is_played(config):
         return []
     machine = _machine(MachineSource(), config)
     silent = {name for name, value in machine.look().items() if value is None}
@@ -276,7 +289,7 @@ def heat_warning(config: NodeConfig) -> list[str]:
     """Say what a heat limit does on a machine without a sensor for it; nothing if it has one."""
     if config.energy.max_cpu_celsius is None or "cpu_celsius" in _told_elsewhere(config):
         return []
-    if any(isinstance(one, ReplaySource) for one in config.sources) or cpu_heat() is not None:
+    if _is_played(config) or cpu_heat() is not None:
         return []
     if config.energy.run_without_cpu_sensor:
         return ["The node can read no temperature sensor here, so the heat limit has no effect."]
@@ -288,7 +301,7 @@ def heat_warning(config: NodeConfig) -> list[str]:
 
 def reportable(config: NodeConfig) -> frozenset[str]:
     """Return the sensors that a limit could use. A replay's are known only from its readings."""
-    if any(isinstance(source, ReplaySource) for source in config.sources):
+    if _is_played(config):
         return frozenset()
     own = OWN_SENSORS | tells(MachineSource(charge=not _has_car(config)))
     return (own - absent_sensors()) | _told_elsewhere(config)

@@ -7,18 +7,16 @@ import threading
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Literal
-
-import psutil
+from typing import Final
 
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.core.errors import P2pfleetError, usage_error
-from p2pfleet.local.cluster import LocalNetwork, NodeRecord
+from p2pfleet.local.cluster import LocalNetwork
+from p2pfleet.local.records import NodeRecord, ProcessState
 from p2pfleet.node.data_dir import DEFAULT_NETWORK, remembered_network
 from p2pfleet.node.project.description import PROJECT_FILE, read_project
 from p2pfleet.node.project.folders import project_folders
 from p2pfleet.node.signals import Interruptions
-from p2pfleet.system.sessions import is_alive
 from p2pfleet.system.signals import FREEZE, KILL, THAW
 from p2pfleet.ui.reader import NodeReader
 
@@ -41,16 +39,9 @@ class Member:
     record: NodeRecord | None = None
     network: str = ""
 
-    def process_state(self) -> Literal["running", "frozen", "stopped"] | None:
+    def process_state(self) -> ProcessState | None:
         """Return the state of a testnet node's process; ``None`` for another node."""
-        if self.record is None:
-            return None
-        process = self.record.process
-        with suppress(psutil.Error):
-            if process is not None and is_alive(process):
-                frozen = psutil.Process(process.pid).status() == psutil.STATUS_STOPPED
-                return "frozen" if frozen else "running"
-        return "running" if self.record.runs_elsewhere(self.home) else "stopped"
+        return None if self.record is None else self.record.process_state(self.home)
 
 
 class Fleet:
@@ -73,9 +64,8 @@ class Fleet:
             if self.testnet is not None:
                 self.testnet.reload()
                 for node in sorted(self.testnet.nodes, key=lambda node: not node.publisher):
-                    name = "publisher" if node.publisher else f"node {node.number}"
                     reader = self._reader(self.testnet.folder(node.number))
-                    found.append(Member(str(node.number), name, reader, reader.folder, node))
+                    found.append(Member(str(node.number), node.label, reader, reader.folder, node))
             return found
 
     def member(self, key: str | None) -> Member:

@@ -70,6 +70,10 @@ class OpenNetwork(Network, Protocol):
         with ``report``. Replaces the earlier list; returns at once."""
         ...
 
+    async def set_link(self, up: bool) -> None:
+        """Emulate a link that goes down with all connections, and comes up on another port."""
+        ...
+
     async def ask_machine(self, peer: PeerId) -> bytes | None:
         """Return the status of another machine of the owner; ``None`` if it refuses.
 

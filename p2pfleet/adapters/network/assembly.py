@@ -398,6 +398,17 @@ class Assembly:
         if self._started:
             self.tasks.start_soon(self._advertise)
 
+    async def listen_anew(self, listens: bool) -> None:
+        """Close the listening sockets. If the node ``listens``, open them on other ports."""
+        old = list(self.swarm.listeners.values())
+        self.swarm.listeners.clear()
+        for listener in old:
+            await listener.close()
+        if listens:
+            hosts = [str(one).split("/")[2] for one in self._listen]
+            await listen(self.libp2p, [Multiaddr(endpoint(host, 0)) for host in hosts])
+        self._moved()
+
     def _moved(self) -> None:
         """React to a change of this machine's interface addresses."""
         self.dialler.start_over()

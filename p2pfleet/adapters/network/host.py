@@ -109,6 +109,11 @@ class Host:
         else:
             self._parts.dialler.wake()
 
+    async def set_link(self, up: bool) -> None:
+        """Emulate a link that goes down with all connections, and comes up on another port."""
+        self.hold_off(not up)
+        await self._parts.listen_anew(up)
+
     def attend(self, wants: Sequence[PeerTarget]) -> None:
         """Set the targets of the connection manager."""
         self._wants = tuple(wants)

@@ -8,46 +8,50 @@ from typing import Any
 import click
 import msgspec
 
+from p2pfleet.cli.dev.testnet_faults import directory_option, drive, kill, park, restart
+from p2pfleet.cli.dev.testnet_nodes import node_row, node_table
 from p2pfleet.cli.dev.testnet_run import run
 from p2pfleet.cli.options import FOLDER, with_output
-from p2pfleet.cli.output import Output, exit_codes, table
-from p2pfleet.config.node_file import default_data_dir
-from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
+from p2pfleet.cli.output import Output, exit_codes
+from p2pfleet.core.errors import ExitCode, usage_error
 from p2pfleet.core.model.ids import parse_peer
-from p2pfleet.local.cluster import MAX_NODES, LocalNetwork, NodeRecord
+from p2pfleet.local.cluster import ENTRY_POINTS, MAX_NODES, LocalNetwork
+from p2pfleet.local.records import Layout, layout_of
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.system import HAS_NAMESPACES
 from p2pfleet.system.console import quote
-from p2pfleet.system.sessions import is_alive
-
-_directory = click.option(
-    "--dir", "directory", metavar="DIR", type=FOLDER,
-    callback=lambda _, __, given: given or default_data_dir() / "testnet",
-    help="The testnet's folder (default: testnet/ in the default data folder).",
-)  # fmt: skip
 
 
-@click.group(commands=[run])
+@click.group(commands=[run, drive, park, kill, restart])
 def testnet() -> None:
     """Run a test network of real nodes on this machine."""
 
 
 @testnet.command(epilog=exit_codes())
 @click.option(
-    "--nodes", type=click.IntRange(1, MAX_NODES), default=5, show_default=True,
-    help="Number of volunteers, including liars.",
+    "--nodes", type=click.IntRange(1, MAX_NODES),
+    help=f"Number of volunteers, including liars and cars (default: {Layout().nodes}).",
 )  # fmt: skip
 @click.option(
-    "--liars", type=click.IntRange(0, MAX_NODES), default=0, show_default=True,
-    help="Number of volunteers that vote for wrong outputs.",
+    "--liars", type=click.IntRange(0, MAX_NODES),
+    help="Number of volunteers that vote for wrong outputs (default: 0).",
 )  # fmt: skip
 @click.option(
-    "--slots", type=click.IntRange(1, 64), default=1, show_default=True,
-    help="Number of units each node runs concurrently.",
+    "--cars", type=click.IntRange(0, MAX_NODES),
+    help="Number of volunteers that are cars, with the vehicle profile and scripted telemetry "
+    "(default: 0). They start parked and charged.",
 )  # fmt: skip
 @click.option(
-    "--slow", "slow_s", metavar="S", type=click.FloatRange(0, 600), default=0.0,
+    "--day/--no-day", default=None,
+    help="Let the cars leave and return by themselves, each at its own hours. A day lasts 144 s.",
+)  # fmt: skip
+@click.option(
+    "--slots", type=click.IntRange(1, 64),
+    help="Number of units each node runs concurrently (default: 1).",
+)  # fmt: skip
+@click.option(
+    "--slow", "slow_s", metavar="S", type=click.FloatRange(0, 600),
     help="Add S seconds of idle time to each unit, to run more nodes than there are cores.",
 )  # fmt: skip
 @click.option(
@@ -55,31 +59,29 @@ def testnet() -> None:
     help="Trust the publisher with this data folder; repeatable. On Windows and macOS the nodes "
     "run only trusted jobs, with no sandbox (default there: the folder that 'submit' uses).",
 )  # fmt: skip
-@_directory
+@directory_option
 @with_output
-def up(
-    output: Output,
-    nodes: int,
-    liars: int,
-    slots: int,
-    slow_s: float,
-    trust: tuple[Path, ...],
-    directory: Path,
-) -> None:
+def up(output: Output, /, trust: tuple[Path, ...], directory: Path, **given: Any) -> None:
     """Start nodes in the background, on 127.0.0.1 only, until 'testnet down'.
 
-    Writes DIR/network.toml for 'submit --network'. A stopped testnet is resumed.
+    Writes DIR/network.toml for 'submit --network'. A stopped testnet is resumed with the nodes,
+    liars, cars and other options that it had, unless you give new ones. Only --trust is not kept.
     """
-    if liars > nodes:
-        raise usage_error(f"{liars} liars are too many for {nodes} nodes.", "Lower --liars.")
     network = LocalNetwork(directory, output.note)
+    layout = _layout(layout_of(network.nodes), given)
     interruptions = Interruptions()
     trusted = [DataDir(folder, None) for folder in trust]
     if not trusted and not HAS_NAMESPACES:
         # Otherwise each node would start a browser to run its own user's jobs.
         trusted = [DataDir(None, network.network_file)]
     with interruptions.raised():
-        network.up(nodes, liars, interruptions, slots=slots, slow_s=slow_s, only_for=trusted)
+        network.up(
+            interruptions=interruptions,
+            only_for=trusted,
+            entry_points=ENTRY_POINTS,
+            **layout._asdict(),
+        )
+    network.begin_day()
     if not HAS_NAMESPACES:
         folders = ", ".join(str(one.folder) for one in trusted)
         output.note(
@@ -89,38 +91,49 @@ def up(
     file = quote(network.network_file) + (
         f" --data-dir {quote(trusted[0].folder)}" if trust else ""
     )
-    output.result(
-        _document(network),
-        [
-            f"{nodes} nodes are up, {liars} of them lying",
-            f"network   {network.network_file}",
-            f"publish   p2pfleet submit MODEL.onnx INPUTS... --network {file} --output results",
-            f"stop      p2pfleet testnet down --dir {quote(network.directory)}",
-        ],
-    )
+    where = f"--dir {quote(network.directory)}"
+    cars = [node for node in network.nodes if node.car]
+    lines = [
+        f"{layout.nodes} nodes are up, {layout.liars} of them lying",
+        *([f"cars      nodes {', '.join(str(car.number) for car in cars)}"] if cars else []),
+        f"network   {network.network_file}",
+        f"watch     p2pfleet ui --testnet {quote(network.directory)}",
+        f"publish   p2pfleet submit MODEL.onnx INPUTS... --network {file} --output results",
+        *(f"drive off p2pfleet testnet drive {car.number} {where}" for car in cars[:1]),
+        f"stop      p2pfleet testnet down {where}",
+    ]
+    output.result(_document(network), lines)
+
+
+def _layout(earlier: Layout, given: dict[str, Any]) -> Layout:
+    """Apply the options that were given. Those that were kept shrink with the network."""
+    given = {name: value for name, value in given.items() if value is not None}
+    nodes = given.get("nodes", earlier.nodes)
+    for role in ("liars", "cars"):
+        if given.setdefault(role, min(getattr(earlier, role), nodes)) > nodes:
+            raise usage_error(
+                f"{given[role]} {role} are too many for {nodes} nodes.",
+                f"Lower --{role}, or raise --nodes.",
+            )
+    if given.get("day") and not given["cars"]:
+        raise usage_error("--day moves the cars, and there are none.", "Add --cars 3.")
+    return earlier._replace(**given)
 
 
 @testnet.command(epilog=exit_codes(ExitCode.NO_NODE, ExitCode.DAMAGED))
-@_directory
+@directory_option
 @with_output
 def status(output: Output, directory: Path) -> int:
-    """List the nodes. Exits with 4 unless all of them are running and responding."""
+    """List each node's kind and state. Exits with 4 unless all are running and responding."""
     network = LocalNetwork(directory, output.note)
+    network.node(0)
     document = _document(network)
-    if not (rows := document["nodes"]):
-        raise P2pfleetError(
-            f"there is no testnet in {network.directory}.",
-            f"Start one: p2pfleet testnet up --dir {quote(network.directory)}",
-            ExitCode.NO_NODE,
-        )
-    headings = ("node", "alive", "answers", "peers", "executed", "liar", "process", "peer")
-    cells = [[row["pid" if name == "process" else name] for name in headings] for row in rows]
-    output.result(document, table(headings, cells))
-    return ExitCode.OK if all(row["answers"] for row in rows) else ExitCode.NO_NODE
+    output.result(document, node_table(document["nodes"]))
+    return ExitCode.OK if all(row["answers"] for row in document["nodes"]) else ExitCode.NO_NODE
 
 
 @testnet.command(epilog=exit_codes(ExitCode.DAMAGED))
-@_directory
+@directory_option
 @with_output
 def down(output: Output, directory: Path) -> None:
     """Stop all nodes. Their folders are kept, and 'testnet up' resumes them.
@@ -152,6 +165,7 @@ def down(output: Output, directory: Path) -> None:
 @click.option("--memory-mb", type=int, default=0)
 @click.option("--beside", type=click.Path(path_type=Path))
 @click.option("--only-for", multiple=True)
+@click.option("--name", default="")
 @click.option("--while-stdin", is_flag=True)
 @with_output
 def node(
@@ -167,6 +181,7 @@ def node(
     memory_mb: int,
     beside: Path | None,
     only_for: tuple[str, ...],
+    name: str,
     while_stdin: bool,
 ) -> None:
     """Run one testnet node. Only this command can start a lying node."""
@@ -189,6 +204,7 @@ def node(
     join_network(config.data_dir, config.network)
     config = msgspec.structs.replace(
         config,
+        display_name=name or config.display_name,
         slow_s=slow_s,
         foreground=foreground,
         beside=beside,
@@ -199,26 +215,6 @@ def node(
         memory_mb=max(memory_mb, config.memory_mb),
     )
     run_node(output, config, liar=liar, while_stdin=while_stdin)
-
-
-def node_row(network: LocalNetwork, record: NodeRecord) -> dict[str, Any]:
-    """One node as JSON has it: what is written down, and what it answers now."""
-    here = record.process is not None and is_alive(record.process)
-    alive = here or record.runs_elsewhere(network.folder(record.number))
-    answer = network.status(record.number) if alive else None
-    return {
-        "node": record.number,
-        "alive": alive,
-        "answers": answer is not None,
-        "peers": answer["peers"] if answer else None,
-        "executed": answer["executed"] if answer else None,
-        "liar": record.liar,
-        "pid": record.process.pid if record.process is not None and here else None,
-        "peer": record.peer,
-        "address": record.address,
-        "data_dir": str(network.folder(record.number)),
-        "log": str(network.log(record.number)),
-    }
 
 
 def _document(network: LocalNetwork) -> dict[str, Any]:
