@@ -101,7 +101,7 @@ _GROUPS = {
         "node.control:peers": "List connected or banned peers.",
     },
     "Develop": {
-        "dev.unit:unit": "Debug single work units of a job.",
+        "dev.unit:unit": "Inspect and debug single work units of a job.",
         "dev.testnet:testnet": "Run a test network of real nodes on this machine.",
         "dev.sim:sim": "Run a scenario in the deterministic simulator.",
     },

@@ -87,6 +87,13 @@ class JobGroup:
             item -= len(part.items)
         return self.parts[-1], item
 
+    def latest(self, item: int) -> tuple[Member, int]:
+        """Like :meth:`locate`, but prefer the last retry that has ``item``."""
+        for retry in reversed(self.retries):
+            if item in retry.items:
+                return retry, retry.items.index(item)
+        return self.locate(item)
+
 
 def read_retries(notes: Path, job: str) -> tuple[Member, ...]:
     """Follow the chain of a job's retries through its publisher's ``notes``."""

@@ -9,7 +9,7 @@ import os
 import time
 from collections import Counter
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Annotated, Any, Literal, cast
 
@@ -58,7 +58,14 @@ from p2pfleet.ports.replies.node import (
     WorkedJob,
     WorkView,
 )
-from p2pfleet.ports.replies.peers import BanView, CreditView, Member, PeerView, RecordView
+from p2pfleet.ports.replies.peers import (
+    BanView,
+    CreditView,
+    EventView,
+    Member,
+    PeerView,
+    RecordView,
+)
 from p2pfleet.ports.replies.requirement import Impact
 from p2pfleet.ports.replies.sandbox import DeviceName, PairingCode, TabsView
 from p2pfleet.runtime.activity import NO_UNIT, PAUSED
@@ -69,7 +76,7 @@ from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.executor import Executor
 from p2pfleet.runtime.power.metering import local_day
-from p2pfleet.runtime.reputation_history import history_view
+from p2pfleet.runtime.reputation_history import history_view, last_changes
 from p2pfleet.runtime.views import (
     ban_view,
     energy_view,
@@ -343,24 +350,27 @@ class NodeService:
     async def reputation(self, peer: str | None = None) -> list[RecordView]:
         """List all reputations, best first; or that of ``peer``, with every update to it."""
         standing, wall_ms = self.driver.node.standing, self.clock.wall_ms()
-        if peer is None:
-            views = [record_view(standing, known, wall_ms) for known in standing.peers()]
-            return sorted(views, key=lambda view: (-view["score"], view["peer"]))
-        updates = self.store.story(_peer(peer))
-        sizes = {job: self._batch_size(job) for job in {update[0] for update in updates}}
-        events = story_view([(job, n * sizes[job], kind, at) for job, n, kind, at in updates])
-        return [{**record_view(standing, _peer(peer), wall_ms), "events": events}]
+        peers = standing.peers() if peer is None else [_peer(peer)]
+        views = {one: record_view(standing, one, wall_ms) for one in peers}
+        await self.driver.durable_unless_stalled()
 
-    def _batch_size(self, job: JobId) -> int:
-        try:
-            return self.jobs.outcomes.batching(job).size or 1
-        except P2pfleetError:  # the job is gone
-            return 1
+        def read() -> list[list[tuple[JobId, int, str, int]]]:
+            return [last_changes(self.store, one, views[one]["contradicted"] > 0) for one in views]
+
+        names, numbering = self.keeper.names.view(), cache(self.jobs.numbering)
+
+        def events(updates: list[tuple[JobId, int, str, int]]) -> list[EventView]:
+            return story_view([(job, numbering(job)[n], kind, at) for job, n, kind, at in updates])
+
+        for view, changes in zip(views.values(), await trio.to_thread.run_sync(read), strict=True):
+            view["name"], view["changes"] = names.get(view["peer"], ""), events(changes)
+            if peer is not None:
+                view["events"] = events(self.store.story(_peer(peer)))
+        return sorted(views.values(), key=lambda view: (-view["score"], view["peer"]))
 
     @rpc
     async def reputation_history(self) -> list[RecordView]:
         """List all reputations, each with its score over time."""
-        await self.driver.durable_unless_stalled()
         return await trio.to_thread.run_sync(history_view, self.store, await self.reputation())
 
     @rpc

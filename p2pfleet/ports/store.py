@@ -134,8 +134,13 @@ class Store(AddressBook, Protocol):
         """Return the last reputation updates, newest first: (peer, kind, decision time)."""
         ...
 
-    def story(self, peer: PeerId) -> list[tuple[JobId, int, str, int]]:
-        """Return a peer's updates over all jobs as (job, unit, kind, order of first saving)."""
+    def story(
+        self, peer: PeerId, kinds: Sequence[str] = (), last: int | None = None
+    ) -> list[tuple[JobId, int, str, int]]:
+        """Return a peer's updates over all jobs as (job, unit, kind, order of first saving).
+
+        ``kinds`` and ``last`` select the last so many updates of those kinds.
+        """
         ...
 
     def proofs(self) -> list[tuple[PeerId, Sealed, Sealed]]:

@@ -1,17 +1,28 @@
-"""Reconstruct each peer's reputation score over time from the stored verdicts."""
+"""Reconstruct each peer's reputation score over time, and its changes, from stored verdicts."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from p2pfleet.core.model.ids import peer_text
+from p2pfleet.core.model.ids import JobId, PeerId, peer_text
 from p2pfleet.core.model.record import Record
-from p2pfleet.core.rules.reputation import CAUGHT, DIFFERED, score
+from p2pfleet.core.rules.reputation import CAUGHT, DIFFERED, PASSED, score
 from p2pfleet.ports.replies.peers import RecordView
 from p2pfleet.ports.store import Store
 
 VERDICTS_MAX = 5_000
 POINTS_MAX = 60
+CHANGES_MAX = 5
+
+
+def last_changes(store: Store, peer: PeerId, caught: bool) -> list[tuple[JobId, int, str, int]]:
+    """Return the last updates that changed a peer's score, as ``Store.story`` does. Blocks.
+
+    The last catch of a peer that was ``caught`` is among them, however many have followed it.
+    """
+    changes = store.story(peer, ("matched", *PASSED, *CAUGHT), CHANGES_MAX)
+    catch = store.story(peer, CAUGHT, 1) if caught else []
+    return [one for one in catch if one not in changes] + changes
 
 
 def history_view(store: Store, records: Sequence[RecordView]) -> list[RecordView]:

@@ -14,7 +14,7 @@ from p2pfleet.core.model.labels import Labels
 from p2pfleet.core.model.record import family
 from p2pfleet.core.rules.custody import COPIES
 from p2pfleet.core.rules.energy.metering import UJ_A_J
-from p2pfleet.core.rules.reputation import is_trusted, on_probation, score
+from p2pfleet.core.rules.reputation import CAUGHT, DIFFERED, is_trusted, on_probation, score
 from p2pfleet.core.rules.spending import energy_uj
 from p2pfleet.core.rules.terms import TASK_STOP, trusted_checks
 from p2pfleet.core.state.job.job import Ended, Job
@@ -403,7 +403,13 @@ def record_view(standing: ReputationTable, peer: PeerId, wall_ms: int = 0) -> Re
 def story_view(story: list[tuple[JobId, int, str, int]]) -> list[EventView]:
     """Describe the updates of a peer's reputation, oldest first."""
     return [
-        {"job": job.hex(), "unit": unit, "event": kind, "meaning": MEANINGS.get(kind, kind)}
+        {
+            "job": job.hex(),
+            "unit": unit,
+            "event": kind,
+            "effect": "lowered" if kind in CAUGHT else "none" if kind == DIFFERED else "raised",
+            "meaning": MEANINGS.get(kind, kind),
+        }
         for job, unit, kind, _ in story
     ]
 

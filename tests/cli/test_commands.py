@@ -58,6 +58,7 @@ def test_the_commands_are_those_that_scripts_rely_on() -> None:
         "agreement withdraw", "embed", "classify", "transcribe",
         "rerank", "convert", "submit", "job list", "job show", "job watch",
         "job results", "job report", "job retry", "job cancel", "job remove", "unit run", "verify",
+        "unit show",
         "job pause", "job resume", "job set",
         "cache list", "cache remove",
         "kept list", "kept remove", "generate", "peers", "reputation", "credit",

@@ -5,7 +5,7 @@ which is audited in full, then catches it.
 """
 
 import shutil
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -125,6 +125,18 @@ def verified(job, file="out.parquet"):
     return shown
 
 
+def follow_the_histories(fleet):
+    """Check that each event of a reputation names a unit that shows this verdict on its peer."""
+    call, kinds = fleet.publisher.client.call, set()
+    for peer in (one["peer"] for one in call("reputation")):
+        for event in call("reputation", peer=peer)[0]["events"]:
+            with suppress(P2pfleetError):  # the job was removed
+                found = call("certificate", job=event["job"], unit=event["unit"])
+                assert (peer, event["event"]) in [(s["peer"], s["event"]) for s in found["signers"]]
+                kinds.add(event["event"])
+    return kinds
+
+
 def test_a_proven_volunteer_signs_alone_until_it_is_caught(fleet):
     fleet.only("sleeper")
     texts = TEXTS[:80]
@@ -156,6 +168,9 @@ def test_a_proven_volunteer_signs_alone_until_it_is_caught(fleet):
     assert (second["reused"], second["one_signature"]) == (80 - single, 0)
     assert verified(second["job"]["id"])["basis"]["rows"]["settled"] == 96
     assert command("verify", "first.parquet")["one_signature"] == single
+    assert follow_the_histories(fleet) >= {"audited", "failed audit"}
+    unit = command("unit", "show", second["job"]["id"])
+    assert (unit["rule"], unit["valid"], unit["audit"]) == ("weight", True, "contradicted")
 
     page = fleet.publisher.client.call("public", publishers=[job["publisher"]])
     # The withdrawn results no longer count; those of the removed job at quorum 2 still do.
@@ -199,6 +214,8 @@ def test_void_rows_are_errors_after_a_restart_and_never_reused(fleet):
     assert [VOID in (one or "") for one in errors] == [True] * 16 + [False] * 32
     shown = verified(job, "later.parquet")
     assert (shown["withdrawn"], shown["failed"], shown["reason"]) == (16, 8, "")
+    units = (command("unit", "show", job, unit) for unit in (0, 8))
+    assert [(one["reason"], one["valid"]) for one in units] == [(VOID, None), ("", True)]
     again = embed(ROWS, *UNCHECKED)
     assert (again["reused"], again["job"].get("retries")) == (32, None)
     assert_right(vectors(), ROWS)
@@ -230,6 +247,7 @@ def test_single_votes_for_an_earlier_key_stay_single(fleet):
     done = embed(TEXTS[:80])
     assert (done["reused"], verified(done["job"]["id"])["one_signature"]) == (80, single)
     assert 2 * command("verify", "out.parquet")["by_single_vote"] == single > 0
+    assert command("unit", "show", done["job"]["id"])["audit"] == "copied"
     strict = embed(TEXTS[:80], "--quorum", 2, "--own-cores", 1)
     assert (strict["reused"], causes(strict)) == (80 - single, ["single"])
 

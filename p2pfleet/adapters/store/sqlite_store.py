@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import sqlite3
 from collections import Counter
@@ -374,13 +375,16 @@ class SqliteStore:
         rows = self._database.rows(_LAST_RESULTS)
         return {peer: at_ms or None for peer, at_ms in self._checked(rows, tuple[PeerIdField, int])}
 
-    def story(self, peer: PeerId) -> list[tuple[JobId, int, str, int]]:
+    def story(
+        self, peer: PeerId, kinds: Sequence[str] = (), last: int | None = None
+    ) -> list[tuple[JobId, int, str, int]]:
         rows = self._database.rows(
             "SELECT jobs.job, unit, kind, place FROM moves JOIN jobs ON jobs.number = moves.job"
-            " WHERE peer = (SELECT number FROM peers WHERE peer = ?) ORDER BY place",
-            (peer,),
+            " WHERE peer = (SELECT number FROM peers WHERE peer = ?)"
+            " AND (? OR kind IN (SELECT value FROM json_each(?))) ORDER BY place DESC LIMIT ?",
+            (peer, not kinds, json.dumps(list(kinds)), -1 if last is None else last),
         )
-        return self._checked(rows, tuple[JobIdField, UnitIndex, Kind, int])
+        return self._checked(rows[::-1], tuple[JobIdField, UnitIndex, Kind, int])
 
     def proofs(self) -> list[tuple[PeerId, Sealed, Sealed]]:
         rows = self._database.rows(

@@ -1,4 +1,4 @@
-"""``unit``: run a single work unit of a job locally, for debugging."""
+"""``unit``: show the certificate of a job's work unit, or run the unit locally for debugging."""
 
 from __future__ import annotations
 
@@ -6,14 +6,16 @@ from collections.abc import Iterator, Sequence
 
 import click
 
-from p2pfleet.cli.jobs.reattach import FIND_S, connected
+from p2pfleet.cli.jobs.reattach import FIND_S, connected, current_job
 from p2pfleet.cli.jobs.session import is_embedded, with_job_node
 from p2pfleet.cli.node.control import sandbox_text
 from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes, table
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import Advice, ExitCode, P2pfleetError, suggest
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import Link
+from p2pfleet.ports.replies.certificates import CERTIFICATE, CertificateView, SignerView
+from p2pfleet.ports.replies.peers import NAMES
 from p2pfleet.ports.replies.sandbox import RUN_UNIT, LimitView, TensorView, UnitRun
 
 _FAULTS = {
@@ -26,6 +28,12 @@ _FAULTS = {
     "killed": "this node stopped the unit",
     "crash": "the child process crashed",
 }
+_STATES = {
+    "open": "it has no certified answer",
+    "contested": "the votes contradict each other",
+    "certified": "it has an answer, which is not final yet",
+    "settled": "its answer is final",
+}
 _CONSEQUENCES = {
     "fails": "a volunteer would report the unit as failed",
     "releases": "a volunteer would leave the unit to others, without a penalty",
@@ -34,7 +42,75 @@ _CONSEQUENCES = {
 
 @click.group()
 def unit() -> None:
-    """Debug single work units of a job."""
+    """Inspect and debug single work units of a job."""
+
+
+@unit.command(epilog=exit_codes(ExitCode.NO_NODE, ExitCode.NO_PEERS))
+@click.argument("job_id", metavar="JOB", type=parse_job_text)
+@click.argument("number", metavar="[UNIT]", type=click.IntRange(0, 2**32 - 1), required=False)
+@located
+def show(output: Output, place: DataDir, job_id: str, number: int | None) -> int:
+    """Show who signed unit UNIT of your JOB, whether the signatures are valid, and its audit.
+
+    Units are numbered from 0. Without UNIT, show one with a dissenting vote, or else the first
+    settled one. The signatures and the certificate are verified now, as 'verify' does it.
+
+    Exits with 1 if the certificate is invalid.
+    """
+
+    async def body(link: Link) -> tuple[CertificateView, dict[str, str]]:
+        job = (await current_job(link, output, job_id))["id"]
+        return await CERTIFICATE.call(link, job=job, unit=number), await NAMES.call(link)
+
+    found, names = with_job_node(output, place, body)
+    output.result(found, certificate_lines(found, names))
+    return ExitCode.FAILED if found["valid"] is False else ExitCode.OK
+
+
+def certificate_lines(found: CertificateView, names: dict[str, str]) -> Iterator[str | Advice]:
+    """Format the reply of ``certificate`` for the terminal."""
+    yield _line("job", f"{found['job'][:12]} ({found['name']}), unit {found['unit']}")
+    if found["published_in"] != found["job"]:
+        yield _line("part", f"it was published in the job {found['published_in'][:12]}")
+    if found["batch"] > 1:
+        yield _line("batch", f"one answer and one certificate cover its {found['batch']} units")
+    yield _line("state", f"{found['state']}: {_STATES.get(found['state'], found['reason'])}")
+    yield _line("rule", f"{found['rule']}: {found['rule_text']}")
+    yield _line("answer", _validity(found))
+    yield _line("audit", found["audit_text"])
+    if not (signers := found["signers"]):
+        return
+    weighs = any(one["checks"] is not None for one in signers)
+    rows = [
+        (
+            _signer(one, names), one["role"], _answer(one), one["signature"],
+            *([one["checks"]] if weighs else []), one["meaning"],
+        )
+        for one in signers
+    ]  # fmt: skip
+    weight = ["checks passed"] if weighs else []
+    yield ""
+    yield from table(("signer", "vote", "answer", "signature", *weight, "verdict"), rows)
+    if any(one["role"] == "not counted" for one in signers) and found["digest"]:
+        yield "A vote is not counted if, for example, it came too late or its signer was caught."
+    yield suggest("See what the verdicts did to each signer with '{}'.", "reputation")
+
+
+def _validity(found: CertificateView) -> str:
+    if found["digest"] is None:
+        return "none is certified"
+    verdict = "valid" if found["valid"] else f"INVALID: {found['problem']}"
+    return f"the output with the hash {found['digest'][:12]}; its certificate is {verdict}"
+
+
+def _signer(signer: SignerView, names: dict[str, str]) -> str:
+    peer = signer["peer"] or ""
+    name = "the publisher" if signer["role"] == "audit" else names.get(peer, "")
+    return f"{peer[-8:]} {name}".strip()
+
+
+def _answer(signer: SignerView) -> str:
+    return (signer["answer"] or "")[:12] + (" (endorsed)" if signer["endorsed"] else "")
 
 
 @unit.command(epilog=exit_codes(ExitCode.NO_NODE, ExitCode.DAMAGED))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
@@ -42,6 +43,7 @@ from p2pfleet.node.project.figures.counting import TaskCounter
 from p2pfleet.node.project.folders import name_and_link
 from p2pfleet.node.renewal import archived_job
 from p2pfleet.node.rpc import rpc
+from p2pfleet.ports.replies.certificates import CertificateView
 from p2pfleet.ports.replies.jobs import (
     Capacity,
     CustodyView,
@@ -65,6 +67,7 @@ from p2pfleet.publisher.parts.removed_retries import RemovedRetries
 from p2pfleet.publisher.parts.republisher import Republisher
 from p2pfleet.publisher.parts.steering import Steering
 from p2pfleet.publisher.parts.stopping import Stopper
+from p2pfleet.publisher.results.certificates import Certificates
 from p2pfleet.publisher.results.items import JobItems
 from p2pfleet.publisher.results.outcomes import (
     ANSWERS_MAX,
@@ -572,6 +575,23 @@ class JobService:
     async def answers(self, job: JobId, units: Annotated[list[int], FEW]) -> list[Answer]:
         """See :meth:`Outcomes.answers`."""
         return await self.outcomes.answers(job, units)
+
+    @rpc
+    async def certificate(self, job: JobId, unit: Index | None = None) -> CertificateView:
+        """See :meth:`Certificates.of`."""
+        await self.driver.durable_unless_stalled()
+        groups, certificates = self._groups, Certificates(self.store, self.packs, self.outcomes)
+        return await certificates.of(groups.view(job), groups.group(job), groups.uses(job), unit)
+
+    def numbering(self, job: JobId) -> range:
+        """Map each protocol unit of ``job`` to the number that commands give to its first item."""
+        try:
+            size, parts = self.outcomes.batching(job).size or 1, self._groups.group(job).parts
+        except P2pfleetError:  # the job is gone
+            size, parts = 1, ()
+        # A task has the id of its first own job, and may list parts that it reuses before that.
+        first = next((part.items[0] for part in parts if part.id == job), 0)
+        return range(first, sys.maxsize, size)
 
     @rpc
     async def results(

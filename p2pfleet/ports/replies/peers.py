@@ -38,6 +38,9 @@ class PeerView(Score):
 
 
 class EventView(TypedDict):
+    """An update of a reputation. Its ``effect`` on the score is raised, lowered or none."""
+
+    effect: NotRequired[str]
     job: str
     unit: int
     event: str
@@ -51,12 +54,15 @@ class RecordView(Score):
     trust snapshot, by model class. ``events`` and ``history`` are there if they were asked for.
     ``status`` is newcomer, trusted, on probation or ignored. Release 0.5.0 counted all tasks under
     ``any``, so that key has the most checks of its own class and those of tasks.
+    ``changes`` are the last few events that changed the score and the last catch, oldest first.
     """
 
     vote: bool
     status: NotRequired[str]
     checks: dict[str, int]
     fault: str | None
+    name: NotRequired[str]
+    changes: NotRequired[list[EventView]]
     events: NotRequired[list[EventView]]
     history: NotRequired[list[list[int | float]]]
 

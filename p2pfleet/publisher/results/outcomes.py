@@ -10,6 +10,7 @@ from __future__ import annotations
 import secrets
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import lru_cache
 from typing import TypedDict
 
@@ -18,13 +19,13 @@ import trio
 from msgspec.structs import replace
 
 from p2pfleet.core.effects import SaveUnits
-from p2pfleet.core.errors import option, suggest, usage_error
+from p2pfleet.core.errors import P2pfleetError, option, suggest, usage_error
 from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256, peer_text
 from p2pfleet.core.rules.terms import QUORUM
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Certificate, Manifest
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
-from p2pfleet.evidence.batches import Batching, Failure
+from p2pfleet.evidence.batches import Batching, Failure, failures_among
 from p2pfleet.evidence.failures import VOID, name_of
 from p2pfleet.evidence.screening import Expected
 from p2pfleet.evidence.writer import UnitLine
@@ -209,6 +210,16 @@ class Outcomes:
             await trio.to_thread.run_sync(outputs.scan)
         expected = await trio.to_thread.run_sync(outputs.expected)
         return expected, outputs.failures if ledger is None else ledger.current_failures
+
+    async def failures(self, job: JobId, unit: int, digest: Digest) -> list[Failure]:
+        """Return the failed items of one settled unit, without reading the other outputs."""
+        if (ledger := await self.refresh(job)) is not None:
+            return await trio.to_thread.run_sync(ledger.current_failures, unit)
+        if (outputs := self._items.outputs(job, self._manifest_of(job))) is not None:
+            with suppress(KeyError, P2pfleetError):  # the output was evicted
+                items = await trio.to_thread.run_sync(outputs.items, unit, digest)
+                return failures_among(items, range(unit, unit + 1))
+        return []
 
     async def expected(self, job: JobId) -> Expected:
         """Return the outputs that an item of an own job must have."""

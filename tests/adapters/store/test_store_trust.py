@@ -27,6 +27,7 @@ from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.model.record import Record
 from p2pfleet.ports.store import Store
+from p2pfleet.runtime.reputation_history import last_changes
 from tests.adapters.store.stored_values import (
     ALICE,
     BOB,
@@ -184,6 +185,15 @@ def test_the_story_of_a_peer_tells_its_moves_over_all_jobs_in_order(
     places = [line[3] for line in story]
     assert places == sorted(set(places))
     assert store.story(ALICE) == []
+
+
+def test_the_last_changes_keep_an_old_catch_and_skip_what_changed_nothing(store: Store) -> None:
+    kinds = ["failed audit", "failed ringer", *["matched"] * 5, "audited", "differed"]
+    store.apply([moves(*(ReputationUpdate(unit, BOB, kind) for unit, kind in enumerate(kinds)))])
+    store.apply([moves(ReputationUpdate(9, CAROL, "failed audit"))])
+
+    assert [line[1] for line in last_changes(store, BOB, caught=True)] == [1, 3, 4, 5, 6, 7]
+    assert [line[1] for line in last_changes(store, CAROL, caught=True)] == [9]
 
 
 def test_a_record_replaces_the_earlier_one_of_its_class_and_peer(store: Store, path: Path) -> None:

@@ -109,6 +109,25 @@ def test_peers_and_reputation_are_listed(invoke: Invoke, node: FakeNode) -> None
     assert node.of("reputation") == [{"peer": None}, {"peer": OTHER}]
 
 
+def test_a_reputation_is_found_by_the_end_of_its_id_or_its_name(
+    invoke: Invoke, node: FakeNode
+) -> None:
+    (record,) = node.answers["reputation"]({})
+    caught = {"job": "cd" * 32, "unit": 3, "event": "failed audit", "meaning": "it was wrong"}
+    changes = [{**caught, "effect": "lowered"}, {**record["events"][0], "effect": "raised"}]
+    posing = {**record, "peer": f"12D3KooW{'1' * 38}{OTHER[-6:]}", "name": OTHER[-8:]}
+    records = [{**record, "name": "car 1", "changes": changes}, posing]
+    node.answers["reputation"] = lambda _: records
+    shown = invoke("reputation").stdout
+    assert all(text in shown for text in ("it was wrong", "it was right", f"show {'cd' * 6} 3"))
+    for short in (OTHER[-8:], f"…{OTHER[-7:]}", "car 1"):
+        assert invoke("reputation", short).exit_code == ExitCode.OK
+        assert node.of("reputation")[-1] == {"peer": OTHER}
+    for text, found in ((OTHER[-6:], "names 2"), (OTHER[-5:], "names none"), ("", "names none")):
+        refused = invoke("reputation", text)
+        assert (refused.exit_code, found in refused.stderr) == (ExitCode.USAGE, True)
+
+
 def test_bans_are_listed_with_their_end_and_lifted(invoke: Invoke, node: FakeNode) -> None:
     shown = invoke("peers", "--banned").stdout
     assert OTHER in shown

@@ -94,6 +94,16 @@ def test_unit_run_runs_one_item(job, owner):
         client.call("unit_run", job=job.id, unit=ITEMS)
 
 
+def test_an_item_shows_the_certificate_of_its_batch(job, owner):
+    client = ControlClient(owner.data_dir)
+    good, failed = (client.call("certificate", job=job.id, unit=item) for item in (45, 46))
+    assert (good["state"], good["valid"], good["batch"]) == ("settled", True, 7)
+    assert good["digest"] == failed["digest"] == job.certificates[45]["digest"]
+    assert (failed["state"], "out of data bounds" in failed["reason"]) == ("failed", True)
+    with pytest.raises(P2pfleetError, match="from 0 to 46"):
+        client.call("certificate", job=job.id, unit=ITEMS)
+
+
 def test_the_folder_and_the_page_verify(job, owner, tmp_path):
     here = ("--data-dir", owner.data_dir)
     page = tmp_path / "report.html"
@@ -113,6 +123,9 @@ def test_a_retry_fills_in_the_items_that_failed_inside_batches(owner, tmp_path):
         assert (job.wait().settled, job.progress().failed) == (10, 2)
         here = ("--data-dir", owner.data_dir)
         document("job", "retry", job.id, "--output-mb", "8", "--output", tmp_path / "all", *here)
+        again = document("unit", "show", job.id, "11", *here)
+        assert (again["state"], again["valid"], again["unit"]) == ("settled", True, 11)
+        assert again["published_in"] != job.id
         with np.load(job.save(tmp_path / "all.npz")) as data:
             assert data["y"].tolist() == [value for size in sizes for value in range(size)]
     assert [one["certified"] for one in document("verify", tmp_path / "all", *here)["retries"]] == [
