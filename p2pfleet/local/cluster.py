@@ -124,6 +124,7 @@ class LocalNetwork:
         day: bool = False,
         names: Sequence[str] = (),
         entry_points: int = 1,
+        entry_only: bool = False,
     ) -> None:
         """Start ``nodes`` volunteers, and wait until each has ``peers``.
 
@@ -147,6 +148,7 @@ class LocalNetwork:
             day: The cars follow a day, from :meth:`begin_day` on.
             names: A description of each node, in place of its default label.
             entry_points: How many nodes the network file lists in the end.
+            entry_only: Node 0 is no volunteer: it only introduces peers and relays for them.
         """
         seats = seats or (HERE,) * nodes
         with self._locked():
@@ -184,6 +186,9 @@ class LocalNetwork:
                     )
                     for number, name in enumerate(names or [""] * nodes)
                 ]
+                if entry_only:
+                    idle = ("--slots", "0", *options[2:])
+                    records[0] = msgspec.structs.replace(records[0], options=idle)
                 self.nodes = (_publisher(0) if publisher else records[0], *records[1:])
                 self._set_up_cars()
                 self._start(self.nodes[0], _at(seats[0], ports.get(0)), interruptions)
@@ -271,8 +276,10 @@ class LocalNetwork:
         command = [
             *PROGRAM, "testnet", "node",
             "--data-dir", str(self.folder(record.number)), "--network", str(self.network_file),
-            "--role", "publisher" if record.publisher else "volunteer", *record.options,
+            *record.options,
         ]  # fmt: skip
+        command += ["--role", "publisher"] if record.publisher else []
+        command += ["--role", "volunteer"] if record.computes else []
         command += ["--role", "bootstrap"] if record.number == 0 else []
         command += ["--name", record.name] if record.name else []
         return command + (["--liar"] if record.liar else [])

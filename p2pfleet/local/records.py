@@ -52,6 +52,11 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             return "publisher"
         return self.name or f"{'car' if self.car else 'node'} {self.number}"
 
+    @property
+    def computes(self) -> bool:
+        """Whether it is a volunteer, unlike a publisher or a mere entry point."""
+        return not self.publisher and self.option("--slots", "1") != "0"
+
     def option(self, flag: str, default: str) -> str:
         """Return the value of one of the ``options``."""
         return self.options[self.options.index(flag) + 1] if flag in self.options else default
@@ -87,7 +92,7 @@ class Layout(NamedTuple):
 
 def layout_of(records: Iterable[NodeRecord]) -> Layout:
     """Return the options that started these nodes; the defaults if there are none."""
-    if not (volunteers := [one for one in records if not one.publisher]):
+    if not (volunteers := [one for one in records if one.computes]):
         return Layout()
     return Layout(
         nodes=len(volunteers),

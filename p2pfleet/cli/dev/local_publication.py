@@ -88,7 +88,7 @@ async def wait_for_volunteers(
     """Wait until every volunteer has greeted the publisher: a short job would miss late ones."""
     import trio
 
-    wanted = {node.peer for node in network.nodes if not node.publisher}
+    wanted = {node.peer for node in network.nodes if node.computes}
     with trio.move_on_after(max(0.0, min(CONNECT_TIMEOUT_S, timeout_s))):
         await poll(link, lambda peers: wanted <= {p["peer"] for p in peers if p["software"]}, PEERS)
 
