@@ -17,9 +17,9 @@ let names = {};
 export const useNames = (given) => (names = given ?? {});
 export const nameOf = (peer) => names[peer]?.name;
 
-/** A peer's name. The end of its id follows if the name alone does not identify it. */
-export function peerName(peer) {
-  const { name, ambiguous = true } = names[peer] ?? {};
+/** A peer's name, else its `former` one. The end of its id follows if the name alone does not identify it. */
+export function peerName(peer, former = "") {
+  const { name = former, ambiguous = true } = names[peer] ?? {};
   return h("span", { title: peer }, name && foreign(name), name && ambiguous && " ", ambiguous && h(`span.mono.peer${name ? ".id" : ""}`, shortPeer(peer)));
 }
 

@@ -2,15 +2,14 @@
 
 import { h } from "./dom.js";
 import { clock, number, shortPeer } from "./format.js";
-import { badge, foreign, note, table, wideCard } from "./parts.js";
+import { badge, nameOf, note, peerName, table, wideCard } from "./parts.js";
 import { act, toast } from "./session.js";
 
 const ROWS_SHOWN = 100;
 
-// Names are chosen freely, so the end of the peer id always follows.
-const called = ({ peer, block, name }) => (block ? `the visitors from ${block}` : `${name} ${shortPeer(peer)}`.trim());
-const shown = ({ peer, block, name }) =>
-  block ? ["Visitors from ", h("span.mono", block)] : h("span", { title: peer }, name && [foreign(name), " "], h(`span.mono.peer${name ? ".id" : ""}`, shortPeer(peer)));
+// A ban keeps the name of a volunteer that the node no longer lists.
+const called = ({ peer, block, name }) => (block ? `the visitors from ${block}` : `${nameOf(peer) ?? name} ${shortPeer(peer)}`.trim());
+const shown = ({ peer, block, name }) => (block ? ["Visitors from ", h("span.mono", block)] : peerName(peer, name));
 
 export function volunteersCard({ volunteers: { volunteers, blocks, bans }, node, folder_option: folder }) {
   const ban = async (who, label, reason = "") => {
@@ -45,17 +44,25 @@ export function volunteersCard({ volunteers: { volunteers, blocks, bans }, node,
     one.by_owner ? [shown(one), badge("bad", "Banned by the project's owner"), "", ""] : [shown(one), badge("bad", `Banned ${clock(one.since_ms, Infinity)}`), one.reason, button(one, true)];
   return wideCard(
     "Volunteers",
-    note("The owner's bans hold at the project's hosts and, by default, in all its publishers' jobs; another publisher's hold in its own. A ban does not stop somebody who comes back with a new key or from another network."),
-    h(
-      "form.entry",
-      { "data-key": "ban", onsubmit: submit },
-      h("label", "Name, peer id or IP address", h("input", { name: "who", required: true, maxlength: 80 })),
-      h("label", "Reason (only you see it)", h("input", { name: "reason", maxlength: 200 })),
-      h("button.danger", "Ban"),
-    ),
     volunteers.length + blocks.length === 0 && note("No volunteer or visitor is known yet."),
     listed(["Volunteer", "State", ">Agreed", ">Wrong", ">"], volunteers.filter(allowed), row(connection), "volunteers"),
     listed(["Address block", ">Tabs", ">Agreed", ">Wrong", ">"], blocks.filter(allowed), row((one) => number(one.tabs)), "volunteers"),
     listed(["Ban", "State", "Reason", ">"], bans, banRow, "bans"),
+    h(
+      "details",
+      { "data-key": "ban" },
+      h("summary", "Ban by name, peer id or address"),
+      note(
+        "A ban by the project's owner applies at the project's hosts and, by default, in the jobs of all its publishers. ",
+        "A ban by another publisher applies only in that publisher's jobs. No ban stops somebody who comes back with a new key or from another network.",
+      ),
+      h(
+        "form.entry",
+        { onsubmit: submit },
+        h("label", "Name, peer id or IP address", h("input", { name: "who", required: true, maxlength: 80 })),
+        h("label", "Reason (only you see it)", h("input", { name: "reason", maxlength: 200 })),
+        h("button.danger", "Ban"),
+      ),
+    ),
   );
 }

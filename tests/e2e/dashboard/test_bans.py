@@ -121,6 +121,8 @@ def test_the_dashboard_bans_and_unbans_a_block_and_a_volunteer(project, browser,
 
         card.get_by_role("button", name=f"Ban {MARKUP}").click()
         expect(card.get_by_role("button", name=f"Unban {MARKUP}")).to_be_visible()
+        expect(card.get_by_label("IP address")).to_be_hidden()
+        card.get_by_text("Ban by name").click()
         card.get_by_label("IP address").fill("127.0.0.9")
         card.get_by_label("Reason").fill(MARKUP)
         press(page, "Ban")
