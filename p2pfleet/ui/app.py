@@ -26,7 +26,7 @@ from p2pfleet.ports.replies.node import Status
 from p2pfleet.ports.replies.sandbox import DEVICE_PAIR
 from p2pfleet.ui import members, pages
 from p2pfleet.ui.downloads import Downloads
-from p2pfleet.ui.fleet import Fleet
+from p2pfleet.ui.fleet import CONTROLS, Fleet
 from p2pfleet.ui.job_page import JobPages
 from p2pfleet.ui.metrics import exposition
 from p2pfleet.ui.upkeep import Upkeep, UpkeepRequest
@@ -178,7 +178,9 @@ class Dashboard:
                     reader, str(params.get("job")), str(params.get("kind"))
                 )
                 return {"url": f"download/{key}"}
-            if name in ("kill", "freeze", "thaw", "restart"):
+            if name == "publish":
+                return {"job": self._fleet.publish()}
+            if name in CONTROLS:
                 self._fleet.control(action.node, name)
             elif name != "doctor":
                 raise HTTPException(404)

@@ -11,17 +11,21 @@ from typing import Final
 
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.model.ids import peer_text
 from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.local.records import NodeRecord, ProcessState
 from p2pfleet.node.data_dir import DEFAULT_NETWORK, remembered_network
 from p2pfleet.node.project.description import PROJECT_FILE, read_project
 from p2pfleet.node.project.folders import project_folders
+from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.system.signals import FREEZE, KILL, THAW
+from p2pfleet.ui.example_job import OwnPublisher, publish_example
 from p2pfleet.ui.reader import NodeReader
 
 OWN: Final = "own"
 SIGNALS: Final = {"kill": KILL, "freeze": FREEZE, "thaw": THAW}
+CONTROLS: Final = (*SIGNALS, "restart", "drive", "park")
 
 
 @dataclass(frozen=True)
@@ -39,6 +43,20 @@ class Member:
     record: NodeRecord | None = None
     network: str = ""
 
+    @property
+    def testnet_peer(self) -> str:
+        """The peer id of a testnet's node or publisher, running or not; empty before its start."""
+        if self.record is not None:
+            return self.record.peer
+        with suppress(P2pfleetError):
+            return _peer_in(self.home)
+        return ""
+
+    @property
+    def is_car(self) -> bool:
+        """Whether it is one of a testnet's cars."""
+        return self.record is not None and self.record.car
+
     def process_state(self) -> ProcessState | None:
         """Return the state of a testnet node's process; ``None`` for another node."""
         return None if self.record is None else self.record.process_state(self.home)
@@ -52,6 +70,8 @@ class Fleet:
         self._folder = folder
         self._readers: dict[tuple[Path, str], NodeReader] = {}
         self._lock = threading.Lock()
+        self._publishing = threading.Lock()
+        self._own = OwnPublisher(folder, testnet.network_file) if folder and testnet else None
 
     def members(self) -> list[Member]:
         """Return the nodes, publishers first."""
@@ -81,18 +101,50 @@ class Fleet:
         return self.member(key if known else None)
 
     def control(self, key: str | None, action: str) -> None:
-        """Kill, freeze, thaw or restart a testnet node. Raises :class:`P2pfleetError`."""
+        """Apply one of ``CONTROLS`` to a testnet node. Raises :class:`P2pfleetError`."""
         record = self.member(key).record
         if self.testnet is None or record is None:
             raise usage_error(
-                "only the nodes of a testnet can be killed, frozen or restarted.",
+                "only the nodes of a testnet can be killed, frozen, restarted or moved.",
                 "Start the dashboard with --testnet DIR.",
             )
         with self._lock:
             if action == "restart":
                 self.testnet.restart(record.number, Interruptions())
+            elif action == "drive":
+                self.testnet.drive(record.number)
+            elif action == "park":
+                self.testnet.park(record.number)
             else:
                 self.testnet.signal(record.number, SIGNALS[action])
+
+    def publish(self) -> str:
+        """Publish an example job on the testnet, and return its id. Starts a stopped publisher.
+
+        Raises:
+            P2pfleetError: There is no testnet or publisher, or the job cannot be published.
+        """
+        first, *_ = members = self.members()
+        if self.testnet is None or not (first.record is None or first.record.publisher):
+            raise usage_error(
+                "the example job can be published only on a testnet that has a publisher.",
+                "Start the dashboard with --testnet DIR.",
+            )
+        with self._publishing:
+            if self._own is not None:
+                self._own.start()
+            elif first.process_state() == "stopped":
+                self.control(first.key, "restart")
+            running = [one.record for one in members if one.process_state() == "running"]
+            volunteers = [record for record in running if record and not record.publisher]
+            if not volunteers:
+                raise P2pfleetError("no volunteer is running.", "Restart one first.")
+            return publish_example(self.testnet, first.home, volunteers)
+
+    def close(self) -> None:
+        """Stop the publisher that :meth:`publish` started in the user's data folder."""
+        if self._own is not None:
+            self._own.stop()
 
     def _projects(self, home: Path) -> list[Member]:
         found = []
@@ -108,6 +160,11 @@ class Fleet:
         if (folder, network) not in self._readers:
             self._readers[folder, network] = NodeReader(folder)
         return self._readers[folder, network]
+
+
+@functools.lru_cache(maxsize=8)
+def _peer_in(folder: Path) -> str:
+    return peer_text(folder_key(folder, existing=True).peer)
 
 
 def _stamps(folder: Path) -> tuple[tuple[int, int], ...]:

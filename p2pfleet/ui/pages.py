@@ -12,17 +12,21 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
 from p2pfleet.adapters.control.client import NotReady
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.part_messages import split_part_name
+from p2pfleet.local.cars import car_view
 from p2pfleet.local.fork_server import PROGRAM
+from p2pfleet.local.records import Kind
 from p2pfleet.node.data_dir import DEFAULT_NETWORK, folder_option
 from p2pfleet.node.project.folders import has_project
 from p2pfleet.node.timeline import TIMELINE
 from p2pfleet.ports.replies.energy import ENERGY
+from p2pfleet.ports.replies.jobs import JOBS
 from p2pfleet.ports.replies.node import MACHINES, SETTINGS, STATUS, WORK, MachineView, Status
 from p2pfleet.ports.replies.peers import (
     BANS,
@@ -94,7 +98,7 @@ def frame(fleet: Fleet, member: Member, page: str) -> dict[str, Any]:
         "testnet": None if fleet.testnet is None else str(fleet.testnet.network_file),
         "status": status,
         "absent": absent,
-        "names": peer_names(member.reader, status) if status else {},
+        "names": (peer_names(member.reader, status) if status else {}) | _testnet_names(fleet),
     }
 
 
@@ -105,8 +109,10 @@ def machine_page(fleet: Fleet, member: Member) -> dict[str, Any]:
     energy = partial(ENERGY.call_sync, reader, days=ENERGY_DAYS)
     doctor = reader.in_background(("doctor",), partial(_doctor, reader.folder), DOCTOR_EVERY_S)
     settings = reader.read(SETTINGS, 5)
+    projects = _projects(group, settings["warnings"] if settings else [])
     return {
-        **_projects(group, settings["warnings"] if settings else []),
+        **projects,
+        "names": projects["names"] | _testnet_names(fleet),
         "timeline": reader.read(TIMELINE, 5),
         "settings": settings,
         "energy": reader.in_background(("energy",), energy, 20).value,
@@ -214,12 +220,23 @@ def network_page(fleet: Fleet, chosen: Member, status: Status | None) -> dict[st
     running = status is not None
     members = fleet.members() if fleet.testnet else [replace(chosen, name="this machine")]
     with ThreadPoolExecutor(16) as pool:
-        nodes = list(pool.map(partial(_node_row, every_s=max(2, len(members) / 8)), members))
+        every_s = max(2, len(members) / 8)
+        nodes = list(pool.map(partial(_node_row, every_s=every_s), members))
+        up = [member for member, node in zip(members, nodes, strict=True) if node["status"]]
+        lists = list(pool.map(lambda one: one.reader.read(JOBS, every_s) or [], up))
+    newest = max(chain(*lists), key=lambda job: job.get("published_ms", 0), default=None)
+    heard = {
+        member.key: job.get("heard")
+        for member, jobs in zip(up, lists, strict=True)
+        for job in jobs
+        if newest and job["id"] == newest["id"]
+    }
     reader, project = chosen.reader, status.get("project") if status else None
     publishes = status and project and status["peer"] in (project["owner"], *project["publishers"])
     return {
         "volunteers": reader.read(VOLUNTEERS, 2) if publishes else None,
-        "members": nodes,
+        "members": [node | {"heard": heard.get(node["key"])} for node in nodes],
+        "newest_job": newest and {"name": newest["name"], "publisher": newest["publisher"]},
         "roster": status and roster(reader, status),
         "warnings": list(_warnings(status)) if status else [],
         "reputation": reader.read(REPUTATION_HISTORY, 3) if running else None,
@@ -233,17 +250,34 @@ def _node_row(member: Member, every_s: float) -> dict[str, Any]:
     return {
         "key": member.key,
         "name": member.name,
-        "peer": status["peer"] if status else record.peer if record else "",
+        "peer": status["peer"] if status else member.testnet_peer,
+        "kind": _kind(member, status),
         "process": member.process_state(),
         "set_to_lie": record is not None and record.liar,
         "status": status and {key: status[key] for key in ("paused", "reason", "executed")},
+        "car": car_view(status) if status and member.is_car else None,
         "peers": (member.reader.read(PEERS, every_s) if status else None) or [],
     }
+
+
+def _kind(member: Member, status: Status | None) -> Kind:
+    if member.record is not None:
+        return member.record.kind
+    return "laptop" if status and status["slots"] else "publisher"
 
 
 def machines(reader: NodeReader) -> list[MachineView] | None:
     """Return this machine and those that its owner has paired with it, once they have answered."""
     return reader.in_background(("machines",), partial(MACHINES.call_sync, reader), 30).value
+
+
+def _testnet_names(fleet: Fleet) -> dict[str, dict[str, Any]]:
+    """Return the names that a testnet gives its nodes. They take precedence over all others."""
+    return {
+        peer: {"name": one.name, "ambiguous": False}
+        for one in (fleet.members() if fleet.testnet else ())
+        if (peer := one.testnet_peer)
+    }
 
 
 def peer_names(reader: NodeReader, status: Status) -> dict[str, dict[str, Any]]:

@@ -98,6 +98,7 @@ def serving(
     finally:
         background.stop(STOP_S)
         dashboard.downloads.close()
+        fleet.close()
 
 
 @asynccontextmanager

@@ -1,6 +1,6 @@
 // Build elements and update the page in place. Strings always become text nodes, never markup.
 
-const SVG = new Set(["svg", "g", "path", "line", "circle", "text", "title"]);
+const SVG = new Set(["svg", "g", "path", "line", "marker"]);
 const HANDLERS = ["onclick", "onchange", "oninput", "onsubmit", "onkeydown"];
 
 /** Create an element: h("p.note", {title: "x"}, "text", child, [more]). Falsy children are dropped. */

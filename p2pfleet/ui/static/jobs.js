@@ -34,7 +34,10 @@ export function progressText(job) {
     .join(" · ");
 }
 
-export function jobSummary(job) {
+export const jobSummary = (job) => jobLine(job, job.own && stakes(job));
+
+/** A job's name, state and progress. */
+export function jobLine(job, ...more) {
   return h(
     "article.job",
     { "data-key": job.id },
@@ -42,7 +45,7 @@ export function jobSummary(job) {
     progressBar(job),
     h("div.spread.note", h("span", progressText(job)), h("span.mono", job.id.slice(0, 12))),
     job.reason && (job.state === "active" || job.uncollected) && notice(foreign(sentence(job.reason))),
-    job.own && stakes(job),
+    more,
   );
 }
 

@@ -1,0 +1,30 @@
+// In words: how each node found its peers, and from whom it first heard of the newest job.
+
+import { h } from "./dom.js";
+import { grouped, number } from "./format.js";
+import { foreign, note, peerName, table, wideCard } from "./parts.js";
+import { FOUND, HEARD } from "./peers.js";
+
+const NAMES_SHOWN = 8;
+
+/** A node of release 0.6.0 does not say how it found a peer. */
+export const foundBy = (seen) => [FOUND[seen.found_by] ?? "unknown", seen.found_through && [": ", peerName(seen.found_through)]];
+
+export function discoveryCard(peers, { newest_job: job }) {
+  const names = (some) => [
+    some.slice(0, NAMES_SHOWN).map((seen, index) => [index > 0 && ", ", peerName(seen.peer), seen.found_through && [" (through ", peerName(seen.found_through), ")"]]),
+    some.length > NAMES_SHOWN && ` and ${number(some.length - NAMES_SHOWN)} more`,
+  ];
+  const found = (member) => grouped(member.peers, (seen) => seen.found_by).map(([by, some]) => h("div", h("span.note", `${FOUND[by] ?? "unknown"}: `), names(some)));
+  const heard = ({ peer, heard }) => {
+    if (peer === job.publisher) return h("span.note", "published it");
+    if (!heard) return h("span.note", "–");
+    return h("div", h("span.note", `${HEARD[heard.by] ?? heard.by}${heard.from ? ": " : ""}`), heard.from && peerName(heard.from));
+  };
+  const row = ({ member }) => [member.name, member.peers.length ? found(member) : h("span.note", "no connection"), ...(job ? [heard(member)] : [])];
+  return wideCard(
+    "Discovery and gossip",
+    note("A node dials addresses from the network file, the DHT or mDNS; other peers dial it.", job && [" The newest job is “", foreign(job.name), "”."]),
+    table(["Node", "Found its peers by", ...(job ? ["First heard of the job by"] : [])], peers.filter((one) => one.member && one.up).map(row)),
+  );
+}
