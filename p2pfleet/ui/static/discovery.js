@@ -17,14 +17,14 @@ export function discoveryCard(peers, { newest_job: job }) {
   ];
   const found = (member) => grouped(member.peers, (seen) => seen.found_by).map(([by, some]) => h("div", h("span.note", `${FOUND[by] ?? "unknown"}: `), names(some)));
   const heard = ({ peer, heard }) => {
-    if (peer === job.publisher) return h("span.note", "published it");
-    if (!heard) return h("span.note", "–");
+    if (peer === job.publisher) return h("span.note", "published here");
+    if (!heard) return h("span.note", "not known here");
     return h("div", h("span.note", `${HEARD[heard.by] ?? heard.by}${heard.from ? ": " : ""}`), heard.from && peerName(heard.from));
   };
   const row = ({ member }) => [member.name, member.peers.length ? found(member) : h("span.note", "no connection"), ...(job ? [heard(member)] : [])];
   return wideCard(
     "Discovery and gossip",
     note("A node dials addresses from the network file, the DHT or mDNS; other peers dial it.", job && [" The newest job is “", foreign(job.name), "”."]),
-    table(["Node", "Found its peers by", ...(job ? ["First heard of the job by"] : [])], peers.filter((one) => one.member && one.up).map(row)),
+    h("div.discovery", table(["Node", "How it found its peers", ...(job ? ["How it first heard of the job"] : [])], peers.filter((one) => one.member && one.up).map(row))),
   );
 }

@@ -1,7 +1,7 @@
 // The Network page's picture: nodes on a ring, with their connections or the path of the newest job.
 //
 // Nodes and names are HTML in a grid, so names wrap and never overlap. The lines are an SVG behind
-// them, in per cent of the same box.
+// them, whose box spans the ring; places are in per cent of that box.
 
 import { legend } from "./charts.js";
 import { h } from "./dom.js";
@@ -84,7 +84,7 @@ function rows(peers) {
     const { side, row } = seat(index, peers.length);
     const height = (4 * row) / peers.length - 1;
     const across = { left: -1, right: 1 }[side] ?? 0;
-    return [50 + across * 22 * Math.sqrt(1 - height ** 2), (100 * (row + 0.5)) / total];
+    return [50 + across * 50 * Math.sqrt(1 - height ** 2), (100 * (row + 0.5)) / total];
   };
   return new Map(peers.map((one, index) => [one.peer, place(one, index)]));
 }
@@ -101,7 +101,7 @@ function vertex(one, [x, y], seated) {
   const [kind, { word, tone, reason }, car] = [kindOf(one), stateOf(one), one.member?.car];
   const caught = isCaught(one.record) && (one.record.fault ? "caught breaking the protocol" : "caught lying");
   const told = [word, car && `${car.charge_pct} % charged`, caught].filter(Boolean).join(", ");
-  const style = seated ? { "--x": `${x}%`, "grid-row": seated.row + 1 } : { left: `${x}%`, top: `${y}%` };
+  const style = seated ? { "--out": Math.abs(x - 50) / 50, "grid-row": seated.row + 1 } : { left: `${x}%`, top: `${y}%` };
   return h(
     `div.vertex.${kind}.${tone}.${isGone(one.member) ? "gone" : ""}.${caught ? "caught" : ""}.${seated ? seated.side : ""}`,
     { "data-key": one.peer || one.name, style, title: [`${one.name}: ${told}.`, reason && sentence(reason)].filter(Boolean).join(" ") },
@@ -110,7 +110,8 @@ function vertex(one, [x, y], seated) {
       h(
         "span.label",
         h("span.name", one.member ? one.name : peerName(one.peer)),
-        h("span.facts", h("span.state", caught && one.up ? caught : word), car && h("span.charge", h("span.battery", { style: { "--charge": `${car.charge_pct}%` } }), `${car.charge_pct}\u00A0%`)),
+        h("span.state", caught && one.up ? caught : word),
+        car && h("span.charge", h("span.battery", { style: { "--charge": `${car.charge_pct}%` } }), `${car.charge_pct}\u00A0%`),
       ),
   );
 }

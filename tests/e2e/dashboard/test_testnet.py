@@ -183,7 +183,6 @@ def test_a_limit_that_pauses_a_publisher_is_shown_and_lifted(fleet, page, tmp_pa
 
 
 def test_a_job_goes_from_zero_to_done_and_its_liar_is_marked(fleet, page, tmp_path):
-    liar = fleet.testnet.client(LIAR)
     page.goto(f"{fleet.url}#page=jobs")
     with paused(fleet, 1):
         with paused(fleet, 0, LIAR):
@@ -195,7 +194,7 @@ def test_a_job_goes_from_zero_to_done_and_its_liar_is_marked(fleet, page, tmp_pa
         # With only two volunteers, the liar is sure to get a unit.
         volunteers = page.get_by_role("region", name="Volunteers")
         caught = volunteers.get_by_role("row").filter(has_text="Caught lying")
-        expect(caught).to_contain_text(liar.call("ping")["peer"][-6:])
+        expect(caught).to_contain_text(f"node {LIAR}")
 
     expect(headline(page)).to_have_text(f"{MARKUP}: done.")
     expect(page.get_by_role("progressbar")).to_have_attribute("aria-valuenow", str(UNITS))
@@ -214,7 +213,7 @@ def test_a_job_goes_from_zero_to_done_and_its_liar_is_marked(fleet, page, tmp_pa
 
     page.get_by_role("link", name="Network").click()
     expect(headline(page)).to_contain_text("1 was caught lying")
-    expect(page.locator(".vertex.caught")).to_contain_text(f"node {LIAR}: caught")
+    expect(page.locator(".vertex.caught")).to_contain_text(f"node {LIAR}caught lying")
     expect(page.locator(".line.caught")).to_have_count(1)
     page.route("**/api/view?*", lambda _: None)  # the click comes before the node is drawn
     page.get_by_label("Node", exact=True).select_option("0")
@@ -296,7 +295,9 @@ def test_a_testnet_node_is_frozen_killed_and_restarted(fleet, page):
     node = fleet.testnet.client(LIAR)
     before = node.call("ping")
     page.goto(fleet.url)
-    row = page.get_by_role("row").filter(has_text=f"node {LIAR}")
+    row = (
+        page.get_by_role("region", name="Nodes").get_by_role("row").filter(has_text=f"node {LIAR}")
+    )
     expect(headline(page)).to_contain_text("4 of 4 nodes are up")
 
     press(page, f"Freeze node {LIAR}")

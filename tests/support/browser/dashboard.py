@@ -25,6 +25,23 @@ BROKEN_WORDS = r"""() => {
     return broken;
 }"""
 
+CROWDED_LABELS = """() => {
+    const card = document.querySelector(".graph")?.closest(".card").getBoundingClientRect();
+    const parts = [...document.querySelectorAll(".named :is(.disc, .label > *)")].map((part) => {
+        const range = new Range();
+        range[part.matches(".disc") ? "selectNode" : "selectNodeContents"](part);
+        return [part.closest(".vertex"), part, range.getBoundingClientRect()];
+    });
+    const meet = (a, b) =>
+        a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
+    const covers = (vertex, part, box) => ([other, next, beside]) =>
+        next !== part && (other !== vertex || next.matches(".disc")) && meet(box, beside);
+    return parts
+        .filter(([vertex, part, box]) =>
+            box.left < card.left || box.right > card.right || parts.some(covers(vertex, part, box)))
+        .map(([vertex]) => vertex.textContent);
+}"""
+
 
 def visit(page, url, width):
     page.set_viewport_size({"width": width, "height": 800})
@@ -34,11 +51,14 @@ def visit(page, url, width):
 def check_layout(page, name):
     """Nothing is wider than the window, no short word is broken, and no text became markup.
 
+    The graph's nodes and names neither overlap nor leave their card.
+
     PICTURES names a folder.
     """
     width = page.viewport_size["width"]
     assert page.evaluate("document.documentElement.scrollWidth") == width
     assert page.evaluate(BROKEN_WORDS) == []
+    assert page.evaluate(CROWDED_LABELS) == []
     assert page.locator("main img, main b").count() == 0
     if folder := os.environ.get("PICTURES"):
         page.screenshot(path=Path(folder) / f"{name}-{width}.png", full_page=True)
