@@ -116,7 +116,7 @@ class LocalNetwork:
         while_we_live: bool = False,
         seats: Sequence[Seat] = (),
         peers: int = PEERS_WANTED,
-        slow_s: float = 0.0,
+        slow_s: float | Sequence[float] = 0.0,
         foreground: bool = False,
         publisher: bool = False,
         only_for: Sequence[DataDir] = (),
@@ -139,7 +139,7 @@ class LocalNetwork:
             while_we_live: End the nodes with this process, however it ends.
             seats: Places for the nodes other than loopback.
             peers: The connections to wait for at each node.
-            slow_s: Added to each unit's time.
+            slow_s: Added to each unit's time; one value, or one for each node.
             foreground: Run units at normal priority, for a user who waits for them.
             publisher: Make node 0 a publisher instead. Only it must see all others, and they trust
                 it and link its models instead of downloading them.
@@ -163,7 +163,8 @@ class LocalNetwork:
             self.nodes = tuple(msgspec.structs.replace(one, process=None) for one in earlier)
             try:
                 options = ["--slots", str(slots), *(["--while-stdin"] if while_we_live else [])]
-                options += ["--slow", str(slow_s)] if slow_s else []
+                delays = slow_s if isinstance(slow_s, Sequence) else [slow_s] * nodes
+                slowed = [("--slow", str(one)) if one else () for one in delays]
                 if foreground:
                     # Nobody can edit these nodes' settings for a large model.
                     share_mb = (
@@ -179,7 +180,7 @@ class LocalNetwork:
                     NodeRecord(
                         number,
                         number in lying,
-                        options=tuple(options),
+                        options=(*options, *slowed[number]),
                         car=number in driving,
                         day=day and number in driving,
                         name=name,

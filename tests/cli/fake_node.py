@@ -230,7 +230,7 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("command", nargs=2)
     parser.add_argument("--data-dir", type=Path)
-    for option in ("--network", "--listen", "--slots", "--role"):
+    for option in ("--network", "--listen", "--slots", "--slow", "--role"):
         parser.add_argument(option, action="append")
     for flag in ("--liar", "--while-stdin"):
         parser.add_argument(flag, action="store_true")

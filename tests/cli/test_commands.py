@@ -69,6 +69,7 @@ def test_the_commands_are_those_that_scripts_rely_on() -> None:
         "project host", "project volunteers", "project ban", "project unban", "project bans",
         "project list", "project share", "join", "leave", "identity renew", "testnet up",
         "testnet run", "testnet status", "testnet down", "testnet node", "demo", "sim",
+        "testnet drive", "testnet park", "testnet kill", "testnet restart",
     }  # fmt: skip
 
 

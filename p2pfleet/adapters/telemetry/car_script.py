@@ -44,7 +44,7 @@ class Script(msgspec.Struct, frozen=True):
 
 def first_departure(index: int) -> int:
     """Return ``leaves_minute`` of the ``index``-th car: 07:00, 08:40, 10:20, and so on."""
-    return DAWN_MINUTE + (60 + 100 * index) % DAY_MINUTES
+    return DAWN_MINUTE + 60 + 100 * index % (DAY_MINUTES - 60)
 
 
 def minute_of(script: Script, now_s: float) -> float:

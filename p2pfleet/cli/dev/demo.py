@@ -1,4 +1,4 @@
-"""``demo``: run a job end to end on a local network of real processes, including a liar."""
+"""``demo``: run a job end to end on a local network of real processes, despite mishaps."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from typing import Any
 import click
 
 from p2pfleet.adapters.control.client import ControlClient
+from p2pfleet.cli.dev.demo_story import LEAVING_UNIT_S, QUORUM, Story, cast_of
 from p2pfleet.cli.dev.local_publication import Published, publish_here
 from p2pfleet.cli.jobs.waiting import outcome, succeeded
 from p2pfleet.cli.options import with_output
@@ -20,8 +21,10 @@ from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.cli.ui import open_browser
 from p2pfleet.config.network_file import load_network
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
+from p2pfleet.core.model.record import Record
+from p2pfleet.core.rules.reputation import score
 from p2pfleet.jobs.request import SubmitRequest
-from p2pfleet.local.cluster import MAX_NODES, LocalNetwork
+from p2pfleet.local.cluster import ENTRY_POINTS, MAX_NODES, LocalNetwork
 from p2pfleet.local.temporary import temporary_network
 from p2pfleet.node.data_dir import DataDir, join_network
 from p2pfleet.node.own_publishers import remember_publisher
@@ -32,11 +35,9 @@ from p2pfleet.resources import resource_path
 
 DIGITS = resource_path("testnet", "jobs", "digits")
 UNIT_IMAGES = 50
-QUORUM = 2
 ROUND_S = 10.0
 WATCHED_UNIT_S = 1.0
 """With --ui each unit takes this much longer, so that there is something to watch."""
-NAMES = ("Ada's laptop", "Grace's car", "Physics lab, desk 4")
 ABOUT = """\
 This is the public page of the **p2pfleet demo**. Its volunteers read 1,797 handwritten digits.
 
@@ -48,7 +49,7 @@ agree on it. To get such a page for your own research, run `p2pfleet project new
 @click.command(epilog=exit_codes(ExitCode.NO_PEERS))
 @click.option(
     "--nodes", type=click.IntRange(3, MAX_NODES), default=5, show_default=True,
-    help="Number of volunteers, including liars.",
+    help="Number of volunteers, including liars and cars.",
 )  # fmt: skip
 @click.option(
     "--liars", type=click.IntRange(0, MAX_NODES), default=1, show_default=True,
@@ -69,10 +70,11 @@ agree on it. To get such a page for your own research, run `p2pfleet project new
 def demo(
     output: Output, nodes: int, liars: int, timeout_s: int, keep: bool, ui: bool, no_open: bool
 ) -> int:
-    """Classify 1797 handwritten digits on a local network with one lying volunteer.
+    """Watch cars and laptops read 1797 handwritten digits on a local network.
 
-    Starts a network on 127.0.0.1, publishes the job, waits for certified results, verifies them,
-    and stops the network. Exits with 0 only if every check passes.
+    Starts five nodes on 127.0.0.1 and publishes the job. The first node is killed, a car drives off
+    and one volunteer lies. The demo verifies the results, and exits with 0 only if all are right.
+    With fewer than four honest nodes no car leaves, and with fewer than three none is killed.
     """
     from p2pfleet.testnet.project import start_owner
 
@@ -89,7 +91,10 @@ def demo(
         ExitStack() as running,
     ):
         output.note(f"starting {nodes} volunteers, {liars} of them lying")
-        slow_s = WATCHED_UNIT_S if ui else 0.0
+        cast = cast_of(nodes, liars)
+        slow_s = [
+            LEAVING_UNIT_S * (one == cast.leaving) + WATCHED_UNIT_S * ui for one in range(nodes)
+        ]
         page = running.enter_context(_project_page(network, nodes)) if ui else ""
         data_dir = network.folder(nodes) if ui else folder / "publisher"
         network.up(
@@ -100,7 +105,11 @@ def demo(
             slow_s=slow_s,
             foreground=True,
             only_for=[DataDir(data_dir, None)],
+            cars=cast.cars,
+            names=cast.names,
+            entry_points=ENTRY_POINTS,
         )
+        story = Story(network, cast, output.early)
         if ui:
             start_owner(network, interruptions)
             output.note(f"project page: {page} (press Start there to join with your browser)")
@@ -110,10 +119,14 @@ def demo(
                 url = running.enter_context(_dashboard(output, network, no_open))
         else:
             join_network(data_dir, load_network(network.network_file))
-        published = _publish(output, network, data_dir, folder, begin + timeout_s)
+        story.meet()
+        published = _publish(output, network, data_dir, folder, begin + timeout_s, story)
         if not ui:
             network.down(interruptions)
         document, lines = _judge(network, folder / "results", published)
+        if document["ok"]:
+            story.end(document["images"])
+        document["story"] = story.events
         if keep:
             remember_publisher(published.job["publisher"])
         document["seconds"] = seconds = round(time.monotonic() - begin, 1)
@@ -160,8 +173,10 @@ def _project_page(network: LocalNetwork, nodes: int) -> Iterator[str]:
 
     page = PageConfig(listen="127.0.0.1")
     with listener_for(page) as listener:
-        url, names = address_of(listener, page), [*NAMES, *[""] * nodes][:nodes]
-        folder = make_project(network, names, name="Handwritten digits", purpose=ABOUT, page=url)
+        url = address_of(listener, page)
+        folder = make_project(
+            network, [""] * nodes, name="Handwritten digits", purpose=ABOUT, page=url
+        )
         write_file(folder / NODE_FILE, "visitors = true\n")
         with serving(folder, listener, page):
             yield url
@@ -185,7 +200,12 @@ def _request(name: str, quorum: int | None = None) -> SubmitRequest:
 
 
 def _publish(
-    output: Output, network: LocalNetwork, data_dir: Path, folder: Path, deadline: float
+    output: Output,
+    network: LocalNetwork,
+    data_dir: Path,
+    folder: Path,
+    deadline: float,
+    story: Story,
 ) -> Published:
     """Publish the digits from ``data_dir``, and wait for the job."""
     published = publish_here(
@@ -196,6 +216,7 @@ def _publish(
         _request("digits", QUORUM),
         until=lambda: deadline,
         advice="Run the demo with --keep to keep its logs.",
+        watch=story.watch,
     )
     if published.late:
         raise P2pfleetError(
@@ -217,10 +238,12 @@ def _judge(
     comparison = compare(results, DIGITS, UNIT_IMAGES)
     nodes: list[dict[str, Any]] = []
     for node in (one for one in network.nodes if not one.publisher):
-        record = published.record(node.peer, score=0.0)
+        record = published.record(node.peer, score(Record()))
         nodes.append(
             {
                 "peer": node.peer,
+                "name": node.label,
+                "kind": node.kind,
                 "credit": record["agreed"],
                 "contradicted": record["contradicted"],
                 "score": record["score"],
@@ -279,9 +302,9 @@ def _summary(document: dict[str, Any], job: JobView, voters: int) -> list[str]:
     ]
     rows = [
         (
-            node["peer"][-8:], node["credit"], node["contradicted"], float(node["score"]),
+            node["name"], node["credit"], node["contradicted"], float(node["score"]),
             "liar" if node["liar"] else "honest",
         )
         for node in document["nodes"]
     ]  # fmt: skip
-    return [*lines, *table(("node", "agreed", "contradicted", "score", "role"), rows), ""]
+    return [*lines, *table(("node", "agreed", "contradicted", "reputation", "role"), rows), ""]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -19,6 +19,7 @@ from p2pfleet.node.logs import log_to_file
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import JOB, SUBMIT, JobView
 from p2pfleet.ports.replies.peers import PEERS, REPUTATION, RecordView
+from p2pfleet.system.sessions import is_alive
 
 if TYPE_CHECKING:
     from p2pfleet.jobs.request import SubmitRequest
@@ -51,12 +52,14 @@ def publish_here(
     *,
     until: Callable[[], float],
     advice: str,
+    watch: Callable[[Link, str], Awaitable[None]] | None = None,
 ) -> Published:
     """Publish from the node in ``data_dir``, wait, and write the results to ``results``.
 
     If no node runs there, one is embedded in this process.
     ``until`` returns the deadline on the monotonic clock; it is called before and after publishing.
-    ``advice`` is shown if no volunteer joins. Raises :class:`KeyboardInterrupt` on a signal.
+    ``advice`` is shown if no volunteer joins. ``watch`` is that of :func:`wait_for_job`.
+    Raises :class:`KeyboardInterrupt` on a signal.
     """
     import trio
 
@@ -67,7 +70,7 @@ def publish_here(
         await wait_for_volunteers(link, network, until() - time.monotonic())
         job = await submit(link, output, request)
         with trio.move_on_after(max(0.0, until() - time.monotonic())) as waiting:
-            await wait_for_job(link, job, output, VOLUNTEER_TIMEOUT_S, advice)
+            await wait_for_job(link, job, output, VOLUNTEER_TIMEOUT_S, advice, watch=watch)
         return await collect(link, job, results, waiting.cancelled_caught)
 
     if node_is_running(DataDir(data_dir, None)):
@@ -85,10 +88,11 @@ def publish_here(
 async def wait_for_volunteers(
     link: Link, network: LocalNetwork, timeout_s: float = CONNECT_TIMEOUT_S
 ) -> None:
-    """Wait until every volunteer has greeted the publisher: a short job would miss late ones."""
+    """Wait until each running volunteer has greeted the publisher: a short job would miss them."""
     import trio
 
-    wanted = {node.peer for node in network.nodes if node.computes}
+    running = (node for node in network.nodes if node.process and is_alive(node.process))
+    wanted = {node.peer for node in running if node.computes}
     with trio.move_on_after(max(0.0, min(CONNECT_TIMEOUT_S, timeout_s))):
         await poll(link, lambda peers: wanted <= {p["peer"] for p in peers if p["software"]}, PEERS)
 

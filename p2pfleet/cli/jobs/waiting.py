@@ -45,11 +45,13 @@ async def wait_for_job(
     rate: Callable[[], Awaitable[str]] | None = None,
     noun: str | None = ROW,
     local: bool = False,
+    watch: Callable[[Link, str], Awaitable[None]] | None = None,
 ) -> JobView:
     """Show progress until ``job`` ends, and return its last state.
 
     Raises :class:`CommandFailed` (NO_PEERS) with ``advice`` if no volunteer joins in ``timeout_s``.
-    Unless the job is ``local``, it says once that no volunteer is connected.
+    Unless the job is ``local``, it says once that no volunteer is connected. ``watch`` is called
+    with the link and the job at each poll, and last after the job has ended.
     """
     import trio
 
@@ -60,6 +62,8 @@ async def wait_for_job(
         while True:
             view = await JOB.call(link, job=job)
             state = with_retries(view)
+            if watch is not None:
+                await watch(link, job)
             if rate is not None:
                 progress.rate = await rate()
             if not told and says_alone(state):

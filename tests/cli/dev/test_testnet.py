@@ -19,6 +19,8 @@ import p2pfleet
 from p2pfleet.config.network_file import load_network
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.local import cluster
+from p2pfleet.local.cars import script_of
+from p2pfleet.local.records import Layout, layout_of, load_records
 from p2pfleet.system import sessions as processes
 from p2pfleet.system.sessions import ProcessName, is_alive, name_process, stop_processes
 from tests.cli.conftest import Invoke, document
@@ -69,7 +71,7 @@ def test_up_starts_nodes_that_outlive_it_and_down_stops_them(invoke: Invoke, net
     assert all(node["alive"] and node["answers"] for node in nodes)
     network = load_network(net / "network.toml")
     assert network.parameters.testnet
-    assert len(network.bootstrap) == 1, "the others are found through the first"
+    assert network.bootstrap == tuple(node["address"] for node in nodes)
 
     arguments = [json.loads((net / f"node-{n}" / "arguments.json").read_text()) for n in range(3)]
     assert [("--liar" in line, "bootstrap" in line) for line in arguments] == [
@@ -115,6 +117,60 @@ def test_a_stopped_testnet_is_continued_under_its_name(invoke: Invoke, net: Path
     assert load_network(net / "network.toml").parameters.name == name
 
 
+def roles(invoke, net, *options):
+    """Start and stop the testnet, and return its number of nodes, its liars and its cars."""
+    nodes = document(invoke("testnet", "up", *options, "--dir", net, "--json"))["nodes"]
+    invoke("testnet", "down", "--dir", net)
+    liars = [node["node"] for node in nodes if node["liar"]]
+    return len(nodes), liars, [node["node"] for node in nodes if node["kind"] == "car"]
+
+
+def test_a_stopped_testnet_is_resumed_as_it_was(invoke, net):
+    first = "--nodes", 4, "--liars", 1, "--cars", 2, "--day", "--slots", 3, "--slow", 0.5
+    assert roles(invoke, net, *first) == (4, [3], [1, 2])
+    settings = net / "node-2" / "node.toml"
+    settings.write_text(edited := settings.read_text().replace("slots = 1", "slots = 2"))
+
+    assert roles(invoke, net) == (4, [3], [1, 2])
+    assert layout_of(load_records(net)) == Layout(4, 1, 2, True, 3, 0.5)
+    assert [script_of(net / f"node-{n}").leaves_minute for n in (1, 2)] == [420, 520]
+    assert all(script_of(net / f"node-{n}").began_s for n in (1, 2))
+    assert settings.read_text() == edited
+
+    assert roles(invoke, net, "--nodes", 5, "--cars", 1, "--no-day") == (5, [3], [2])
+    assert script_of(net / "node-2").leaves_minute is None
+    assert not (net / "node-1" / "node.toml").exists(), "it would wait for a car for ever"
+    assert roles(invoke, net, "--nodes", 1, "--liars", 0) == (1, [], [0])
+
+
+def test_a_testnet_of_0_6_0_is_resumed_with_its_liar(invoke, net):
+    net.mkdir()
+    old = {"process": None, "peer": "", "address": "", "publisher": False}
+    nodes = [{"number": n, "liar": n == 1, **old, "options": ["--slots", "2"]} for n in range(2)]
+    (net / "testnet.json").write_text(json.dumps({"nodes": nodes, "version": 1}))
+    assert roles(invoke, net) == (2, [1], [])
+    assert layout_of(load_records(net)).slots == 2
+
+
+def test_orders_for_the_wrong_node_are_explained(invoke, net):
+    def refusal(*words):
+        done = invoke("testnet", *words, "--dir", net)
+        return done.exit_code, done.stderr
+
+    for command in ("drive", "park", "kill", "restart"):
+        code, text = refusal(command, 0)
+        assert (code, "there is no testnet" in text) == (ExitCode.NO_NODE, True)
+    assert refusal("up", "--nodes", 2, "--cars", 3)[0] == refusal("up", "--day")[0] == 2
+    invoke("testnet", "up", "--nodes", 2, "--cars", 1, "--dir", net)
+    for words, remedy in ((("drive", 0), "one of the cars: 1"), (("kill", 2), "are 0 to 1")):
+        code, text = refusal(*words)
+        assert (code, remedy in text) == (ExitCode.USAGE, True)
+    assert document(invoke("testnet", "kill", 1, "--dir", net, "--json"))["state"] == "stopped"
+    code, text = refusal("drive", 1)
+    assert (code, "testnet restart 1" in text) == (ExitCode.NO_NODE, True)
+    assert script_of(net / "node-1").order == "parked"
+
+
 def test_a_node_that_dies_at_its_start_is_explained_and_the_others_are_stopped(
     invoke: Invoke, net: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -156,7 +212,7 @@ def test_an_interrupted_up_leaves_no_process(net: Path, number: signal.Signals) 
         while len(nodes) < 3 and time.monotonic() < deadline:
             time.sleep(0.02)
             if (net / "testnet.json").exists():
-                nodes = record(net)["nodes"]
+                nodes = [node for node in record(net)["nodes"] if node["process"]]
         process.send_signal(number)
         _, err = process.communicate(timeout=60)
     finally:
@@ -166,7 +222,7 @@ def test_an_interrupted_up_leaves_no_process(net: Path, number: signal.Signals) 
     assert len(nodes) >= 3
     started = [node["process"] for node in nodes if node["process"]]
     assert not any(is_alive(msgspec.convert(one, ProcessName)) for one in started)
-    assert all(node["process"] is None for node in record(net)["nodes"])
+    assert [node["process"] for node in record(net)["nodes"]] == [None] * 120, "all are resumed"
 
 
 def test_a_pid_that_was_given_to_another_process_is_never_signalled(
@@ -253,7 +309,7 @@ def test_only_the_hidden_command_can_lie(invoke: Invoke, home: Path) -> None:
     assert invoke("run", "--liar").exit_code == ExitCode.USAGE
     (home / "node.toml").write_text("liar = true\n")
     assert invoke("config", "check").exit_code == ExitCode.USAGE
-    assert "node" not in invoke("testnet", "--help").stdout.split("Commands:")[1].split()
+    assert "\n  node " not in invoke("testnet", "--help").stdout.split("Commands:")[1]
 
 
 def test_more_liars_than_nodes_are_refused(invoke: Invoke, home: Path, tmp_path: Path) -> None:

@@ -37,7 +37,7 @@ HARMLESS = {
     "It stops new work on some volunteers, and ends no job": "project require, network require",
     "It does not use the project's data folder": """
         demo, convert, sim, cache remove, kept remove, testnet up, testnet down, testnet node,
-        testnet run, testnet status
+        testnet run, testnet status, testnet drive, testnet park, testnet kill, testnet restart
     """,
     "It publishes and replaces a task with the code that embed and classify use": """
         transcribe, rerank, generate
