@@ -75,7 +75,7 @@ _GROUPS = {
     },
     "Publish": {
         "dev.demo:demo": (
-            "Classify 1797 handwritten digits on a local network with one lying volunteer."
+            "Watch cars and laptops read 1797 handwritten digits on a local network."
         ),
         "tasks.commands:embed": "Compute a vector for each text, picture or sound in INPUTS.",
         "tasks.commands:classify": "Label each picture, text or sound in INPUTS.",

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 import msgspec
-import psutil
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.config.toml_file import write_file
@@ -72,6 +71,8 @@ class NodeRecord(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def process_state(self, folder: Path) -> ProcessState:
         """Return the state of the process of the node in ``folder``."""
+        import psutil
+
         with suppress(psutil.Error):
             if self.process is not None and is_alive(self.process):
                 frozen = psutil.Process(self.process.pid).status() == psutil.STATUS_STOPPED

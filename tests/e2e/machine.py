@@ -28,10 +28,10 @@ class Machine:
         variable = f"P2PFLEET_DATA_DIR={self.folder}"
         return self.host.command(["env", variable, *COMMAND, *arguments])
 
-    def enter(self, *arguments: str | Path) -> str:
-        """Run a command that has to succeed, and return its standard output."""
+    def enter(self, *arguments: str | Path, code: int = 0) -> str:
+        """Run a command that has to exit with ``code``, and return its standard output."""
         done = run(self._command(*arguments), timeout_s=300)
-        assert done.returncode == 0, f"{arguments}\n{done.stdout}\n{done.stderr}"
+        assert done.returncode == code, f"{arguments}\n{done.stdout}\n{done.stderr}"
         return done.stdout
 
     def type(self, *arguments: str | Path) -> Any:

@@ -1,4 +1,4 @@
-"""Run the command blocks of the README and of docs/networks.md, on hosts in network namespaces.
+"""Run the command blocks of the README, the tour and two guides, on hosts in network namespaces.
 
 The commands are read from the pages. The tests fill in placeholders, put tiny models in the place
 of published ones, and give consent with ``--agree``. ``tests/e2e/test_api.py`` runs the Python
@@ -23,6 +23,7 @@ import pyarrow.parquet as pq
 import pytest
 from PIL import Image
 
+from p2pfleet.core.errors import ExitCode
 from p2pfleet.testnet.netns import Internet
 from tests.e2e.hosts import Tag, wants_hosts
 from tests.e2e.machine import Machine
@@ -36,10 +37,11 @@ from tests.tasks.tiny import picture_model, text_model
 pytestmark = [pytest.mark.e2e, wants_hosts]
 
 README, NETWORKS = ROOT / "README.md", ROOT / "docs" / "networks.md"
+QUICK_START, TOUR = ROOT / "docs" / "quick-start.md", ROOT / "testnet" / "README.md"
 SERVICE = ROOT / "docs" / "service.md"
 INVITATION = "p2pfleet-invitation-1:..."
 LINK = "https://papers.example.org"
-VARIES = r"[\d.]+(?= s\b| voters)"
+VARIES = r"\d+(?= connections| of 36)|(?<=fell to )[\d.]+"
 ASKS_CONSENT = (["network", "new"], ["network", "join"], ["join"], ["init"], ["service", "install"])
 
 
@@ -106,29 +108,69 @@ def machine(tmp_path, monkeypatch):
     assert not tag.in_hosts()
 
 
-def test_every_block_of_both_pages_has_a_test_here():
-    assert {title: len(some) for title, some in (blocks(README) | blocks(NETWORKS)).items()} == {
-        "Install and try it": 1, "Publish a job": 1, "Start a project": 1,
+def test_every_block_of_these_pages_has_a_test_here():
+    found = blocks(README) | blocks(QUICK_START) | blocks(TOUR) | blocks(NETWORKS)
+    assert {title: len(some) for title, some in found.items()} == {
+        "Install, run and test": 1, "A five-minute tour": 11,
+        "Publish a job": 1, "Start a project": 1,
         "Volunteer a machine": 1, "A first network": 2, "A first job": 1,
         "Closed networks": 1, "Open networks": 1, "A network on one machine": 1,
     }  # fmt: skip
 
 
 def test_the_demos_of_the_readme(machine):
-    ((install, *demos),) = blocks(README)["Install and try it"]
+    ((install, *demos, test),) = blocks(README)["Install, run and test"]
+    assert test == ["make", "test"], ".ci/run runs it"
     assert install == ["python3", "install.py"], "tests/packaging/test_release.py runs it"
     laptop = machine("laptop")
     told, address = type_in(laptop, demos)
     (excerpt,) = re.findall(r"(?s)```text\n(.*?)```", README.read_text("utf-8"))
     shown, printed = (re.sub(VARIES, "N", text).splitlines() for text in (excerpt, told))
-    if "liars         no wrong vote was recorded" in printed:  # the liar happened to get no unit
-        shown = [line for line in shown if not line.startswith("liars")]
-    assert [line for line in printed if line in shown] == shown
+    assert sorted(printed[: len(shown)]) == sorted(shown), "the car and the liar come in any order"
     assert shows_dashboard(laptop, address)
 
 
-def test_the_tasks_of_the_readme(machine):
-    (tasks,) = blocks(README)["Publish a job"]
+def test_the_tour(machine):
+    laptop, said, placeholders = machine("laptop"), {}, {}
+    *commands, down = (one for block in blocks(TOUR)["A five-minute tour"] for one in block)
+    try:
+        for command in commands:
+            words = filled(command, placeholders)
+            if words[:2] == ["testnet", "status"]:
+                code = ExitCode.NO_NODE if "testnet kill" in said else 0
+                text = laptop.enter(*words, code=code)
+            else:
+                (text,) = type_in(laptop, [command], placeholders)
+            said[" ".join(word for word in words[:2] if word.isalpha())] = text
+            if words[0] == "submit":
+                placeholders["ID"] = [text[:8]]
+        assert shows_dashboard(laptop, said["ui"])
+        nodes = laptop.type("testnet", "status", "--dir", "net")["nodes"]
+    finally:
+        type_in(laptop, [down])
+
+    kinds = [(node["kind"], node["liar"]) for node in nodes]
+    assert kinds == [("laptop", False)] * 2 + [("car", False)] * 3 + [("laptop", True)]
+    assert re.search(r"(?m)^\S+ +DHT ", said["peers"])
+    assert re.search(r"(?m)^ok +sandbox +grade [AB]", said["doctor"])
+    assert "paused: the car is being driven" in said["status"]
+    assert re.search(r"(?m)^peers +0$", said["status"])
+    assert "36: 36 certified, 36 of them settled" in laptop.enter("verify", "net/results")
+    assert re.search(r"(?m)^heard of .*12D3Koo|^heard of .* from ", said["job show"])
+    signers = [node for node in nodes if node["peer"][-8:] in said["unit show"]]
+    assert len([node for node in signers if not node["liar"]]) >= 2
+    assert "valid" in said["unit show"]
+    (liar,) = (line for line in said["reputation"].splitlines() if nodes[5]["peer"][-8:] in line)
+    assert float(re.search(r" (0\.\d+) ", liar)[1]) < 0.5
+    assert re.search(r"(?m)^ +0 +laptop +stopped ", said["testnet status"])
+    assert (nodes[2]["car"]["place"], nodes[2]["executed"]) == ("parked", 0)
+    first = json.loads(Path("net/testnet.json").read_text())["nodes"][2]["address"]
+    assert nodes[2]["address"] not in ("", first)
+    assert sum(node["executed"] for node in nodes) >= 2 * 36, "the volunteers computed"
+
+
+def test_the_tasks_of_the_quick_start(machine):
+    (tasks,) = blocks(QUICK_START)["Publish a job"]
     Path("papers.csv").write_text("title,abstract\nOne,red cat\nTwo,blue dog\n")
     Path("prompts.jsonl").write_text('{"prompt": "Hello"}\n')
     Path("photos").mkdir()
@@ -154,7 +196,7 @@ def test_the_tasks_of_the_readme(machine):
 def test_a_project_from_nothing_to_verified_results_with_and_without_its_page(
     machine, tmp_path, monkeypatch
 ):
-    page = blocks(README)
+    page = blocks(QUICK_START)
     lab, cable = machine("lab", None), machine("cable", None)
     mobile = machine("mobile", machine.internet.router("carrier", "symmetric"))
     web = machine.internet.host("web")
@@ -162,7 +204,7 @@ def test_a_project_from_nothing_to_verified_results_with_and_without_its_page(
     made, owner = type_in(lab, *page["Start a project"])
     link = re.search(r"p2pfleet join (\S+)", made)[1]
     wait_until("the node serves the page", lambda: "Paper search" in fetched(cable, link))
-    (export,) = re.findall(r"`(p2pfleet project export .+?)`", README.read_text())
+    (export,) = re.findall(r"`(p2pfleet project export .+?)`", QUICK_START.read_text())
     type_in(lab, [shlex.split(export)])
 
     with static_site(web, Path("site").absolute(), tmp_path / "nginx") as (address, certificate):
@@ -205,7 +247,7 @@ def test_a_closed_network_from_nothing_to_verified_results_and_its_members(machi
     invited = {INVITATION: [invitation.strip()]}
     type_in(second, join, invited)
     *_, address = type_in(
-        third, *blocks(README)["Volunteer a machine"], {LINK: [invitation.strip()]}
+        third, *blocks(QUICK_START)["Volunteer a machine"], {LINK: [invitation.strip()]}
     )
     assert shows_dashboard(third, address)
 
