@@ -12,7 +12,7 @@ from p2pfleet.ports.store import Store
 
 VERDICTS_MAX = 5_000
 POINTS_MAX = 60
-CHANGES_MAX = 5
+CHANGES_MAX = 3
 
 
 def last_changes(store: Store, peer: PeerId, caught: bool) -> list[tuple[JobId, int, str, int]]:

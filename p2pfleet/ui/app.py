@@ -25,6 +25,7 @@ from p2pfleet.ports.replies.jobs import JOBS
 from p2pfleet.ports.replies.node import Status
 from p2pfleet.ports.replies.sandbox import DEVICE_PAIR
 from p2pfleet.ui import members, pages
+from p2pfleet.ui.certificate import certificate
 from p2pfleet.ui.downloads import Downloads
 from p2pfleet.ui.fleet import CONTROLS, Fleet
 from p2pfleet.ui.job_page import JobPages
@@ -54,6 +55,7 @@ class _Query(msgspec.Struct):
     job: Annotated[str, msgspec.Meta(max_length=64)] = ""
     start: int = 0
     end: int | None = None
+    unit: int | None = None
 
 
 class _Action(msgspec.Struct, forbid_unknown_fields=True):
@@ -136,6 +138,10 @@ class Dashboard:
             found |= self._jobs.job(member.reader, query.job, query.start, query.end)
         elif running:
             found["jobs"] = self._jobs.jobs(member.reader)
+            if query.page == "network":
+                found["certificate"] = certificate(
+                    member.reader, found["jobs"], query.job, query.unit
+                )
             # An empty list would claim that a node of another release has no jobs.
             error = member.reader.entry(JOBS, math.inf).error
             if query.page == "jobs" and error is not None and error.code != ExitCode.NO_NODE:

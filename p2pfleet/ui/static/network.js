@@ -1,5 +1,6 @@
 // The developer's page: what is the network doing?
 
+import { certificateCard } from "./certificate.js";
 import { discoveryCard, foundBy } from "./discovery.js";
 import { h } from "./dom.js";
 import { clock, count, number, sentence, shortPeer } from "./format.js";
@@ -22,6 +23,7 @@ export function networkPage(data) {
     data.roster && membersCard(data),
     rates && reputationCard(peers),
     discoveryCard(peers, data),
+    data.certificate && certificateCard(data),
     nodesCard(peers, data, rates),
     data.volunteers && volunteersCard(data),
     data.bans?.length > 0 && bansCard(data.bans),

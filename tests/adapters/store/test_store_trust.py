@@ -192,7 +192,7 @@ def test_the_last_changes_keep_an_old_catch_and_skip_what_changed_nothing(store:
     store.apply([moves(*(ReputationUpdate(unit, BOB, kind) for unit, kind in enumerate(kinds)))])
     store.apply([moves(ReputationUpdate(9, CAROL, "failed audit"))])
 
-    assert [line[1] for line in last_changes(store, BOB, caught=True)] == [1, 3, 4, 5, 6, 7]
+    assert [line[1] for line in last_changes(store, BOB, caught=True)] == [1, 5, 6, 7]
     assert [line[1] for line in last_changes(store, CAROL, caught=True)] == [9]
 
 

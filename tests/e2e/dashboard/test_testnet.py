@@ -182,6 +182,38 @@ def test_a_limit_that_pauses_a_publisher_is_shown_and_lifted(fleet, page, tmp_pa
         page.goto("about:blank")
 
 
+def follow_the_liar_to_its_vote(fleet, page, job):
+    """Go from the liar's reputation to the unit that lowered it, on the page and with commands."""
+    liar, here = (
+        fleet.testnet.client(LIAR).call("ping")["peer"],
+        ("--data-dir", fleet.publisher.data_dir),
+    )
+    (record,) = local.document("reputation", liar[-6:], *here)
+    catch = [one for one in record["changes"] if one["effect"] == "lowered"][-1]
+    found = local.document("unit", "show", catch["job"], str(catch["unit"]), *here)
+    (vote,) = (one for one in found["signers"] if one["peer"] == liar)
+    assert (found["job"], found["valid"], found["audit"]) == (job, True, "contradicted")
+    assert (vote["signature"], vote["answer"] != found["digest"]) == ("valid", True)
+
+    card = page.get_by_role("region", name="Certificate of a unit")
+    row = card.get_by_role("row").filter(has=page.get_by_title(liar))
+    expect(row).to_contain_text("Valid")  # by default a unit with a dissenting vote
+    other = (catch["unit"] + 1) % UNITS
+    card.get_by_label("Unit", exact=True).fill(str(other))
+    page.keyboard.press("Enter")
+    expect(card).to_contain_text(f"Unit {other}: Final")
+    page.get_by_text("What changed each reputation").click()
+    changes = page.locator(f'details [data-key="{liar}"] p')
+    changes.filter(has_text="lowered").first.get_by_role("link").click()
+    expect(card).to_contain_text(f"Unit {catch['unit']}: Final")
+    expect(card).to_contain_text("Valid certificate")
+    expect(row).to_contain_text(vote["answer"][:12])
+    expect(row).to_contain_text("got a different answer")
+    page.goto(f"{fleet.base}/#page=network&job={job}&unit={UNITS}")
+    expect(card).to_contain_text(f"numbered from 0 to {UNITS - 1}")
+    assert page.locator("main img").count() == 0
+
+
 def test_a_job_goes_from_zero_to_done_and_its_liar_is_marked(fleet, page, tmp_path):
     page.goto(f"{fleet.url}#page=jobs")
     with paused(fleet, 1):
@@ -215,6 +247,7 @@ def test_a_job_goes_from_zero_to_done_and_its_liar_is_marked(fleet, page, tmp_pa
     expect(headline(page)).to_contain_text("1 was caught lying")
     expect(page.locator(".vertex.caught")).to_contain_text(f"node {LIAR}caught lying")
     expect(page.locator(".line.caught")).to_have_count(1)
+    follow_the_liar_to_its_vote(fleet, page, job)
     page.route("**/api/view?*", lambda _: None)  # the click comes before the node is drawn
     page.get_by_label("Node", exact=True).select_option("0")
     page.get_by_role("link", name="Jobs").click()

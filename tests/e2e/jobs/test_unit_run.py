@@ -91,6 +91,22 @@ def test_a_volunteer_sees_its_own_answer_again_even_while_it_is_paused(
     assert (after[0]["votes"], after[1]) == (before[0]["votes"], before[1])
 
 
+def test_only_the_publisher_shows_the_vote_that_waits_for_a_second(
+    net: SmallNetwork, job: str
+) -> None:
+    def shown() -> Any:
+        return net.owner.client.call("certificate", job=job, unit=1)
+
+    wait_until("the vote is revealed", lambda: shown()["signers"])
+    found = shown()
+    assert (found["state"], found["valid"], found["audit"]) == ("open", None, "none")
+    assert [(one["role"], one["signature"]) for one in found["signers"]] == [
+        ("not counted", "valid")
+    ]
+    refused = p2pfleet("unit", "show", job, "--data-dir", net.volunteers[0].node.data_dir)
+    assert (refused.returncode, "another publisher" in refused.stderr) == (2, True)
+
+
 def test_a_job_that_asks_for_too_much_is_run_within_the_limits_of_the_owner(
     net: SmallNetwork, model: Path
 ) -> None:
