@@ -29,6 +29,7 @@ from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.local.cars import begin_day, remove_car, send_car, set_up_car
 from p2pfleet.local.fork_server import PROGRAM, ForkedProcess, ForkServer
+from p2pfleet.local.identities import create_descending_identities
 from p2pfleet.local.records import (
     ASK_TIMEOUT_S,
     RECORD_FILE,
@@ -125,6 +126,7 @@ class LocalNetwork:
         names: Sequence[str] = (),
         entry_points: int = 1,
         entry_only: bool = False,
+        ordered_ids: bool = False,
     ) -> None:
         """Start ``nodes`` volunteers, and wait until each has ``peers``.
 
@@ -149,6 +151,7 @@ class LocalNetwork:
             names: A description of each node, in place of its default label.
             entry_points: How many nodes the network file lists in the end.
             entry_only: Node 0 is no volunteer: it only introduces peers and relays for them.
+            ordered_ids: Make each new node dial those before it, instead of a random share.
         """
         seats = seats or (HERE,) * nodes
         with self._locked():
@@ -192,6 +195,8 @@ class LocalNetwork:
                     records[0] = msgspec.structs.replace(records[0], options=idle)
                 self.nodes = (_publisher(0) if publisher else records[0], *records[1:])
                 self._set_up_cars()
+                if ordered_ids:
+                    create_descending_identities(map(self.folder, range(nodes)))
                 self._start(self.nodes[0], _at(seats[0], ports.get(0)), interruptions)
                 self._wait_until_up(1, 0, time.monotonic() + 120)
                 self._list_entry_points(parameters, 1)

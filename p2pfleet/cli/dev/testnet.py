@@ -79,6 +79,7 @@ def up(output: Output, /, trust: tuple[Path, ...], directory: Path, **given: Any
             interruptions=interruptions,
             only_for=trusted,
             entry_points=ENTRY_POINTS,
+            ordered_ids=True,
             **layout._asdict(),
         )
     network.begin_day()
