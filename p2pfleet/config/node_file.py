@@ -86,6 +86,7 @@ class _PlainKeys(msgspec.Struct, frozen=True, kw_only=True):
     announce: Annotated[tuple[str, ...], Meta(max_length=MAX_ANNOUNCED)] = ()
     bulk_port: Annotated[int, Meta(ge=0, le=65535)] = 0
     mdns: bool = True
+    dht: bool = True
     upnp: bool | Literal["auto"] = "auto"
     relay: Literal["auto", "on", "off"] = "auto"
     peers: Annotated[int, Meta(ge=2, le=50)] = 24

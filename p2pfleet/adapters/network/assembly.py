@@ -30,6 +30,7 @@ from p2pfleet.adapters.network.discovery.connection_manager import ConnectionMan
 from p2pfleet.adapters.network.discovery.dht import Rendezvous
 from p2pfleet.adapters.network.discovery.dialer import Dialler
 from p2pfleet.adapters.network.discovery.mdns import Lan
+from p2pfleet.adapters.network.discovery.no_dht import NoRendezvous
 from p2pfleet.adapters.network.discovery.peerstore import BoundedPeerStore
 from p2pfleet.adapters.network.gossip import Announcements
 from p2pfleet.adapters.network.guard.admission import Admission
@@ -166,16 +167,18 @@ class Assembly:
             self.pages,
             address_filter.hear,
         )
-        self.rendezvous = Rendezvous(
-            config,
-            self.libp2p,
-            network,
-            self.sessions.__len__,
-            partial(self.dialler.learn, origin=DHT),
-            self.report,
-            records,
-            address_filter.passes_on,
-        )
+        self.rendezvous: Rendezvous | NoRendezvous = NoRendezvous()
+        if config.dht:
+            self.rendezvous = Rendezvous(
+                config,
+                self.libp2p,
+                network,
+                self.sessions.__len__,
+                partial(self.dialler.learn, origin=DHT),
+                self.report,
+                records,
+                address_filter.passes_on,
+            )
         self.connection_manager: ConnectionManager = ConnectionManager(
             config, self.rendezvous, self.sessions.has, self.sessions.dialled, self.dialler.seek,
             essential,

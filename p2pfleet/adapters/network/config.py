@@ -41,6 +41,7 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
     back-off while they find nobody new). A new key waits ``attend_first_s``; provides are
     ``provide_pause_s`` apart. A full node evicts a peer for a newcomer every ``room_every_s``.
     ``mdns`` turns on announcing and discovery on the LANs that the node listens on.
+    Without ``dht``, the node neither queries nor serves the DHT.
 
     ``relay`` says whether the node relays for peers that cannot be dialled (``auto``: if it can be
     dialled itself); ``off`` also stops it from using relays. ``relay_circuit_bytes`` and
@@ -115,6 +116,7 @@ class NetworkConfig(msgspec.Struct, frozen=True, kw_only=True):
     failed_handshakes_per_address: int = 30
 
     mdns: bool = True
+    dht: bool = True
     upnp: Literal["auto", "on", "off"] = "off"
     upnp_renew_s: float = 600.0
 

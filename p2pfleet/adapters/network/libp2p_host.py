@@ -83,8 +83,8 @@ def library_host(
 def limit_answers(host: Any, places: AddressGroups) -> None:
     """Put time and rate limits on libp2p's own stream handlers."""
     for protocol, seconds in _TIMED.items():
-        handler = host.multiselect.handlers[protocol]
-        host.set_stream_handler(protocol, TimedHandler(protocol, handler, seconds, places))
+        if handler := host.multiselect.handlers.get(protocol):  # the DHT may be off
+            host.set_stream_handler(protocol, TimedHandler(protocol, handler, seconds, places))
 
 
 def notice_connections(

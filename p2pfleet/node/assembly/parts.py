@@ -241,6 +241,7 @@ def _open_network(
         page_channel=str(config.data_dir / PAGE_CHANNEL),
         bulk_port=config.bulk_port,
         mdns=config.mdns,
+        dht=config.dht,
         upnp=config.upnp_mode,
         relay=config.relay,
         target_peers=config.peers,

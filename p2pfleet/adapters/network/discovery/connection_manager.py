@@ -26,6 +26,7 @@ import trio
 
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.discovery.dht import Rendezvous
+from p2pfleet.adapters.network.discovery.no_dht import NoRendezvous
 from p2pfleet.adapters.network.guard.fault_isolation import describe, suppressed
 from p2pfleet.adapters.network.sessions import Session
 from p2pfleet.core.effects import PeerTarget
@@ -59,7 +60,7 @@ class ConnectionManager:
     def __init__(
         self,
         config: NetworkConfig,
-        dht: Rendezvous,
+        dht: Rendezvous | NoRendezvous,
         connected: Callable[[PeerId], bool],
         dialled: Callable[[PeerId], bool],
         seek: Callable[[dict[PeerId, list[str]]], None],
