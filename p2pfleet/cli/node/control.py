@@ -300,6 +300,10 @@ def _banned(output: Output, place: DataDir) -> None:
 def peers(output: Output, place: DataDir, banned: bool, unban: str | None) -> None:
     """List connected or banned peers.
 
+    'found by' names the source of the address that this node dialled: bootstrap, DHT, mDNS,
+    remembered from an earlier connection, a project's page, or the relay of another peer. For an
+    inbound connection it says 'it dialled us'.
+
     A peer that sends too many invalid messages is banned for 10 minutes, and for longer each time.
     """
     if unban is not None:

@@ -23,7 +23,7 @@ from p2pfleet.adapters.network.nat import reachability
 from p2pfleet.adapters.network.websocket import NotOffered, accept_websocket, open_websocket
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.rules.subnets import subnet
-from p2pfleet.ports.network import PAGE_CHANNEL, PageRoute, Received
+from p2pfleet.ports.network import PAGE_CHANNEL, Origin, PageRoute, Received
 from p2pfleet.ports.traffic import UNLIMITED
 from p2pfleet.system.tls import client_context
 from tests.adapters.browser.scripted_tab import Socket
@@ -114,6 +114,7 @@ async def test_a_node_whose_tcp_is_dropped_connects_with_its_own_address(
             assert subnet(seen.address) == "11.1.2.0/24"
             assert parts(host).places.of(library_id(one.peer).to_bytes()) == CLIENT
             assert (one.through_pages, host.through_pages) == ((proxy.url + path,), ())
+            assert (one.peers()[0].origin, seen.origin) == (Origin("page"), Origin("inbound"))
             await until(lambda: bool(book.entries))
     assert not [address for _, address in book.entries if proxy.url[-5:] in address]
 

@@ -356,3 +356,13 @@ def test_status_advises_an_upgrade_once(invoke: Invoke, node: FakeNode, kinds) -
     shown = invoke("status").stdout
     assert shown.count("p2pfleet upgrade") == 1
     assert f"<{kinds[-1]}> {UPGRADE}" in shown
+
+
+def test_peers_says_in_words_how_each_was_found(invoke: Invoke, node: FakeNode) -> None:
+    (old,) = node.answers["peers"]({})  # as from a node of 0.6.0, without the field
+    found = [{"found_by": by} for by in ("mdns", "inbound")]
+    found += [{"found_by": "peer", "found_through": OTHER}, {}]
+    node.answers["peers"] = lambda _: [old | one for one in found]
+    heading, *rows = invoke("peers").stdout.splitlines()
+    cells = [row[heading.index("found by") : heading.index("roles")].strip() for row in rows]
+    assert cells == ["mDNS", "it dialled us", f"relay of {OTHER[-8:]}", "-"]

@@ -77,6 +77,9 @@ def test_two_fresh_nodes_on_one_lan_find_each_other(place: Place, latency) -> No
     latency(took, BACK_WITHIN_S)
     assert list(peers(office[0])) == [own_id(office[1])]
     assert not peers(stranger)
+    wait_until("both have the connection", lambda: peers(office[1]))
+    found_by = {peer["found_by"] for one in office for peer in one.client.call("peers")}
+    assert found_by - {"inbound"} == {"mdns"}
 
 
 def test_a_node_whose_address_changes_is_back_at_once_and_tells_the_new_one(
