@@ -34,10 +34,10 @@ from p2pfleet.ports.replies.jobs import (
     CustodyView,
     DelegateView,
     EffortView,
-    HeardView,
     JobView,
     LabelView,
     RowsView,
+    SourceView,
     SpentView,
     StopView,
     UncollectedView,
@@ -201,7 +201,7 @@ def ended_view(job: Ended) -> CoreView:
     decided = seen - job.counts.get("contested", 0)
     rows = job.audits.rows
     items = settled if rows is None else max(settled, rows.items)  # more than units, in batches
-    view: CoreView = {
+    return {
         "id": job.id.hex(),
         "name": job.manifest.name,
         **label_view(job.manifest.labels),
@@ -233,21 +233,22 @@ def ended_view(job: Ended) -> CoreView:
         "custody": None,
         "key_delegate": None,
         "energy": None,
+        **_source_view(job),
     }
-    if not job.own:
-        view["heard"] = _heard_view(job)
-    return view
 
 
-def _heard_view(job: Ended) -> HeardView:
+def _source_view(job: Ended) -> SourceView:
     """Say how another publisher's job first reached this node.
 
     Outside gossip, only its publisher pushes a manifest. Other peers send it to repair a summary.
     """
+    if job.own:
+        return {}
     if job.heard is None:
-        return {"from": None, "by": "disk"}
+        return {"heard": {"from": None, "by": "disk"}}
     sent = "publisher" if job.heard.source == job.manifest.publisher else "repair"
-    return {"from": peer_text(job.heard.source), "by": "gossip" if job.heard.gossiped else sent}
+    by = "gossip" if job.heard.gossiped else sent
+    return {"heard": {"from": peer_text(job.heard.source), "by": by}}
 
 
 def _rows_view(rows: RowTally | None, waiting: int) -> RowsView | None:

@@ -6,7 +6,6 @@ therefore attributed to the one whose address was used, and to none of them if i
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -14,7 +13,6 @@ from typing import Any
 from libp2p.kad_dht.common import PROTOCOL_ID as DHT_PROTOCOL
 
 from p2pfleet.adapters.network.addresses import is_relayed
-from p2pfleet.adapters.network.guard.rate_limits import counting
 from p2pfleet.adapters.network.patches import replace
 from p2pfleet.ports.network import Origin
 
@@ -27,15 +25,18 @@ class Origins:
 
     def __init__(self, host: Any) -> None:
         self._dials: dict[Any, Origin] = {}
-        self._queried: Counter[Any] = Counter()
+        self._queried: list[Any] = []
         self._new_stream = host.new_stream
         replace(host, "new_stream", self._noting_queries)
 
     async def _noting_queries(self, identity: Any, protocols: Sequence[str]) -> Any:
         if DHT_PROTOCOL not in protocols:
             return await self._new_stream(identity, protocols)
-        with counting(self._queried, identity):
+        self._queried.append(identity)
+        try:
             return await self._new_stream(identity, protocols)
+        finally:
+            self._queried.remove(identity)
 
     def of_library_dial(self, identity: Any) -> Origin:
         """Return the origin of a dial that libp2p begins in order to open a stream.

@@ -156,13 +156,18 @@ HeardView = TypedDict("HeardView", {"from": str | None, "by": str})
 directly), repair (anti-entropy), or disk (the node has restarted, and no longer knows the peer)."""
 
 
-class CoreView(LabelView, StopView, EffortView):
+class SourceView(TypedDict, total=False):
+    """Another publisher's job has ``heard``, except on nodes of 0.6.0 or earlier."""
+
+    heard: HeardView
+
+
+class CoreView(LabelView, StopView, EffortView, SourceView):
     """A job's state in the core.
 
     Only its publisher has ``counted`` all units; another node's counts cover the votes that it saw.
     ``done`` is the number of units that need no more work, or ``None`` if this node cannot know.
     ``seconds`` count from ``published_ms``, or from this node's start if that is later.
-    Another publisher's job has ``heard``, except on nodes of 0.6.0 or earlier.
     """
 
     id: str
@@ -185,7 +190,6 @@ class CoreView(LabelView, StopView, EffortView):
     replicas_max: int
     seconds: float
     published_ms: NotRequired[int]
-    heard: NotRequired[HeardView]
     reason: str
     waiting: WaitingView | None
     failures: list[FailureView]
