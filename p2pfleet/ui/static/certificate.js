@@ -2,12 +2,12 @@
 
 import { h } from "./dom.js";
 import { count, number, sentence } from "./format.js";
-import { badge, foreign, note, notice, peerName, table, wideCard } from "./parts.js";
+import { badge, card, foreign, note, notice, peerName, table } from "./parts.js";
 import { link, route } from "./session.js";
 
 const TITLE = "Certificate of a unit";
 const STATES = { settled: "Final", certified: "Agreed, not yet final", open: "Open", contested: "Disputed", failed: "Failed" };
-const ROLES = { for: "For", against: "Against", "not counted": "Not counted", audit: "The publisher's own" };
+const ROLES = { for: "For", against: "Against", "not counted": "Not counted", audit: "Audit" };
 const SIGNATURES = { valid: ["good", "Valid"], invalid: ["bad", "Invalid"], missing: ["warning", "Missing"] };
 
 /** A link that shows a unit in this card. */
@@ -17,7 +17,7 @@ export function unitLink(job, unit) {
 }
 
 export function certificateCard({ certificate: { job, found, problem }, jobs }) {
-  return wideCard(
+  return card(
     TITLE,
     chooser(job, jobs.filter((one) => one.own), found),
     problem ? notice(problem) : found ? details(found) : note("Loading…"),
@@ -49,18 +49,20 @@ function details(found) {
   const row = (one) => [
     one.peer ? peerName(one.peer) : "Unknown",
     one.role === "against" ? badge("warning", ROLES.against) : ROLES[one.role],
-    [h("span.mono", { title: one.answer }, one.answer?.slice(0, 12)), one.endorsed && " endorsed"],
+    [h("span.mono", { title: one.answer }, one.answer?.slice(0, 8)), one.endorsed && " endorsed"],
     badge(...SIGNATURES[one.signature]),
     ...(weighs ? [one.checks ?? ""] : []),
-    one.meaning && sentence(one.meaning),
   ];
+  const verdicts = new Map();
+  for (const { meaning, peer } of signers) if (meaning) verdicts.set(meaning, [...(verdicts.get(meaning) ?? []), peer]);
   const fact = (label, ...content) => h("p", h("strong", `${label}: `), content);
   return [
     fact(`Unit ${number(found.unit)}`, `${STATES[found.state]}. `, found.reason && [foreign(sentence(found.reason)), " "], batch > 1 && `One answer and one certificate cover the ${count(batch, "unit")} of its batch.`),
     fact("Rule", sentence(`${found.rule}: ${found.rule_text}`)),
-    digest && fact("Answer", "The output with the hash ", h("span.mono", digest.slice(0, 12)), ". ", valid ? badge("good", "Valid certificate") : badge("bad", `Invalid certificate: ${found.problem}`)),
+    digest && fact("Answer", "The output with the hash ", h("span.mono", digest.slice(0, 8)), ". ", valid ? badge("good", "Valid certificate") : badge("bad", `Invalid certificate: ${found.problem}`)),
     fact("Audit", sentence(found.audit_text)),
-    signers.length > 0 && table(["Signer", "Vote", "Answer", "Signature", ...(weighs ? [">Checks passed"] : []), "Verdict"], signers.map(row)),
+    signers.length > 0 && table(["Signer", "Vote", "Answer", "Signature", ...(weighs ? [">Checks"] : [])], signers.map(row)),
+    [...verdicts].map(([meaning, peers]) => note(peers.map((peer, at) => [at ? ", " : "", peerName(peer)]), `: ${meaning}.`)),
     digest && signers.some((one) => one.role === "not counted") && note("A vote is not counted if, for example, it came too late or its signer was caught."),
   ];
 }

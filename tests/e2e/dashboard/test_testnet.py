@@ -207,8 +207,8 @@ def follow_the_liar_to_its_vote(fleet, page, job):
     changes.filter(has_text="lowered").first.get_by_role("link").click()
     expect(card).to_contain_text(f"Unit {catch['unit']}: Final")
     expect(card).to_contain_text("Valid certificate")
-    expect(row).to_contain_text(vote["answer"][:12])
-    expect(row).to_contain_text("got a different answer")
+    expect(row).to_contain_text(vote["answer"][:8])
+    expect(card.get_by_text("got a different answer")).to_contain_text(f"node {LIAR}:")
     page.goto(f"{fleet.base}/#page=network&job={job}&unit={UNITS}")
     expect(card).to_contain_text(f"numbered from 0 to {UNITS - 1}")
     assert page.locator("main img").count() == 0
