@@ -55,6 +55,7 @@ from p2pfleet.runtime.executor.tab_slots import TabSlots
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from p2pfleet.runtime.power.awake import Activity, keep_awake
 from p2pfleet.runtime.power.controller import PowerController
+from p2pfleet.runtime.power.execution_log import ExecutionLog
 from p2pfleet.runtime.power.metering import Metering
 from p2pfleet.runtime.power.traffic_budget import TRAFFIC_FILE, DayCount, TrafficBudget
 from p2pfleet.sandbox import SandboxConfig, open_executors
@@ -153,6 +154,7 @@ class Machine:
             clock,
             around=lambda: self.controller.circumstances(),  # noqa: PLW0108
             disk=self.disk,
+            executions=ExecutionLog(config.data_dir, self._is_leaving) if config.slow_s else None,
         )
         advice = "Remove it. Today's traffic is then counted from zero."
         counts = JsonFile(config.data_dir / TRAFFIC_FILE, DayCount(), advice)
@@ -220,6 +222,9 @@ class Machine:
     def sandbox_of(self, publisher: PeerId) -> Sandbox:
         """Return the executor for another publisher's models."""
         return self.executors.trusted if self.trusts(publisher) else self.executors.strangers
+
+    def _is_leaving(self) -> bool:
+        return self.controller.permission.action == "leave"
 
     def _faulty(self, publisher: PeerId) -> Sandbox:
         falsify = flip if self._liar else None

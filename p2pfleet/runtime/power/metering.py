@@ -28,6 +28,7 @@ from p2pfleet.core.state.energy.metering import Accounts
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.meter import EnergyLedger, EnergyMeter, MeterState
 from p2pfleet.runtime.disk import DiskWatch
+from p2pfleet.runtime.power.execution_log import ExecutionLog
 
 log = logging.getLogger(__name__)
 
@@ -57,6 +58,7 @@ class Metering:
         *,
         around: Around = lambda: UNKNOWN,
         disk: DiskWatch | None = None,
+        executions: ExecutionLog | None = None,
     ) -> None:
         self._meter = meter
         self._ledger = ledger
@@ -64,6 +66,7 @@ class Metering:
         self._clock = clock
         self._around = around
         self._disk = disk or DiskWatch()
+        self._executions = executions
         self._accounts = Accounts()
         self._sampling = trio.Lock()
         self._changed = trio.Event()
@@ -81,11 +84,16 @@ class Metering:
         """Record that a unit starts computing, and return the run's id. Cheap; never raises."""
         if not self._accounts.busy:
             self._changed.set()
-        return self._accounts.began(job, unit, self._now(), threads)
+        run = self._accounts.began(job, unit, self._now(), threads)
+        if self._executions is not None:
+            self._executions.began(run, job, unit)
+        return run
 
     def ended(self, run: int, cpu_us: int | None) -> None:
         """Record the end of a run. ``cpu_us`` is ``None`` if it gave no output."""
         self._accounts.ended(run, cpu_us, self._now())
+        if self._executions is not None:
+            self._executions.ended(run, cpu_us is not None)
         if self._accounts.full:
             self._changed.set()
 
