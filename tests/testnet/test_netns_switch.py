@@ -136,6 +136,18 @@ def test_packets_reach_the_address_that_they_name_and_no_other() -> None:
     assert [port for _, port, _ in net.came] == [2, 2]
 
 
+def test_a_disconnected_port_neither_sends_nor_receives_even_after_a_heal() -> None:
+    net = Net()
+    for connected, expected in ((False, [2]), (True, [2, 0, 2])):
+        net.came.clear()
+        net.switch.connect(0, connected)
+        net.switch.heal()
+        net.send(0, packet(ALICE, CAROL))
+        net.send(2, packet(CAROL, ALICE))
+        net.send(1, packet(BOB, CAROL))
+        assert [port for _, port, _ in net.came] == expected
+
+
 def test_multicast_stays_on_its_lan() -> None:
     net = Net()
     net.send(0, packet(ALICE, bytes([224, 0, 0, 251])))

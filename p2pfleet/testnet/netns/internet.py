@@ -32,6 +32,7 @@ from p2pfleet.testnet.netns.requests import (
     AddHost,
     AddRouter,
     Built,
+    Connect,
     Count,
     Cut,
     ForwardPort,
@@ -116,6 +117,12 @@ class Router(_Namespace):
             raise ValueError(f"{host.name} is not behind {self.name}")
         self._internet.supervisor.order(ForwardPort(self._built.namespace, protocol, port, host.ip))
 
+    def renumber(self) -> None:
+        """Give this router a new public address."""
+        ip = self._internet.free_address(None)
+        self._internet.supervisor.order(Renumber(self.outside, ip))
+        self.ip = ip
+
 
 @dataclass(eq=False)
 class Host(_Namespace):
@@ -155,6 +162,10 @@ class Host(_Namespace):
         self._internet.supervisor.order(Renumber(self.port, ip))
         self.ip = ip
         return ip
+
+    def connect(self, connected: bool) -> None:
+        """Let this host's packets pass, or drop them all. Its device stays up either way."""
+        self._internet.supervisor.order(Connect(self.port, connected))
 
     def traffic(self) -> Traffic:
         """Return this host's traffic since its creation."""

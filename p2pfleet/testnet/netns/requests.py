@@ -51,6 +51,13 @@ class Renumber(msgspec.Struct, frozen=True, tag=True):
     address: str
 
 
+class Connect(msgspec.Struct, frozen=True, tag=True):
+    """Let a port's packets pass, or drop them all."""
+
+    port: int
+    connected: bool
+
+
 class Cut(msgspec.Struct, frozen=True, tag=True):
     """Drop all packets between ports of different sides."""
 
@@ -67,7 +74,9 @@ class Count(msgspec.Struct, frozen=True, tag=True):
     port: int
 
 
-Order = AddHost | AddRouter | ForwardPort | SetLinkConditions | Renumber | Cut | Heal | Count
+Order = (
+    AddHost | AddRouter | ForwardPort | SetLinkConditions | Renumber | Connect | Cut | Heal | Count
+)
 
 
 class Request(msgspec.Struct, frozen=True):

@@ -28,6 +28,7 @@ from p2pfleet.testnet.netns.requests import (
     AddRouter,
     Answer,
     Built,
+    Connect,
     Count,
     Cut,
     Done,
@@ -151,6 +152,8 @@ class Supervisor:
                     kernel.set_address(plug.device, order.address, plug.prefix)
                     plug.add_route()
                 self._switch.renumber(order.port, socket.inet_aton(order.address))
+            case Connect():
+                self._switch.connect(order.port, order.connected)
             case Cut():
                 self._switch.cut(order.sides)
             case Heal():

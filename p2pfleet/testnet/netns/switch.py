@@ -41,6 +41,7 @@ class Port:
     mtu: int
     up: Line
     down: Line
+    connected: bool = True
 
 
 class Switch:
@@ -99,6 +100,10 @@ class Switch:
         port.up.change(weather)
         port.down.change(weather)
 
+    def connect(self, number: int, connected: bool) -> None:
+        """Let a port's packets pass, or drop them all. This is independent of cuts."""
+        self._ports[number].connected = connected
+
     def cut(self, sides: Iterable[Collection[int]]) -> None:
         """Drop all packets between ports of different sides until :meth:`heal`."""
         for one, other in permutations(sides, 2):
@@ -139,7 +144,8 @@ class Switch:
         self._send(source, found, packet, now)
 
     def _send(self, source: Port, target: Port, packet: bytes, now: float) -> None:
-        if self._cuts and (source.number, target.number) in self._cuts:
+        is_cut = self._cuts and (source.number, target.number) in self._cuts
+        if is_cut or not (source.connected and target.connected):
             self.dropped += 1
         elif source.up.free:
             self._arrive(source, target, packet, now)
