@@ -10,16 +10,19 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pfleet.cli.dev.local_publication import Published, collect, submit, wait_for_volunteers
+from p2pfleet.cli.jobs.custody import CUSTODY_TIMEOUT_S, CustodyWait
 from p2pfleet.cli.jobs.session import with_running_node
+from p2pfleet.cli.jobs.waiting import poll
 from p2pfleet.cli.progress import JobProgress
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import parse_job
 from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.ports.control import Link
-from p2pfleet.ports.replies.jobs import JOB
+from p2pfleet.ports.replies.jobs import JOB, JobView
 from p2pfleet.publisher.submit.no_volunteer_timeout import is_over
 from p2pfleet.sandbox.inside.admission.protobuf import varint
 from p2pfleet.testnet.scenarios.fault_schedule import FaultSchedule
+from p2pfleet.testnet.scenarios.scenario import NetworkScenario
 
 if TYPE_CHECKING:
     from p2pfleet.cli.output import Output
@@ -37,42 +40,54 @@ def publish_there(
     stage: FaultSchedule,
     request: SubmitRequest,
     results: Path,
-    within_s: float,
+    plan: NetworkScenario,
     published: Callable[[], None],
 ) -> Published:
     """Publish from node number ``publisher``, run the fault schedule, and collect the results.
 
     ``published`` is called just before the job is submitted. Waits until the job and the schedule
-    have ended, or for ``within_s``. Raises :class:`P2pfleetError` if the publisher stays down.
+    have ended, or for the plan's ``within_s``. A publisher that goes away first waits until
+    volunteers store the job, as with ``submit --detach``. Raises :class:`P2pfleetError` if they do
+    not, or if the publisher stays down.
     """
 
-    async def start(link: Link) -> str:
+    async def start(link: Link) -> tuple[JobView, float]:
         await wait_for_volunteers(link, network)
         published()
-        return await submit(link, output, request)
+        job = await submit(link, output, request)
+        begin = time.monotonic()
+        if plan.publisher.away:
+            custody = CustodyWait(output, CUSTODY_TIMEOUT_S, "set away = false in the scenario")
+            await poll(link, custody.done, JOB, job=job, leaving=True)
+        return await JOB.call(link, job=job), begin
 
     folder = network.folder(publisher)
-    job = with_running_node(folder, start)
-    stage.begin(parse_job(job))
-    begin = time.monotonic()
-    late = False
+    view, begin = with_running_node(folder, start)
+    job = view["id"]
+    stage.begin(parse_job(job), view["units"])
+    late, open_s = False, 0.0
     with JobProgress(output) as progress:
         while True:
             now_s = time.monotonic() - begin
             stage.advance(now_s)
+            open_s = open_s if is_over(view) else now_s
             if (reply := network.ask(publisher, JOB.name, job=job)) is not None:
                 view = JOB.decode(reply)
                 progress.update(view)
                 if is_over(view) and not stage.waits:
                     break
-            late = now_s >= within_s
+            late = now_s >= plan.expect.within_s
             if late:
                 break
             time.sleep(_POLL_S)
+    stage.end(now_s)
     deadline = time.monotonic() + _COLLECT_S  # the publisher may still be restarting
     while True:
         try:
-            return with_running_node(folder, lambda link: collect(link, job, results, late))
+            found = with_running_node(folder, lambda link: collect(link, job, results, late))
+            # The publisher counts only the seconds since it last started.
+            seconds = max(found.job["seconds"], round(open_s, 1))
+            return Published({**found.job, "seconds": seconds}, found.records, late)
         except P2pfleetError as error:
             if time.monotonic() >= deadline:
                 raise P2pfleetError(

@@ -28,11 +28,11 @@ from p2pfleet.node.data_dir import join_network, make_folder
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.system import require_linux
 from p2pfleet.testnet.scenarios.condition import Condition
+from p2pfleet.testnet.scenarios.departures import KINDS, Report
 from p2pfleet.testnet.scenarios.fault_schedule import FaultSchedule
 from p2pfleet.testnet.scenarios.groups import PUBLISHER
 from p2pfleet.testnet.scenarios.hosts import ScenarioHosts, scenario_hosts
-from p2pfleet.testnet.scenarios.ledger_checks import judge_books
-from p2pfleet.testnet.scenarios.partitions import PartitionCheck
+from p2pfleet.testnet.scenarios.ledger_checks import judge_books, judge_cars
 from p2pfleet.testnet.scenarios.scenario import (
     NetworkScenario,
     find_scenario,
@@ -71,7 +71,10 @@ def run(output: Output, scenario: str, directory: Path | None, keep: bool) -> in
         network = LocalNetwork(folder / "network", output.note)
         results = _fresh(folder)
         try:
-            output.note(f"{plan.name}: starting {plan.nodes} nodes, {plan.liars} of them lying")
+            cars = f"{plan.cars} of them cars and " if plan.cars else ""
+            output.note(
+                f"{plan.name}: starting {plan.nodes} nodes, {cars}{plan.liars} of them lying"
+            )
             network.up(
                 plan.nodes,
                 plan.liars,
@@ -81,19 +84,31 @@ def run(output: Output, scenario: str, directory: Path | None, keep: bool) -> in
                 while_we_live=True,
                 seats=hosts.seats if hosts is not None else (),
                 peers=hosts.peers if hosts is not None else PEERS_WANTED,
+                cars=plan.cars,
+                day=bool(plan.cars),
+                entry_only=plan.entry_only,
+                # A day passes in real time, so on a busy machine idle priority would starve it.
+                foreground=bool(plan.cars),
             )
             started_s = time.monotonic() - begin
             if plan.staged:
-                published, seen, sent, apart = _perform(
+                published, seen, sent, stage = _perform(
                     output, plan, network, hosts, interruptions, results
                 )
+                apart, trips = stage.apart, stage.trips
             else:
                 published = _publish(output, plan, network, folder / "publisher", results)
-                seen, sent, apart = [], [], []
+                seen, sent, apart, trips = [], [], [], []
         finally:
             network.down(interruptions)
         seen += judge_books(plan, network, str(published.job["id"]), apart)
+        departures = None
+        if plan.cars:
+            departures, of_cars = judge_cars(plan, network, published.job, trips)
+            seen += of_cars
         document, lines = _judge(plan, network, results, published, seen)
+        document["departures"] = msgspec.to_builtins(departures)
+        lines += [] if departures is None else departure_lines(departures)
         document["sent_bytes"] = sent
     document["started_s"] = round(started_s, 1)
     document["seconds"] = round(time.monotonic() - begin, 1)
@@ -149,11 +164,11 @@ def _perform(
     hosts: ScenarioHosts | None,
     interruptions: Interruptions,
     results: Path,
-) -> tuple[Published, list[Condition], list[int], list[PartitionCheck]]:
+) -> tuple[Published, list[Condition], list[int], FaultSchedule]:
     """Publish from a process of its own, and let the scenario's events happen.
 
     What came of it, what was seen of it, the bytes that each host sent, the publisher last, and
-    what sides of a cut had certified.
+    the schedule with its observations.
     """
     data_dir = network.folder(len(network.nodes))
     _set_up_publisher(plan, network, data_dir)
@@ -172,15 +187,13 @@ def _perform(
         if hosts is not None:
             before[:] = hosts.sent_bytes()
 
-    published = publish_there(
-        output, network, publisher, stage, request, results, plan.expect.within_s, note_bytes
-    )
+    published = publish_there(output, network, publisher, stage, request, results, plan, note_bytes)
     seen = stage.close()
     sent: list[int] = []
     if hosts is not None:
         sent = [now - then for now, then in zip(hosts.sent_bytes(), before, strict=True)]
         seen.append(_sent(plan, sent, model.stat().st_size))
-    return published, seen, sent, stage.apart
+    return published, seen, sent, stage
 
 
 def _sent(plan: NetworkScenario, sent: list[int], model_bytes: int) -> Condition:
@@ -269,6 +282,21 @@ def _judge(
     ]
 
 
+def departure_lines(report: Report) -> list[str]:
+    """Say how much work the departures wasted, and what became of the rest."""
+    total, wasted = report.total, report.wasted
+    rows = [(KINDS[kind], one.executions, round(one.seconds)) for kind, one in report.work.items()]
+    return [
+        *table(("the cars' executions", "count", "wall seconds"), rows),
+        "",
+        f"{report.count} departures wasted {wasted.executions} of {total.executions} executions "
+        f"({report.wasted_share_of_executions:.1%}), and {wasted.seconds:.0f} of the "
+        f"{total.seconds:.0f} s for which the cars' sandboxes had units "
+        f"({report.wasted_share_of_seconds:.1%})",
+        "",
+    ]
+
+
 def _wrong_settled(plan: NetworkScenario, results: Path) -> list[int]:
     """The settled units whose answer is not onnxruntime's."""
     from p2pfleet.evidence.reader import read_manifest
@@ -285,7 +313,7 @@ def _nodes(
     plan: NetworkScenario, network: LocalNetwork, published: Published
 ) -> list[dict[str, Any]]:
     found = []
-    for node in (one for one in network.nodes if not one.publisher):
+    for node in (one for one in network.nodes if one.computes):
         record = published.record(node.peer, score(Record()))
         found.append(
             {

@@ -5,13 +5,18 @@ from __future__ import annotations
 import heapq
 import random
 import signal
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
 from p2pfleet.core.model.ids import JobId, parse_peer
+from p2pfleet.local.cars import script_of
 from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.node.signals import Interruptions
+from p2pfleet.ports.replies.peers import PEERS
 from p2pfleet.system.signals import FREEZE, KILL, THAW
+from p2pfleet.testnet.scenarios.absence import Absence
+from p2pfleet.testnet.scenarios.commutes import Commutes, Trip
 from p2pfleet.testnet.scenarios.condition import Condition
 from p2pfleet.testnet.scenarios.groups import OF_LINKS, OPPOSITES, PUBLISHER, Deed, Event, members
 from p2pfleet.testnet.scenarios.hosts import ScenarioHosts
@@ -43,9 +48,10 @@ class _PendingCheck:
 
 
 class FaultSchedule:
-    """Runs the events of ``plan`` when they are due. ``publisher`` is that node's number.
+    """Runs the events of ``plan`` when they are due, its cars' days and its publisher's absence.
 
-    Callers pass the time in seconds since publication. Random choices use the scenario's seed.
+    ``publisher`` is that node's number. Callers pass the time in seconds since publication. Random
+    choices use the scenario's seed.
     """
 
     def __init__(
@@ -57,6 +63,7 @@ class FaultSchedule:
         interruptions: Interruptions,
         note: Callable[[str], None],
     ) -> None:
+        self._plan = plan
         self._network = network
         self._hosts = hosts
         self._interruptions = interruptions
@@ -70,6 +77,8 @@ class FaultSchedule:
         self._first = len(plan.events)
         self._happened = 0
         self._job: JobId | None = None
+        self._absence: Absence | None = None
+        self._commutes: Commutes | None = None
         self.apart: list[PartitionCheck] = []
         self.conditions: list[Condition] = []
         for event in plan.events:
@@ -83,9 +92,24 @@ class FaultSchedule:
         """
         return bool(self._pending) or any(act.event.every_s is None for _, _, act in self._due)
 
-    def begin(self, job: JobId) -> None:
-        """Set the job, whose publication is time 0."""
-        self._job = job
+    @property
+    def trips(self) -> list[Trip]:
+        """The cars' trips so far."""
+        return [] if self._commutes is None else self._commutes.trips
+
+    def begin(self, job: JobId, units: int) -> None:
+        """Set the job, whose publication is time 0, and let the cars' day begin."""
+        self._job, network = job, self._network
+        if self._plan.publisher.away:
+            (publisher,), books = self._groups[PUBLISHER], StoredUnitLedgers(network.folder, job)
+            self._absence = Absence(
+                network, publisher, units, books, self._interruptions, self._note
+            )
+        if cars := self._plan.car_numbers:
+            assert self._hosts is not None
+            network.begin_day()
+            scripts = {car: script_of(network.folder(car)) for car in cars}
+            self._commutes = Commutes(scripts, self._hosts.nodes, self._seen_by_entry)
 
     def advance(self, now_s: float) -> None:
         """Run the events that are due, and poll the pending expectations."""
@@ -96,6 +120,17 @@ class FaultSchedule:
             self._look(check, now_s)
         for apart in self.apart:
             apart.look(now_s)
+        if self._commutes is not None:
+            for text in self._commutes.advance(time.time()):
+                self._note(f"{now_s:.0f} s: {text}")
+        if self._absence is not None:
+            self._absence.advance(now_s)
+
+    def end(self, now_s: float) -> None:
+        """Bring back a publisher that is still away, so that it can give its results."""
+        if self._absence is not None:
+            self._absence.end(now_s)
+            self.conditions.append(self._absence.condition())
 
     def close(self) -> list[Condition]:
         """Return the timed expectations, failing those that are still pending."""
@@ -202,6 +237,16 @@ class FaultSchedule:
             else "they have " + ", ".join(str(self._peers(number)) for number in check.numbers)
         )
         self.conditions.append(Condition(what, met_s is not None, seen))
+
+    def _seen_by_entry(self) -> dict[int, str]:
+        """Return the multiaddress of each node that is connected to node 0."""
+        numbers = {node.peer: node.number for node in self._network.nodes}
+        reply = self._network.ask(0, PEERS.name)
+        return {
+            numbers[one["peer"]]: one["address"]
+            for one in ([] if reply is None else PEERS.decode(reply))
+            if one["peer"] in numbers
+        }
 
     def _peers(self, number: int) -> int:
         status = self._network.status(number)

@@ -65,6 +65,13 @@ class Link(_WithConditions, frozen=True, kw_only=True):
         return self.weather == LinkConditions() and self.nat == "none" and not self.lan
 
 
+class Publisher(Link, frozen=True, kw_only=True):
+    """The publisher's link. If ``away``, it stops once others store the job, and returns when they
+    have certified every unit."""
+
+    away: bool = False
+
+
 class Group(Link, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """``count`` nodes with the same link. Node numbers continue from group to group."""
 

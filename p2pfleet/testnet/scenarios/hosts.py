@@ -12,6 +12,7 @@ from p2pfleet.testnet.scenarios.groups import PUBLISHER, Link, members
 from p2pfleet.testnet.scenarios.scenario import NetworkScenario
 
 PORT = 4001
+_ANY_ADDRESS = "0.0.0.0"  # noqa: S104  (inside an emulated host)
 
 
 @dataclass(frozen=True)
@@ -22,11 +23,15 @@ class ScenarioHosts:
     nodes: tuple[Host, ...]
     publisher: Host
     groups: dict[str, tuple[Host, ...]]
+    cars: range = range(0)
 
     @property
     def seats(self) -> tuple[Seat, ...]:
-        """Where the nodes run."""
-        return tuple(_seat(host) for host in self.nodes)
+        """Where the nodes run. A car listens on all addresses, because its own one changes."""
+        return tuple(
+            Seat(_ANY_ADDRESS, PORT, host.command) if number in self.cars else _seat(host)
+            for number, host in enumerate(self.nodes)
+        )
 
     @property
     def publisher_seat(self) -> Seat:
@@ -78,4 +83,5 @@ def scenario_hosts(plan: NetworkScenario) -> Iterator[ScenarioHosts | None]:
             name: tuple(nodes[number] for number in numbers)
             for name, numbers in members(plan.groups).items()
         }
-        yield ScenarioHosts(internet, tuple(nodes), publisher, {**groups, PUBLISHER: (publisher,)})
+        groups[PUBLISHER] = (publisher,)
+        yield ScenarioHosts(internet, tuple(nodes), publisher, groups, plan.car_numbers)

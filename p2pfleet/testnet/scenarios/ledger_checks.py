@@ -7,9 +7,13 @@ from contextlib import closing
 
 import msgspec
 
-from p2pfleet.core.model.ids import PeerId, parse_job
+from p2pfleet.core.model.ids import PeerId, parse_job, parse_peer
 from p2pfleet.core.wire.messages import Claim, Commit, Failure, Frame, Release
 from p2pfleet.local.cluster import LocalNetwork
+from p2pfleet.ports.replies.jobs import JobView
+from p2pfleet.runtime.power.execution_log import read_executions
+from p2pfleet.testnet.scenarios import departures
+from p2pfleet.testnet.scenarios.commutes import Trip
 from p2pfleet.testnet.scenarios.condition import Condition
 from p2pfleet.testnet.scenarios.partitions import PartitionCheck, StoredUnitLedgers
 from p2pfleet.testnet.scenarios.scenario import NetworkScenario
@@ -54,6 +58,28 @@ def judge_books(
     for each in apart:
         found += each.judge(ledger, frames)
     return found
+
+
+def judge_cars(
+    plan: NetworkScenario, network: LocalNetwork, job: JobView, trips: Sequence[Trip]
+) -> tuple[departures.Report, list[Condition]]:
+    """Return the report on the cars' departures, and the conditions on their work."""
+    assert plan.job.quorum is not None
+    job_id, quorum = parse_job(job["id"]), plan.job.quorum
+    logs = {car: read_executions(network.folder(car), job_id) for car in plan.car_numbers}
+    publisher = next(node.number for node in network.nodes if node.publisher)
+    books = StoredUnitLedgers(network.folder, job_id)
+    numbers = {parse_peer(node.peer): node.number for node in network.nodes}
+    authors = books.authors(publisher)
+    signers = {
+        unit: {numbers[authors[vote]] for vote in line.votes}
+        for unit, line in books.ledger(publisher).items()
+    }
+    least = plan.expect.commuters_min
+    return (
+        departures.report(logs, trips, quorum, job["published_ms"] / 1000),
+        departures.conditions(logs, trips, signers, job["units"], quorum, least),
+    )
 
 
 class Waste(msgspec.Struct, frozen=True):

@@ -35,9 +35,10 @@ from p2pfleet.testnet.scenarios.groups import (
     PUBLISHER,
     Event,
     Group,
-    Link,
     Network,
+    Publisher,
     contradictions,
+    members,
 )
 
 if TYPE_CHECKING:
@@ -80,7 +81,8 @@ class Expectation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ``liars_below``: every liar scores below every honest node. ``within_s`` counts from
     publication. ``sent_max`` limits the bytes that any host sends during the job, as a multiple of
     the model's size (0: no limit). ``wasted_max`` limits the share of wasted executions (see
-    ``waste``). ``everyone``: each honest node gave an answer that settled.
+    ``waste``). ``everyone``: each honest volunteer gave an answer that settled. At least
+    ``commuters_min`` cars left in mid-unit, and as many returned and computed again.
     """
 
     wrong_settled_max: Annotated[int, Meta(ge=0, le=UNITS_MAX)] = 0
@@ -90,11 +92,14 @@ class Expectation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     sent_max: Annotated[float, Meta(ge=0, le=1_000)] = 0.0
     wasted_max: Share | None = None
     everyone: bool = False
+    commuters_min: Annotated[int, Meta(ge=0, le=MAX_NODES)] = 0
 
 
 class _Nodes(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     nodes: Annotated[int, Meta(ge=1, le=MAX_NODES)] | None = None
     liars: Annotated[int, Meta(ge=0, le=MAX_NODES)] = 0
+    cars: Annotated[int, Meta(ge=0, le=MAX_NODES)] = 0
+    entry_only: bool = False
     slots: Annotated[int, Meta(ge=1, le=64)] = 1
     history: Annotated[int, Meta(ge=0, le=CHECKS_MAX)] = 0
     about: Annotated[str, Meta(max_length=2_000)] = ""
@@ -109,7 +114,9 @@ class NetworkScenario(_Nodes, frozen=True, kw_only=True):
 
     ``nodes`` processes run ``slots`` units at once, and hold each for ``slow_s`` more. The last
     ``liars`` of them corrupt every output in the same way, so they agree without communicating. The
-    publisher starts with ``history`` passed checks on record for every node, liars included.
+    publisher starts with ``history`` passed checks on record for every node, liars included. The
+    last ``cars`` honest nodes are cars that follow a day. With ``entry_only``, node 0 is only the
+    entry point and relay.
 
     ``groups`` divide the nodes in order. With ``network`` "namespaces", each node and the publisher
     get their own host. ``events`` are timed from publication. ``model_mb`` pads the model's file to
@@ -121,18 +128,23 @@ class NetworkScenario(_Nodes, frozen=True, kw_only=True):
     job: JobTerms
     expect: Expectation
     groups: tuple[Group, ...] = ()
-    publisher: Link = Link()
+    publisher: Publisher = Publisher()
     events: tuple[Event, ...] = ()
 
     @property
     def staged(self) -> bool:
         """Whether the publisher runs as a separate process, so that events can target it."""
-        return self.network == "namespaces" or bool(self.events)
+        return self.network == "namespaces" or bool(self.events) or self.publisher.away
 
     @property
     def honest(self) -> int:
-        """How many nodes do not lie."""
-        return self.nodes - self.liars
+        """How many nodes compute and do not lie."""
+        return self.nodes - self.liars - self.entry_only
+
+    @property
+    def car_numbers(self) -> range:
+        """The node numbers of the cars."""
+        return range(self.nodes - self.liars - self.cars, self.nodes - self.liars)
 
     def request(self) -> SubmitRequest:
         """Return the submit request for the job."""
@@ -180,7 +192,7 @@ def parse_network_scenario(
     job = _section(JobTerms, table.get("job", {}), "job", mistakes) if "job" in table else None
     expect = _section(Expectation, table.get("expect", {}), "expect", mistakes)
     groups = _sections(Group, table.get("groups", []), "groups", GROUPS_MAX, mistakes)
-    publisher = _section(Link, table.get(PUBLISHER, {}), PUBLISHER, mistakes)
+    publisher = _section(Publisher, table.get(PUBLISHER, {}), PUBLISHER, mistakes)
     events = _sections(Event, table.get("events", []), "events", EVENTS_MAX, mistakes)
     count = sum(group.count for group in groups)
     if "nodes" not in table and "groups" not in table:
@@ -243,7 +255,8 @@ def _contradictions(scenario: NetworkScenario) -> list[str]:
         mistakes.append('expect.sent_max: bytes are counted with network = "namespaces" only')
     if scenario.expect.wasted_max is not None and not (job.quorum and scenario.staged):
         mistakes.append("expect.wasted_max: needs a quorum, and events or separate hosts")
-    if scenario.liars >= scenario.nodes:
+    mistakes += _car_mistakes(scenario)
+    if scenario.honest <= 0:
         mistakes.append(f"liars: {scenario.liars} of {scenario.nodes} nodes leave no honest one")
     for key, path, kind in (
         ("model", job.model, "file"),
@@ -262,6 +275,27 @@ def _contradictions(scenario: NetworkScenario) -> list[str]:
     except P2pfleetError as error:
         return [*mistakes, f"job: {error.message}"]
     return mistakes + _unreachable(scenario, stop)
+
+
+def _car_mistakes(scenario: NetworkScenario) -> list[str]:
+    """Return what keeps the cars from commuting, or their work from being measured."""
+    cars, least = scenario.cars, scenario.expect.commuters_min
+    mistakes = [f"expect.commuters_min: there are only {cars} cars"] if least > cars else []
+    if not cars:
+        return mistakes
+    if scenario.car_numbers.start < 1:
+        most = max(0, scenario.nodes - scenario.liars - 1)
+        mistakes.append(f"cars: at most {most}, since neither node 0 nor a liar can be a car")
+    if scenario.network != "namespaces":
+        mistakes.append('cars: their links are cut, which needs network = "namespaces"')
+    if not (scenario.slow_s and scenario.job.quorum):
+        mistakes.append("cars: their wasted work is measured only with slow_s and job.quorum")
+    for group, numbers in zip(scenario.groups, members(scenario.groups).values(), strict=False):
+        if group.lan and any(number in scenario.car_numbers for number in numbers):
+            mistakes.append(
+                f"groups.{group.name}.lan: a car changes its address, so it shares none"
+            )
+    return mistakes
 
 
 def _unreachable(scenario: NetworkScenario, stop: StopRule) -> list[str]:

@@ -136,6 +136,19 @@ def test_bad_weather_between_hosts_is_survived(scenario_name: str, timeout_s: fl
 
 
 @wants_hosts
+def test_commuting_cars_finish_a_job_while_its_publisher_is_away() -> None:
+    found = run("commuters", timeout_s=1_800)
+    departures = found["departures"]
+    assert departures["work"]["needed"]["executions"] == 2 * found["units"] == 360
+    assert 6 <= departures["work"]["killed"]["executions"] <= departures["count"]
+    assert departures["total"]["seconds"] > 360 * 4
+    assert found["job_seconds"] > 360 * 4 / 12, "it includes the publisher's absence"
+    addresses = [trip["seen_at"] for trip in departures["trips"] if trip["seen_at"]]
+    assert len(set(addresses)) == len(addresses) >= 6
+    keep(found, "commuters")
+
+
+@wants_hosts
 def test_halves_that_cannot_settle_a_unit_alone_end_the_job_once_they_are_joined() -> None:
     found = run("halves", timeout_s=900)
     text = resource_path("testnet", "scenarios", "halves.toml").read_text()
