@@ -149,6 +149,7 @@ class NodeService:
         node, process = self.driver.node, psutil.Process()
         ended = Counter(state for state in self.jobs.ended_states() if state != REMOVED)
         resume_ms = self.machine.controller.decision.resume_ms
+        policy_ms = self.machine.sources.clock.wall_ms()  # a replay or a testnet's car runs ahead
         heard_s = self.machine.controller.heard_s()
         return {
             "peer": peer_text(node.me),
@@ -178,7 +179,7 @@ class NodeService:
             "state": self.machine.state(),
             "paused": node.still or bool(self.disk.reason),
             "reason": self.idle_reason(),
-            "resumes_ms": None if resume_ms is None else max(0, resume_ms - self.clock.wall_ms()),
+            "resumes_ms": None if resume_ms is None else max(0, resume_ms - policy_ms),
             "energy": energy_view(self.machine.controller),
             "heard_s": heard_s,
             "readings": self.machine.controller.readings(),
