@@ -28,7 +28,7 @@ STEADY: Final = resource_path("testnet", "jobs", "steady")
 STEADY_UNITS: Final = 1500
 STEADY_UNIT_S: Final = 0.2
 QUORUM: Final = 2
-LASTS_S: Final = 25.0
+LASTS_S: Final = 30.0
 """The job's computing time: enough to disturb it by hand."""
 START_S: Final = 120.0
 CONNECT_S: Final = 5.0
@@ -80,7 +80,8 @@ class OwnPublisher:
             *PROGRAM, "testnet", "node", f"--data-dir={folder}", f"--network={self._place.network}",
             "--role=publisher", "--slots=0", f"--listen=/ip4/{HERE.address}/tcp/0", "--while-stdin",
         ]  # fmt: skip
-        with opened(folder / LOG_FILE, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) as log:
+        with opened(folder / LOG_FILE, os.O_WRONLY | os.O_CREAT | os.O_APPEND) as log:
+            os.lseek(log, 0, os.SEEK_END)  # a child on Windows does not inherit O_APPEND
             child = self._child = subprocess.Popen(
                 command, stdin=subprocess.PIPE, stdout=log, stderr=log, **DETACHED
             )

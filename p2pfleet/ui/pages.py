@@ -19,7 +19,7 @@ from typing import Any, Final
 from p2pfleet.adapters.control.client import NotReady
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.part_messages import split_part_name
-from p2pfleet.local.cars import car_view
+from p2pfleet.local.cars import car_view, script_of
 from p2pfleet.local.fork_server import PROGRAM
 from p2pfleet.local.records import Kind
 from p2pfleet.node.data_dir import DEFAULT_NETWORK, folder_option
@@ -40,6 +40,7 @@ from p2pfleet.ports.replies.peers import (
     PublisherCredit,
     did_text,
 )
+from p2pfleet.system.console import quote
 from p2pfleet.ui.fleet import Fleet, Member
 from p2pfleet.ui.members import roster
 from p2pfleet.ui.prose import elements
@@ -89,6 +90,13 @@ def status_of(
 def frame(fleet: Fleet, member: Member, page: str) -> dict[str, Any]:
     """Return what every page needs: the nodes, the chosen one, and its status."""
     status, absent = status_of(member, 4 if page == "job" else LIVE_S)
+    if fleet.testnet and absent and absent["command"] and not has_project(member.home):
+        absent = {
+            "message": "No publisher is running.",
+            "advice": "Press Publish a job on the page Network, or start one with this command.",
+            "command": "p2pfleet run --profile publisher --network "
+            f"{quote(fleet.testnet.network_file)}{folder_option(member.home)}",
+        }
     return {
         "nodes": [
             {"key": one.key, "name": one.name, "network": one.network} for one in fleet.members()
@@ -113,6 +121,7 @@ def machine_page(fleet: Fleet, member: Member) -> dict[str, Any]:
     return {
         **projects,
         "names": projects["names"] | _testnet_names(fleet),
+        "car_clock_rate": script_of(member.home).rate if member.is_car else None,
         "timeline": reader.read(TIMELINE, 5),
         "settings": settings,
         "energy": reader.in_background(("energy",), energy, 20).value,

@@ -1,10 +1,10 @@
 """Take the screenshots of the dashboard, the project page and a tab from real testnets.
 
-    python -m tests.docs.screenshots [--only dashboard|project|tab] [FOLDER]
+    python -m tests.docs.screenshots [--only dashboard|network|project|tab] [FOLDER]
 
-Writes docs/dashboard.png, docs/project-page.png and docs/tab.png. With FOLDER, it also writes the
-first two's pages there, at desktop and phone width, light and dark. The dashboard's node is a car
-that replays testnet/days/commuter.jsonl.
+Writes dashboard.png, network-page.png, project-page.png and tab.png into docs/. With FOLDER, it
+also writes the pages of the dashboard and the project there, at desktop and phone width, light and
+dark. The dashboard's node is a car that replays testnet/days/commuter.jsonl.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from pathlib import Path
 from PIL import Image
 
 from p2pfleet.config.page import PageConfig
-from p2pfleet.local.cluster import LocalNetwork
+from p2pfleet.local.cluster import ENTRY_POINTS, LocalNetwork
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.resources import resource_path
 from p2pfleet.testnet.project import make_project, start_owner
@@ -44,6 +44,15 @@ PICTURE = Path(__file__).parents[2] / "docs" / "dashboard.png"
 DIGITS = resource_path("testnet", "jobs", "digits")
 SIZES = {"desktop": (1152, 720), "phone": (390, 844)}
 VOLUNTEERS = ("Ada's laptop", "Town library", "Grace's car", "")
+MACHINES = (
+    "Laptop at home", "Laptop in the lab", "Car in the garage", "Commuter's car",
+    "Car at a charger", "Laptop in a café",
+)  # fmt: skip
+MID_JOB = """() => {
+    const bar = document.querySelector("[role=progressbar]");
+    const computing = document.querySelectorAll(".vertex.busy:not(.caught)").length;
+    return bar.ariaValueNow > bar.ariaValueMax / 2 && computing === 4;
+}"""
 PROJECT = {
     "name": "Weather logbooks", "contact": "logbooks@example.org", "download_mb": 40,
     "memory_mb": 512, "page": "https://logbooks.example.org",
@@ -164,6 +173,38 @@ def dashboard(folder: Path | None) -> None:
             network.down(interruptions)
 
 
+def network(_: Path | None) -> None:
+    interruptions = Interruptions()
+    with tempfile.TemporaryDirectory() as scratch:
+        testnet = LocalNetwork(Path(scratch, "net"), print)
+        try:
+            testnet.up(
+                6, 1, interruptions, while_we_live=True, foreground=True, cars=3, names=MACHINES,
+                entry_points=ENTRY_POINTS,
+            )  # fmt: skip
+            with (
+                serving(Fleet(Path(scratch, "publisher"), testnet)) as served,
+                chromium() as browser,
+            ):
+                page = browser.new_page(
+                    viewport={"width": 1152, "height": 800}, device_scale_factor=1.5, locale="en-GB"
+                )
+                page.set_default_timeout(300_000)
+                page.goto(served.url)
+                for name in ("Publish a job", "Peer discovery"):
+                    page.get_by_role("button", name=name).click()
+                page.locator(".vertex.caught").wait_for()
+                page.get_by_role("button", name=f"Drive off {MACHINES[3]}").click()
+                page.mouse.move(0, 0)
+                page.locator(".vertex.gone").wait_for()
+                page.wait_for_function(MID_JOB)
+                picture = Image.open(io.BytesIO(page.locator(".hero").screenshot())).convert("RGB")
+        finally:
+            testnet.down(interruptions)
+    small = picture.quantize(128, Image.Quantize.FASTOCTREE, dither=Image.Dither.NONE)
+    small.save(PICTURE.with_stem("network-page"), optimize=True)
+
+
 def project(folder: Path | None) -> None:
     interruptions, settings = Interruptions(), PageConfig(listen="127.0.0.1")
     with tempfile.TemporaryDirectory() as scratch, public.listener_for(settings) as listener:
@@ -232,9 +273,9 @@ def tab(_: Path | None) -> None:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("folder", nargs="?", type=Path)
-    parser.add_argument("--only", choices=("dashboard", "project", "tab"))
+    parser.add_argument("--only", choices=("dashboard", "network", "project", "tab"))
     options = parser.parse_args()
-    for take in (dashboard, project, tab):
+    for take in (dashboard, network, project, tab):
         if options.only in (None, take.__name__):
             take(options.folder)
     STARTER.end()

@@ -24,7 +24,8 @@ export function discoveryCard(peers, { newest_job: job }) {
   const row = ({ member }) => [member.name, member.peers.length ? found(member) : h("span.note", "no connection"), ...(job ? [heard(member)] : [])];
   return wideCard(
     "Discovery and gossip",
-    note("A node dials addresses from the network file, the DHT or mDNS; other peers dial it.", job && [" The newest job is “", foreign(job.name), "”."]),
+    note("A node dials addresses from the network file, the DHT or mDNS, and other peers dial in."),
+    job && note("The newest job is “", foreign(job.name), "”. A publisher sends a job directly to its own peers; gossip carries it to the others, and anti-entropy to those that were away."),
     h("div.discovery", table(["Node", "How it found its peers", ...(job ? ["How it first heard of the job"] : [])], peers.filter((one) => one.member && one.up).map(row))),
   );
 }

@@ -52,7 +52,7 @@ export function graph(all) {
     ),
     h(
       "figcaption",
-      hops.length > 0 && h("div.views", { role: "group", "aria-label": "The lines show" }, choice("found", "How peers were found"), choice("job", "How the job spread")),
+      hops.length > 0 && h("div.views", { role: "group", "aria-label": "The lines show" }, choice("found", "Peer discovery"), choice("job", "Spread of the job")),
       legend([...grouped(arrows, (one) => one.kind).map(entry(HEARD, "by-")), ...kinds.map(entry({ ...FOUND, relayed: "relayed", faint: "connection", direct: "direct" }, ""))]),
     ),
   );

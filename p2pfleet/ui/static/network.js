@@ -37,7 +37,8 @@ function overview(peers, data) {
   const caught = peers.filter((one) => isCaught(one.record)).length;
   const state = data.testnet ? `${up} of ${count(expected, "node")} ${up === 1 ? "is" : "are"} up` : `Connected to ${count(data.status.peers, "peer")}`;
   const job = data.jobs?.find((one) => one.own);
-  const side = [data.testnet && h("div.buttons", { "data-key": "publish" }, publishButton(data)), job && jobLine(job), data.testnet && controls(data)].filter(Boolean);
+  // The job comes last, so that its changing text moves no button.
+  const side = [data.testnet && h("div.buttons", { "data-key": "publish" }, publishButton(data)), data.testnet && controls(data), job && jobLine(job)].filter(Boolean);
   return hero(
     caught ? "warning" : up > 1 ? "good" : "idle",
     `${state}${caught ? `; ${number(caught)} ${caught === 1 ? "was" : "were"} caught lying` : ""}.`,

@@ -54,9 +54,10 @@ function taskProgress({ done, total, text }) {
 }
 
 /** What follows the state on the first page: when and how a pause ends, warnings, and the buttons. */
-function details({ status, settings, timeline, warnings, doctor, upkeep, outdated }) {
+function details({ status, settings, timeline, warnings, doctor, upkeep, outdated, car_clock_rate: rate }) {
   const problems = doctor?.filter(({ level }) => level === "problem").length;
   const notices = [
+    rate && notice(`This is a test car, whose clock runs ${rate} times as fast. Pauses, the ages of readings and the last 24 hours are in its time.`),
     warnings.map((text) => notice(foreign(sentence(text)))),
     upkeep && outdated && h("div.buttons", { "data-key": "upgrade" }, upgradeButton("primary")),
     problems > 0 && notice(["The ", h("a", { href: link({ page: "settings", setting: "health" }) }, "health checks"), ` found ${count(problems, "problem")}.`]),

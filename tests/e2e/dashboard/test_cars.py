@@ -20,6 +20,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.skipif(find_chromium() is None, reaso
 
 NAMES = ("Laptop in the library", "Desktop in the physics lab", "Car in the garage", "Old tower")
 CAR, LIAR = NAMES[2:]
+DAY_MS = 86_400_000
 
 
 @pytest.fixture
@@ -54,7 +55,9 @@ def test_a_car_drives_off_during_a_job_and_computes_again_when_parked(network, p
         return view["units"], {one["peer"]: one["votes"] for one in shares if one["votes"]}
 
     with serving(Fleet(tmp_path / "publisher", network)) as served:
-        visit(page, served.url, 1280)
+        visit(page, f"{served.url}#page=jobs", 1280)
+        expect(headline(page)).to_have_text("No publisher is running.")
+        page.get_by_role("link", name="Show the testnet").click()
         expect(headline(page)).to_have_text("4 of 4 nodes are up.")
         expect(vertex).to_contain_text("parked80")
         expect(vertex.get_by_role("img", name="car")).to_be_visible()
@@ -82,7 +85,7 @@ def test_a_car_drives_off_during_a_job_and_computes_again_when_parked(network, p
         expect(page.locator(".vertex.caught")).to_have_text(f"{LIAR}caught lying")
         liar.call("pause")
         second.call("resume")
-        units, votes = voters(job)
+        _, votes = voters(job)
         assert votes.keys() <= {peers[0], peers[1]}
         assert votes[peers[0]] > 0
         assert car.call("status")["executed"] == executed
@@ -90,16 +93,23 @@ def test_a_car_drives_off_during_a_job_and_computes_again_when_parked(network, p
         second.call("pause")  # so a quorum needs the car
         press(page, f"Park {CAR}")
         expect(vertex).to_contain_text("parked")
-        units, votes = voters(publish())
+        units, votes = voters(again := publish())
         assert votes == {peers[0]: units, peers[2]: units}
         assert car.call("status")["executed"] >= executed + units
-        expect(discovery.nth(2).get_by_role("cell").last).to_contain_text(": ")
+        heard = first.call("job", job=again)["heard"]
+        source = "publisher" if heard["from"] not in peers else NAMES[peers.index(heard["from"])]
+        expect(discovery.nth(2).get_by_role("cell").last).to_contain_text(f": {source}")
 
         for button in ("Publish a job", f"Drive off {CAR}", f"Kill {LIAR}"):
             expect(page.get_by_role("button", name=button)).to_be_in_viewport(ratio=1)
         for width in (1280, 360):
             page.set_viewport_size({"width": width, "height": 800})
             check_layout(page, "cars")
+
+        page.get_by_role("list", name="Controls").get_by_role("link", name=CAR).click()
+        expect(page.get_by_text("whose clock runs 60 times as fast")).to_be_visible()
+        car.call("pause", for_ms=DAY_MS)
+        assert DAY_MS / 2 < car.call("status")["resumes_ms"] <= DAY_MS
         page.goto("about:blank")
 
     assert not publisher.alive()

@@ -18,7 +18,7 @@ from p2pfleet.ui.fleet import Fleet
 from p2pfleet.ui.server import serving
 from tests.e2e import local
 from tests.e2e.dashboard.conftest import MARKUP, downloaded, headline, press
-from tests.support.browser.dashboard import started
+from tests.support.browser.dashboard import check_layout, started
 from tests.support.waiting import PATIENCE_S, wait_until
 from tests.ui.browser import MISSING, find_chromium
 from tests.ui.proxy import https_proxy
@@ -268,6 +268,31 @@ def test_results_that_wait_for_their_lot_are_counted_apart(fleet, page):
     )
     assert text == "500 of 900 units · 100 final, 400 not yet final"
     assert state.endswith("left, plus checks")
+
+
+@pytest.mark.parametrize(("nodes", "names"), [(1, 1), (2, 2), (7, 7), (16, 16), (40, 0)])
+def test_the_graph_has_room_for_long_names_and_leaves_them_out_of_a_crowd(
+    fleet, page, nodes, names
+):
+    page.goto(fleet.url)
+    view = page.evaluate("fetch('api/view?page=network').then((answer) => answer.json())")
+    peers = [f"peer-{number}" for number in range(nodes)]
+    seen = {"address": "", "roles": [], "software": "", "found_by": "dht"}
+    car = view["members"][1] | {"kind": "car", "car": {"place": "parked", "charge_pct": 100}}
+    view["members"] = [
+        car | {
+            "key": peer, "peer": peer, "name": f"Car in the garage of house {number}",
+            "peers": [seen | {"peer": other} for other in peers[number + 1 : number + 4]],
+        }
+        for number, peer in enumerate(peers)
+    ]  # fmt: skip
+    page.route("**/api/view?*", lambda asked: asked.fulfill(json=view | {"reputation": []}))
+
+    expect(page.locator(".vertex.car")).to_have_count(nodes)
+    expect(page.locator(".vertex .name")).to_have_count(names)
+    for width in (1280, 360):
+        page.set_viewport_size({"width": width, "height": 800})
+        check_layout(page, f"graph-{nodes}")
 
 
 def test_a_job_is_cancelled_and_retried_from_the_page(fleet, page):
