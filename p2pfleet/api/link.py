@@ -72,7 +72,7 @@ async def open_embedded(config: NodeConfig) -> AsyncIterator[EmbeddedLink]:
     """Run a node in this process for the duration of the block."""
     from p2pfleet.node.app import open_node
 
-    async with open_node(config) as node:
+    async with open_node(config, temporary=True) as node:
         yield EmbeddedLink(node)
 
 

@@ -91,7 +91,7 @@ class RunningNode:
 
 @asynccontextmanager
 async def open_node(
-    config: NodeConfig, *, liar: bool = False, projects: bool = False
+    config: NodeConfig, *, liar: bool = False, projects: bool = False, temporary: bool = False
 ) -> AsyncIterator[RunningNode]:
     """Run a node for the duration of the block.
 
@@ -100,6 +100,7 @@ async def open_node(
         liar: Vote for wrong outputs; allowed only on a testnet.
         projects: Also run a node for each further project of the data folder. The caller opens
             the node again if its machine is ``restarting``.
+        temporary: The node ends with the caller's own work. Other commands then replace it.
 
     Raises:
         P2pfleetError: The data folder, the store, an address or the sandbox cannot be used, the
@@ -123,7 +124,7 @@ async def open_node(
         machine = await stack.enter_async_context(
             open_machine(config, SystemClock(), folders[0].store, packs, liar)
         )
-        machine.restarts = projects
+        machine.restarts, machine.temporary = projects, temporary
         nodes = [await stack.enter_async_context(_running(machine, one)) for one in folders]
         with machine.working:
             yield nodes[0]

@@ -106,6 +106,7 @@ class Machine:
         trusted: The publishers that the owner has trusted in a project.
         working: Cancelled to stop all nodes in good order.
         restarts: Whether the program opens the nodes again after ``restart``.
+        temporary: Whether the nodes end with the command or the Python program that runs them.
     """
 
     def __init__(
@@ -125,7 +126,7 @@ class Machine:
         self.nodes: list[ProjectNode] = []
         self.working = trio.CancelScope()
         self._started_s = time.monotonic()
-        self.restarts = self.restarting = self._winding_down = False
+        self.temporary = self.restarts = self.restarting = self._winding_down = False
         self._nursery, self._liar = nursery, liar
         self.trusted: frozenset[PeerId] = frozenset()
         self._applying = trio.Lock()

@@ -92,7 +92,10 @@ from p2pfleet.system.processes import open_files
 
 
 class Ping(msgspec.Struct, frozen=True):
-    """The reply to ``ping``. Releases 0.1.0 and 0.2.0 send no ``version``."""
+    """The reply to ``ping``. Releases 0.1.0 and 0.2.0 send no ``version``.
+
+    A ``temporary`` node runs inside a command or a Python program, and ends with it.
+    """
 
     peer: str
     pid: int
@@ -100,6 +103,7 @@ class Ping(msgspec.Struct, frozen=True):
     disk_trouble: str = ""
     build: str = ""
     relaunches: bool = False
+    temporary: bool = False
 
 
 @dataclass(kw_only=True)
@@ -136,6 +140,7 @@ class NodeService:
             driver.disk_trouble,
             self.build,
             relaunch.is_possible(),
+            self.machine.temporary,
         )
 
     @rpc

@@ -30,7 +30,8 @@ from tests.support.cli.projects import NEW
         "agreement withdraw",
     ],
 )
-def test_commands_say_that_the_node_is_starting(invoke, home, command):
+def test_commands_say_that_the_node_is_starting(invoke, home, command, monkeypatch):
+    monkeypatch.setattr("p2pfleet.node.project.transitions.PATIENCE_S", 0)
     with lock_data_dir(home):
         result = invoke(*command.split())
     assert (result.exit_code, "is starting" in result.stderr) == (ExitCode.NO_NODE, True)

@@ -10,6 +10,7 @@ import msgspec
 
 from p2pfleet.adapters.control.socket_path import MAX_LINE_BYTES, SOCKET_NAME
 from p2pfleet.core.errors import (
+    WHERE_TO_REPORT,
     Advice,
     ExitCode,
     P2pfleetError,
@@ -69,11 +70,15 @@ class NoAnswer(P2pfleetError):
     """A node holds the control socket, but does not answer."""
 
 
-class NoNode(P2pfleetError):
+class NodeGone(P2pfleetError):
+    """No node has answered, because there is none or it has stopped during the call."""
+
+
+class NoNode(NodeGone):
     """No node runs in the folder, and the advice is to start one."""
 
 
-class NotReady(P2pfleetError):
+class NotReady(NodeGone):
     """A process holds the folder, but has no control socket."""
 
 
@@ -92,7 +97,7 @@ class ControlClient:
     def alive(self, *, certain: bool = False) -> bool:
         """Whether a node answers. Without ``timeout_s``, a frozen one raises :class:`NoAnswer`.
 
-        With ``certain``, one that is starting or stopping raises :class:`NotReady`. Pass it before
+        With ``certain``, one that is starting or stopping raises :class:`NodeGone`. Pass it before
         telling the user that no node runs.
         """
         try:
@@ -101,7 +106,9 @@ class ControlClient:
             if self._detect_freeze:
                 raise
             return False
-        except NotReady:
+        except NoNode:
+            return False
+        except NodeGone:
             if certain:
                 raise
             return False
@@ -147,12 +154,21 @@ class ControlClient:
                 "See its log, or stop it and start it again.",
                 ExitCode.NO_NODE,
             ) from error
+        except ConnectionError as error:
+            raise self._cut_off() from error
         except OSError as error:
             raise P2pfleetError(
                 f"The control socket {self._data_dir / SOCKET_NAME} cannot be used: {error}.",
                 "Run the command as the user that runs the node.",
                 ExitCode.NO_NODE,
             ) from error
+
+    def _cut_off(self) -> NodeGone:
+        return NodeGone(
+            f"The node in {self._data_dir} stopped before it had answered.",
+            "If you did not stop it, see its log.",
+            ExitCode.NO_NODE,
+        )
 
     def _check_release(self, ping: dict[str, Any]) -> None:
         if described(ping) != described():
@@ -171,12 +187,15 @@ class ControlClient:
         except ConnectionError:
             line = b""
         if method == "stop" and not line:
-            return {}  # a stopping node closes the connection before its reply is sent
+            return {}  # up to 0.6.0, a node closes the connection before this reply is sent
         try:
             answer = msgspec.json.decode(line)
         except msgspec.DecodeError as error:
+            if len(line) <= MAX_LINE_BYTES:
+                raise self._cut_off() from error
             raise P2pfleetError(
-                "The node's answer was cut off.", "See its log; it may have just stopped."
+                f"The node's answer is longer than {MAX_LINE_BYTES:,} bytes.",
+                f"Please report it. {WHERE_TO_REPORT}",
             ) from error
         if "error" in answer:
             problem = answer["error"]

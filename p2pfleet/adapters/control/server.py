@@ -20,6 +20,8 @@ log = logging.getLogger(__name__)
 
 Method = Callable[[Mapping[str, Any]], Awaitable[Any]]
 CLIENTS_MAX = 32
+DRAIN_S = 2.0
+"""How long a stopping node goes on with the requests that it has begun."""
 
 
 class _Request(msgspec.Struct):
@@ -30,21 +32,47 @@ class _Request(msgspec.Struct):
     keywords: bool = False
 
 
+class _Requests:
+    """Answers requests until :meth:`drain`."""
+
+    def __init__(self, methods: Mapping[str, Method]) -> None:
+        self._methods, self._begun, self._answered = methods, 0, trio.Event()
+        self.is_draining = False
+
+    async def answer(self, line: bytes, stream: trio.SocketStream) -> None:
+        self._begun += 1
+        try:
+            await stream.send_all(await _answer(line, self._methods) + b"\n")
+        finally:
+            self._begun -= 1
+            if self.is_draining and not self._begun:
+                self._answered.set()
+
+    async def drain(self) -> None:
+        self.is_draining = True
+        if self._begun:
+            with trio.move_on_after(DRAIN_S):
+                await self._answered.wait()
+
+
 @asynccontextmanager
 async def serve_control(data_dir: Path, methods: Mapping[str, Method]) -> AsyncIterator[None]:
-    """Serve the socket in ``data_dir`` during the block. The caller must hold the folder's lock."""
+    """Serve the socket in ``data_dir`` during the block. The caller must hold the folder's lock.
+
+    Requests that have begun are still answered, so a client may repeat one that was not.
+    """
     with ExitStack() as stack:
         with os_errors_explained(data_dir / SOCKET_NAME):
             listener = stack.enter_context(channel.listen(data_dir / SOCKET_NAME))
+        requests = _Requests(methods)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(_accept, listener, methods, nursery)
+            nursery.start_soon(_accept, listener, requests, nursery)
             yield
+            await requests.drain()
             nursery.cancel_scope.cancel()
 
 
-async def _accept(
-    listener: channel.Listener, methods: Mapping[str, Method], nursery: trio.Nursery
-) -> None:
+async def _accept(listener: channel.Listener, requests: _Requests, nursery: trio.Nursery) -> None:
     limiter = trio.CapacityLimiter(CLIENTS_MAX)
     accepting = trio.SocketListener(trio.socket.from_stdlib_socket(listener.socket))
 
@@ -52,7 +80,7 @@ async def _accept(
         async with stream:
             if await listener.admits(stream):
                 async with limiter:
-                    await _serve(stream, methods)
+                    await _serve(stream, requests)
 
     while True:
         try:
@@ -62,7 +90,7 @@ async def _accept(
             await trio.sleep(1)
 
 
-async def _serve(stream: trio.SocketStream, methods: Mapping[str, Method]) -> None:
+async def _serve(stream: trio.SocketStream, requests: _Requests) -> None:
     buffer = bytearray()
     with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
         while len(buffer) <= MAX_LINE_BYTES and (data := await stream.receive_some(65536)):
@@ -70,7 +98,9 @@ async def _serve(stream: trio.SocketStream, methods: Mapping[str, Method]) -> No
             while (end := buffer.find(b"\n")) >= 0:
                 line = bytes(buffer[:end])
                 del buffer[: end + 1]
-                await stream.send_all(await _answer(line, methods) + b"\n")
+                if requests.is_draining:
+                    return
+                await requests.answer(line, stream)
 
 
 async def _answer(line: bytes, methods: Mapping[str, Method]) -> bytes:

@@ -37,7 +37,9 @@ _early: dict[Path, ExitStack] = {}
 
 
 class FolderInUse(P2pfleetError):
-    """Another process holds the data folder."""
+    """Another process holds the data folder. ``by_neighbour``: it may be a local command."""
+
+    by_neighbour = False
 
 
 class _Leased(FolderInUse):
@@ -234,14 +236,18 @@ def _held(folder: Path, kind: type[FolderInUse] = FolderInUse) -> FolderInUse:
             f"with --profile worker, or give each its own {option('data_dir')}.",
         )
     if kind is FolderInUse and holder.pid and not alive(holder.pid):
-        return kind(
+        error = kind(
             f"a child process left behind by an earlier node (pid {holder.pid}, ended), or a node "
             f"in another container, is using {folder}.",
             "Find the process that has the file 'lock' there open (with fuser, lsof or Resource "
             "Monitor), stop it, and start again.",
         )
-    return kind(
+        error.by_neighbour = not holder.machine  # a new holder has not written its name yet
+        return error
+    error = kind(
         f"another node (pid {holder.pid or 'unknown'}) is using {folder}.",
         f"Stop that node, or choose another {option('data_dir')} for this one. If it is just "
         "starting, try again in a moment.",
     )
+    error.by_neighbour = True
+    return error

@@ -20,6 +20,7 @@ from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.durable_file import replace_file, write_new_file
 from p2pfleet.node.data_dir import DataDir, folder_option, join_network, remembered_network
+from p2pfleet.node.project.transitions import wait_for_folder
 from p2pfleet.system.console import quote
 
 if TYPE_CHECKING:
@@ -104,6 +105,7 @@ def export(
     passphrase = _passphrase(passphrase_file, new=True)
     if move:
         collect_first(output, folder, no_collect, _MOVED)
+        wait_for_folder(folder)
         with lock_data_dir(folder):  # fails while a node is running
             write_export(file, _export_of(folder), passphrase)
             if peer_of(read_export(file, passphrase).seed) != peer_of(load_identity(key)):
@@ -178,6 +180,7 @@ def import_(
     _check_network(folder, network, peer)
     if replace and current_peer(folder) not in (None, peer_text(peer)):
         collect_first(output, folder, no_collect, _UNCOLLECTED, ends_jobs=True)
+    wait_for_folder(folder)
     with lock_data_dir(folder):
         aside = _archive_identity(folder, peer_text(peer), replace)
         put_identity(folder / IDENTITY_FILE, found.seed)

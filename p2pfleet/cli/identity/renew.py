@@ -24,6 +24,7 @@ from p2pfleet.core.model.ids import NetworkId, peer_text
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.node.data_dir import DataDir, folder_option, join_network
 from p2pfleet.node.project.folders import project_folders
+from p2pfleet.node.project.transitions import wait_for_folder
 
 if TYPE_CHECKING:
     from p2pfleet.runtime.crypto.membership import OpenedInvitation
@@ -72,6 +73,7 @@ def renew(output: Output, place: DataDir, invitations: tuple[str, ...], owner: b
         lines.append(f"peer id   {peer_text(peer)} ({name})")
     if not ControlClient(home).alive():
         for folder in networks:
+            wait_for_folder(folder)
             with lock_data_dir(folder):
                 finish_renewal(folder)
     restarted = restart_node(output, home)

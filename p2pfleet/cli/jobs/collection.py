@@ -24,7 +24,6 @@ from p2pfleet.cli.progress import LINE_EVERY_S
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.evidence.row_text import ROW, at_stake_text, counted
 from p2pfleet.node.data_dir import DataDir
-from p2pfleet.node.project.transitions import despite_transitions
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import (
     JOB,
@@ -167,9 +166,7 @@ def collect_first(
         stakes = [await _of_own(link, output, no_collect, ends_jobs)] if own else []
         return stakes + await _of_others(link, others)
 
-    # Collecting may complete a task, whose waiting command then ends the node that it ran.
-    place, advice = DataDir(folder, None), "Nothing else was changed."
-    stakes = despite_transitions(lambda: with_job_node(output, place, body, advice))
+    stakes = with_job_node(output, DataDir(folder, None), body, "Nothing else was changed.")
     for stake in stakes:
         stake.warn(output, then)
     if no_collect or not any(stake.rows for stake in stakes) or not can_ask(output):

@@ -218,7 +218,7 @@ def watch(output: Output, place: DataDir, job_id: str, wait_for_peers: bool) -> 
         timeout_s = VOLUNTEER_TIMEOUT_S if is_embedded(link) and not wait_for_peers else None
         return await wait_for_job(link, found["id"], output, timeout_s, kept)
 
-    found = with_job_node(output, place, body, kept)
+    found = with_job_node(output, place, body, kept, waits=True)
     output.result(found, row_summary(found) or outcome(found))
     return ExitCode.OK if succeeded(found) else ExitCode.FAILED
 

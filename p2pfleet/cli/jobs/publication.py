@@ -22,7 +22,7 @@ from p2pfleet.cli.jobs.saving import (
     saved_lines,
     tell_left,
 )
-from p2pfleet.cli.jobs.session import Stopped, with_embedded_node, with_running_node
+from p2pfleet.cli.jobs.session import Stopped, is_embedded, with_job_node
 from p2pfleet.cli.jobs.waiting import outcome, poll, succeeded, wait_for_job
 from p2pfleet.cli.output import CommandFailed, Output
 from p2pfleet.client.destination import Destination
@@ -172,15 +172,13 @@ def publish(output: Output, asked: Submission, made: Outcome, start: Start) -> J
     Raises:
         P2pfleetError: The job was refused. Once it is published, errors are ``CommandFailed``.
     """
-    from p2pfleet.api.link import node_is_running
-
-    place, prompt = asked.place, InterruptPrompt(output)
-    run = _Publication(output, asked, made, prompt, embedded=not node_is_running(place))
+    prompt = InterruptPrompt(output)
+    run = _Publication(output, asked, made, prompt)
     body = partial(run.body, start)
     try:
-        if run.embedded:
-            return with_embedded_node(output, place, body, "", on_interrupt=prompt.on_interrupt)
-        return with_running_node(place.folder, body, prompt.on_interrupt)
+        return with_job_node(
+            output, asked.place, body, new=True, waits=True, on_interrupt=prompt.on_interrupt
+        )
     except (P2pfleetError, KeyboardInterrupt) as error:
         if made.job:
             raise run.failure(error) from None
@@ -190,16 +188,20 @@ def publish(output: Output, asked: Submission, made: Outcome, start: Start) -> J
         raise
 
 
-@dataclass(frozen=True)
+@dataclass
 class _Publication:
     output: Output
     asked: Submission
     made: Outcome
     prompt: InterruptPrompt
-    embedded: bool
+    link: Link | None = None
+
+    @property
+    def embedded(self) -> bool:
+        return self.link is not None and is_embedded(self.link)
 
     async def body(self, start: Start, link: Link) -> JobView:
-        output, asked, made = self.output, self.asked, self.made
+        output, asked, made, self.link = self.output, self.asked, self.made, link
         with output.while_busy(self._starting):
             async with showing_collection(link, output):
                 answer = await start(link)

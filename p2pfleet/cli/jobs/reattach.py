@@ -11,7 +11,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from p2pfleet.cli.jobs.session import is_embedded
+from p2pfleet.cli.jobs.session import embedded_node, is_embedded
 from p2pfleet.cli.jobs.waiting import poll
 from p2pfleet.cli.output import Output
 from p2pfleet.cli.progress import JobProgress
@@ -23,7 +23,7 @@ from p2pfleet.ports.replies.peers import PEERS, PeerView
 from p2pfleet.publisher.submit.no_volunteer_timeout import is_over
 
 if TYPE_CHECKING:
-    from p2pfleet.api.link import EmbeddedLink
+    from p2pfleet.node.app import RunningNode
 
 FIND_S = 45.0
 """Seconds to look for jobs that the data folder does not have."""
@@ -43,22 +43,22 @@ async def known_jobs(link: Link, output: Output, refresh: bool) -> list[JobView]
 
     The network is asked only with ``refresh``, or if the data folder has no jobs or active ones.
     """
-    if not is_embedded(link):
+    if (node := embedded_node(link)) is None:
         return await JOBS.call(link)
-    stored, missing = link.node.job_service.own_jobs()
+    stored, missing = node.job_service.own_jobs()
     if refresh or missing or not stored or not all(map(is_over, stored)):
         output.note("no node is running here: asking the network for the jobs of this identity")
-        if not await _recall(link, FIND_S if refresh or not stored else CONNECT_S, LIST_S):
+        if not await _recall(link, node, FIND_S if refresh or not stored else CONNECT_S, LIST_S):
             output.note(STALE)
-    return link.node.job_service.own_jobs()[0]
+    return node.job_service.own_jobs()[0]
 
 
 async def find_job(link: Link, output: Output, job_id: str) -> JobView:
     """Return the state of a job. An embedded publisher asks the network for one that it lacks."""
-    if is_embedded(link):
+    if node := embedded_node(link):
         with suppress(P2pfleetError):
             return await JOB.call(link, job=job_id)
-        jobs = link.node.job_service
+        jobs = node.job_service
 
         def known() -> bool:
             return any(job["id"].startswith(job_id) for job in jobs.views())
@@ -67,7 +67,7 @@ async def find_job(link: Link, output: Output, job_id: str) -> JobView:
         if not known() and not earlier_folder_of(jobs.config.data_dir, job_id):
             output.note(f"the job {job_id[:12]} is not in the data folder: asking the network")
             connect_s = CONNECT_S if jobs.own_jobs()[0] else FIND_S
-            if not await _recall(link, connect_s, FIND_S, known) and not known():
+            if not await _recall(link, node, connect_s, FIND_S, known) and not known():
                 raise P2pfleetError(
                     f"The job {job_id[:12]} is not known here, and no other node answered.",
                     suggest(
@@ -114,7 +114,8 @@ async def connected(link: Link, timeout_s: float) -> bool:
 
 
 async def _recall(
-    link: EmbeddedLink,
+    link: Link,
+    node: RunningNode,
     connect_s: float,
     search_s: float,
     enough: Callable[[], bool] = lambda: False,
@@ -138,7 +139,7 @@ async def _recall(
             return True
         if met is None:
             return now - began >= connect_s
-        found, missing = link.node.job_service.own_jobs()
+        found, missing = node.job_service.own_jobs()
         return now - met >= (SETTLE_S if found and not missing else search_s)
 
     async def ask() -> None:

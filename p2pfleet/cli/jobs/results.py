@@ -20,7 +20,7 @@ from p2pfleet.cli.jobs.waiting import outcome
 from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.client.destination import checked_destination
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.errors import ExitCode
 from p2pfleet.jobs.output_names import FORMAT_NAMES, FORMATS
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import Link
@@ -80,13 +80,8 @@ def results(
         if not so_far:
             job = await reattach.collectable_job(link, output, job_id)
             return await save_results(link, output, place.folder, job, target)
-        try:
-            job = (await JOB.call(link, job=job_id))["id"]
-            return await save_results(link, output, place.folder, job, target, final=False)
-        except P2pfleetError as error:
-            if error.code == ExitCode.NO_NODE:
-                error.advice = "The task's command may just have ended. Run this one again."
-            raise
+        job = (await JOB.call(link, job=job_id))["id"]
+        return await save_results(link, output, place.folder, job, target, final=False)
 
     advice = "The data folder keeps what was collected. Run the command again for the rest."
     with claimed(target.path):

@@ -18,7 +18,6 @@ import msgspec
 from p2pfleet.adapters.control.client import NotReady
 from p2pfleet.adapters.telemetry.sensors.heat import cpu_heat
 from p2pfleet.cli.node.consent_screen import confirm, row
-from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.node.sandbox_check import SandboxField, check_sandbox, warn_of_sandbox
 from p2pfleet.cli.node.workers import mention_workers, selected_pools
 from p2pfleet.cli.options import located
@@ -31,6 +30,7 @@ from p2pfleet.core.rules.energy.limits import below_critical
 from p2pfleet.core.rules.energy.metering import cpu_w
 from p2pfleet.node.data_dir import DataDir, folder_option, make_folder, pool_of
 from p2pfleet.node.project.folders import PROJECTS, project_folders
+from p2pfleet.node.project.transitions import tell_node, with_or_without_node
 from p2pfleet.ports.replies.node import STATUS
 from p2pfleet.system import HAS_NAMESPACES, usable_cores, usable_memory
 from p2pfleet.system.browsers import browser_name
@@ -443,14 +443,12 @@ def withdraw(output: Output, place: DataDir) -> None:
         share = _file(folder).load().share
     now_ms = time.time_ns() // 10**6
     _save(folder, Agreement(VERSION, False, "terminal", now_ms, told=True, share=share))
-    client = client_of(place)
     try:
-        stopped = client.alive(certain=True) and STATUS.call_sync(client)["slots"] > 0
+        status = with_or_without_node(folder, STATUS.call_sync, lambda: None, certain=True)
     except NotReady as error:  # it may have read the earlier answer
         error.advice = "The withdrawal is saved. Repeat this command in a moment to stop the node."
         raise
-    if stopped:
-        client.call("stop")
+    stopped = bool(status and status["slots"]) and tell_node(folder, "stop")
     lines = ["withdrawn: this data folder no longer runs other people's jobs"]
     if stopped:
         lines.append("the running node is stopping")

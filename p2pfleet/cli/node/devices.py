@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import sys
 import time
+from functools import partial
 
 import click
 
@@ -17,6 +18,7 @@ from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.project.folders import home_of
+from p2pfleet.node.project.transitions import with_or_without_node
 from p2pfleet.ports.replies.sandbox import DEVICE_PAIR, DEVICE_REMOVE, DEVICES, PairedView
 
 
@@ -32,11 +34,9 @@ def devices() -> None:
 @located
 def list_(output: Output, place: DataDir) -> None:
     """List the paired devices, with their state and the units that they have computed."""
-    client = ControlClient(place.folder)
-    running = client.alive()
-    if running:
-        found: PairedView = DEVICES.call_sync(client)
-    else:
+    found: PairedView | None = with_or_without_node(place.folder, DEVICES.call_sync, lambda: None)
+    running = found is not None
+    if found is None:
         from p2pfleet.node.tabs.pairing import devices_file
 
         stored = devices_file(home_of(place.folder)).load().devices
@@ -78,10 +78,8 @@ def pair(output: Output, place: DataDir, name: str) -> None:
 @located
 def remove(output: Output, place: DataDir, device: str) -> None:
     """Remove DEVICE, an id or a name. It stops at once, and needs a new code to come back."""
-    client = ControlClient(place.folder)
-    if client.alive(certain=True):
-        removed = DEVICE_REMOVE.call_sync(client, device=device)
-    else:
+
+    def remove_stored() -> dict[str, str]:
         from p2pfleet.adapters.store import lock_data_dir
         from p2pfleet.node.tabs.pairing import devices_file
 
@@ -90,5 +88,8 @@ def remove(output: Output, place: DataDir, device: str) -> None:
         with lock_data_dir(home_of(place.folder)):
             rest, one = file.load().without(device)
             file.save(rest)
-        removed = {"id": one.id, "name": one.name}
+        return {"id": one.id, "name": one.name}
+
+    ask = partial(DEVICE_REMOVE.call_sync, device=device)
+    removed = with_or_without_node(place.folder, ask, remove_stored, certain=True)
     output.result({"removed": removed}, [f"{removed['name']} ({removed['id']}) was removed"])

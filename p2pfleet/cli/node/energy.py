@@ -12,13 +12,13 @@ from typing import Literal
 import click
 
 from p2pfleet.adapters.control.client import NoNode, start_advice
-from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import ExitCode, suggest, usage_error
 from p2pfleet.core.model.metering import WITHOUT_GPU
 from p2pfleet.node.data_dir import DataDir
+from p2pfleet.node.project.transitions import with_or_without_node
 from p2pfleet.ports.replies.energy import ENERGY, LedgerRow, LedgerView
 
 # Copied from p2pfleet.energy.usage, which need not be imported if a node is running.
@@ -59,9 +59,16 @@ def energy(output: Output, place: DataDir, as_csv: bool, days: int, job: str | N
 
 def read_energy(place: DataDir, days: int, job: str | None) -> LedgerView:
     """Return ``ledger_view`` from the running node, or from the data folder if none is running."""
-    client, folder = client_of(place), place.folder
-    if client.alive(certain=True):
-        return ENERGY.call_sync(client, days=days, job=job)
+    return with_or_without_node(
+        place.folder,
+        lambda client: ENERGY.call_sync(client, days=days, job=job),
+        lambda: _stored_energy(place, days, job),
+        certain=True,
+    )
+
+
+def _stored_energy(place: DataDir, days: int, job: str | None) -> LedgerView:
+    folder = place.folder
     if not (folder / "node.sqlite").is_file():
         raise NoNode(
             f"No node is running in {folder}, and no energy was ever metered there.",

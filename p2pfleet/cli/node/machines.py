@@ -7,12 +7,12 @@ from collections.abc import Sequence
 
 import click
 
-from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, duration, exit_codes, flop, table
 from p2pfleet.core.errors import Advice, ExitCode, suggest
 from p2pfleet.core.model.metering import WITHOUT_GPU
 from p2pfleet.node.data_dir import DataDir
+from p2pfleet.node.project.transitions import with_or_without_node
 from p2pfleet.ports.replies.node import MACHINE_ADD, MACHINES, MachineView, ReportView
 
 JOULES_A_KWH = 3_600_000
@@ -44,10 +44,8 @@ def list_(output: Output, place: DataDir) -> None:
 
     If no node is running here, their last stored reports are shown.
     """
-    client = client_of(place)
-    if client.alive():
-        found = MACHINES.call_sync(client)
-    else:
+    found = with_or_without_node(place.folder, MACHINES.call_sync, lambda: None)
+    if found is None:
         from p2pfleet.adapters.store import MachineFile
         from p2pfleet.node.own_machines import machine_view
 
@@ -67,11 +65,12 @@ def add(output: Output, place: DataDir, name: str, peer: str) -> None:
     Run 'p2pfleet identity show' on that machine to get its peer id. Once added, it can query this
     machine. To see its status here, add this machine there as well.
     """
-    client = client_of(place)
-    if client.alive(certain=True):
-        me = MACHINE_ADD.call_sync(client, name=name, peer=peer)["me"]
-    else:
-        me = _changed(place, name, peer)
+    me = with_or_without_node(
+        place.folder,
+        lambda client: MACHINE_ADD.call_sync(client, name=name, peer=peer)["me"],
+        lambda: _changed(place, name, peer),
+        certain=True,
+    )
     output.note(f"If you have not done so yet, run on {name}:  p2pfleet machines add NAME {me}")
     output.result({"added": name, "peer": peer, "me": me}, [f"{name} was added to your machines"])
 
@@ -81,11 +80,12 @@ def add(output: Output, place: DataDir, name: str, peer: str) -> None:
 @located
 def remove(output: Output, place: DataDir, name: str) -> None:
     """Remove NAME and stop reporting this machine's status to it."""
-    client = client_of(place)
-    if client.alive(certain=True):
-        client.call("machine_remove", name=name)
-    else:
-        _changed(place, name, None)
+    with_or_without_node(
+        place.folder,
+        lambda client: client.call("machine_remove", name=name),
+        lambda: _changed(place, name, None),
+        certain=True,
+    )
     output.result({"removed": name}, [f"{name} was removed and can no longer query this machine"])
 
 

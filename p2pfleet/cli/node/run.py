@@ -35,6 +35,7 @@ from p2pfleet.node.data_dir import (
 )
 from p2pfleet.node.logs import log_to_stderr
 from p2pfleet.node.project.folders import finish_leaving, project_folders
+from p2pfleet.node.project.transitions import wait_for_folder
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.node.workers.lifetime import Lifetime
 from p2pfleet.system.console import wait_for_end_of_input
@@ -151,6 +152,8 @@ def run(
             lifetime=lifetime,
         ):
             return
+        for folder in project_folders(home):  # a command may have taken it in this moment
+            wait_for_folder(folder)
         finish_leaving(home)
         if not project_folders(home):
             output.note("stopped: this machine has left its last project")

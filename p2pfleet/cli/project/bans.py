@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Container
-from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -14,11 +15,13 @@ from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.jobs.collection import count_unchecked
 from p2pfleet.cli.options import owners_folder
 from p2pfleet.cli.output import Output, duration, exit_codes, table
-from p2pfleet.cli.project.servers import DELIVER_S
+from p2pfleet.cli.project.servers import DELIVER_S, with_owners_node
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.project.owner.records import folder_key
+from p2pfleet.node.project.transitions import with_or_without_node
+from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.peers import (
     HOSTS_WITHOUT_BANS,
     PROJECT_BAN,
@@ -97,11 +100,11 @@ def ban(output: Output, folder: Path, who: str, reason: str) -> None:
     from p2pfleet.node.project.owner.bans import with_ban
 
     me, now_ms = _check_publisher(folder), time.time_ns() // 10**6
-    client = ControlClient(folder)
-    if client.alive():
-        made = PROJECT_BAN.call_sync(client, who=who, reason=reason)
-    else:
-        made = _edit(folder, lambda old: with_ban(old, who, reason, _names(folder), me, now_ms))
+    made = with_or_without_node(
+        folder,
+        partial(PROJECT_BAN.call_sync, who=who, reason=reason),
+        lambda: _edit(folder, lambda old: with_ban(old, who, reason, _names(folder), me, now_ms)),
+    )
     undo = f"p2pfleet project unban {made['peer'] or made['block']}{folder_option(folder)}"
     why = "unchecked results that rest on the banned votes no longer count"
     count_unchecked(output, folder, why, "They are computed again.")
@@ -120,11 +123,11 @@ def unban(output: Output, folder: Path, who: str) -> None:
     from p2pfleet.node.project.owner.bans import without_ban
 
     _check_publisher(folder)
-    client = ControlClient(folder)
-    if client.alive():
-        lifted = PROJECT_UNBAN.call_sync(client, who=who)
-    else:
-        lifted = _edit(folder, lambda old: without_ban(old, who))
+    lifted = with_or_without_node(
+        folder,
+        partial(PROJECT_UNBAN.call_sync, who=who),
+        lambda: _edit(folder, lambda old: without_ban(old, who)),
+    )
     waiting = _pass_on(output, folder)
     output.result({"unbanned": lifted, "hosts_waiting": waiting}, [f"unbanned {_called(lifted)}"])
 
@@ -158,10 +161,6 @@ def _pass_on(output: Output, folder: Path) -> list[str]:
     """
     import trio
 
-    from p2pfleet.api.link import LOG_FILE, open_embedded
-    from p2pfleet.cli.embedded import supervise
-    from p2pfleet.config.node_file import load_config
-    from p2pfleet.node.logs import logged_aside
     from p2pfleet.node.project.description import read_project
 
     project, client = read_project(folder), ControlClient(folder)
@@ -174,18 +173,16 @@ def _pass_on(output: Output, folder: Path) -> list[str]:
             output.note(f"The other publishers learn of it once this node runs: {run}")
         return []
 
-    async def confirm(_: object) -> None:
+    async def confirm(link: Link) -> None:
         with trio.move_on_after(DELIVER_S):
             while waiting:
-                waiting[:] = await trio.to_thread.run_sync(HOSTS_WITHOUT_BANS.call_sync, client)
+                waiting[:] = await HOSTS_WITHOUT_BANS.call(link)
                 await trio.sleep(0.2)
 
     output.note("passing the change to the hosts")
-    with suppress(P2pfleetError), logged_aside(folder / LOG_FILE, "info"):
-        config = load_config(None, data_dir=folder, roles=("publisher",))
-        node: AbstractAsyncContextManager[object] = nullcontext()
-        supervise(node if running else open_embedded(config), confirm)
-    later = "this node reaches it" if running else f"this node runs and reaches it: {run}"
+    with suppress(P2pfleetError):
+        with_owners_node(folder, running, confirm)
+    later = "this node reaches it" if client.alive() else f"this node runs and reaches it: {run}"
     for page in waiting:
         output.note(f"The host {page} does not have the change yet. It gets it once {later}")
     return waiting
@@ -212,16 +209,21 @@ def _check_publisher(folder: Path) -> str:
 
 
 def _listing(folder: Path) -> tuple[bool, VolunteersView]:
+    return with_or_without_node(
+        folder,
+        lambda client: (True, VOLUNTEERS.call_sync(client)),
+        lambda: (False, _stored_listing(folder)),
+    )
+
+
+def _stored_listing(folder: Path) -> VolunteersView:
     from p2pfleet.node.project.owner.bans import bans_file
 
-    client = ControlClient(folder)
-    if client.alive():
-        return True, VOLUNTEERS.call_sync(client)
     saved = bans_file(folder).load() or ()
     listed = [one.view() for one in reversed(saved)]
     listed += [{**one.view(), "by_owner": True} for one in _owners(folder)]
     known = _stored_volunteers(folder, {one["peer"] for one in listed})
-    return False, {"volunteers": known, "blocks": [], "bans": listed}
+    return {"volunteers": known, "blocks": [], "bans": listed}
 
 
 def _stored_volunteers(folder: Path, banned: Container[str | None]) -> list[VolunteerView]:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from msgspec.structs import replace
 
-from p2pfleet.adapters.control.client import RESTART, ControlClient
+from p2pfleet.adapters.control.client import RESTART
 from p2pfleet.cli.jobs.collection import collect_first, no_collect_option
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.node.init import agree_option, finish_setup, note_upnp
@@ -53,6 +53,7 @@ from p2pfleet.node.project.owner.recovery_file import (
     read_recovery,
     write_recovery,
 )
+from p2pfleet.node.project.transitions import wait_for_folder, with_or_without_node
 from p2pfleet.ports.replies.node import STATUS
 
 if TYPE_CHECKING:
@@ -354,10 +355,10 @@ def _seen(output: Output, folder: Path, place: Link, recovery: Recovery) -> list
 
 def _running(folder: Path) -> bool:
     """Whether the folder's node runs. Raises :class:`P2pfleetError` for one of another release."""
-    client = ControlClient(folder)
-    if (alive := client.alive()) and described(STATUS.call_sync(client)) != described():
+    status = with_or_without_node(folder, STATUS.call_sync, lambda: None)
+    if status and described(status) != described():
         raise usage_error(f"The node in {folder} runs another release. {_UNCHANGED}", RESTART)
-    return alive
+    return status is not None
 
 
 def _settle_identity(folder: Path) -> None:
@@ -366,6 +367,7 @@ def _settle_identity(folder: Path) -> None:
     from p2pfleet.node.renewal import NEXT_FILE, finish_renewal
 
     if (folder / NEXT_FILE).exists():
+        wait_for_folder(folder)
         with lock_data_dir(folder):
             finish_renewal(folder)
 
@@ -391,8 +393,7 @@ def _finish(
 ) -> None:
     """Spread the change, make the new key the identity in ``holder``, and print the result."""
     had_key, restarted = (holder / "identity.key").exists(), False
-    if running:
-        folders.reload_network(folder)
+    running = running and folders.reload_network(folder)  # a waiting command may have ended
     if running and holder == folder:
         time.sleep(SPREAD_S)
         restarted = restart_node(output, folders.home_of(folder))

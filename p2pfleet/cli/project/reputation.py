@@ -56,7 +56,7 @@ def reputation(output: Output, place: DataDir, peer: str | None) -> None:
         return await REPUTATION.call(link, peer=_meant(peer or "", found)) if is_short else found
 
     client = client_of(place)
-    if (place.folder / SUBMITTED).is_dir() and not client.alive():
+    if (place.folder / SUBMITTED).is_dir():
         found = with_job_node(output, place, body)
     else:
         found = REPUTATION.call_sync(client, peer=None if is_short else peer)

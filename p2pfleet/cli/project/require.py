@@ -17,8 +17,9 @@ from p2pfleet.cli.options import owners_folder
 from p2pfleet.cli.output import Output, can_ask, exit_codes, table
 from p2pfleet.cli.project.describe import key_folder
 from p2pfleet.cli.project.reach import note_spread
+from p2pfleet.cli.project.servers import with_owners_node
 from p2pfleet.cli.project.texts import one_line
-from p2pfleet.config.node_file import NO_PROJECT, load_config
+from p2pfleet.config.node_file import NO_PROJECT
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.rules.required import REASON_BYTES, Required, obeys, release_of
 from p2pfleet.node.data_dir import DataDir, folder_option
@@ -26,6 +27,8 @@ from p2pfleet.node.project import folders
 from p2pfleet.node.project.description import Project, check_owner, read_project
 from p2pfleet.node.project.description.source import source_of
 from p2pfleet.node.project.owner.records import folder_key
+from p2pfleet.node.project.transitions import with_or_without_node
+from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.node import STATUS
 from p2pfleet.ports.replies.requirement import IMPACT, Impact
 
@@ -33,6 +36,7 @@ if TYPE_CHECKING:
     from p2pfleet.runtime.crypto.signing import Signer
 
 REASON_MAX = 200
+COUNT_S = 60.0
 _ROWS = {
     "stop": "stop",
     "too_old": "go on, because they are too old to obey (0.5.0 or earlier)",
@@ -117,8 +121,8 @@ def publish(
     """Sign a requirement, and pass it to the running node and the hosts."""
     from p2pfleet.node.project.owner.requirement import sign_required
 
-    client = ControlClient(folder)
-    if client.alive() and not obeys(release_of(STATUS.call_sync(client)["version"])):
+    status = with_or_without_node(folder, STATUS.call_sync, lambda: None)
+    if status and not obeys(release_of(status["version"])):
         raise usage_error(
             f"The node in {folder} runs an older release, which would drop the requirement. "
             "Nothing was changed.",
@@ -155,25 +159,20 @@ def _count(output: Output, folder: Path, project: Project, required: Required) -
     """Ask the folder's node. If it is stopped, one runs in this process to ask the hosts."""
     import trio
 
-    from p2pfleet.api.link import LOG_FILE, open_embedded
-    from p2pfleet.cli.embedded import supervise
-    from p2pfleet.node.logs import logged_aside
+    async def ask(link: Link) -> Impact:
+        with trio.move_on_after(COUNT_S):
+            return await IMPACT.call(
+                link, release=required.release, onnxruntime=required.onnxruntime
+            )
+        raise P2pfleetError(f"The node in {folder} did not answer in {COUNT_S:.0f} s.")
 
-    client = ControlClient(folder, 60.0)
-
-    def ask() -> Impact:
-        return IMPACT.call_sync(client, release=required.release, onnxruntime=required.onnxruntime)
-
-    try:
-        if client.alive():
-            return ask()
+    if not (running := ControlClient(folder, COUNT_S).alive()):
         if not project.hosts:
             output.note("The volunteers cannot be counted, because no node answers here.")
             return None
         output.note("asking the hosts who is connected")
-        with logged_aside(folder / LOG_FILE, "info"):
-            config = load_config(None, data_dir=folder, roles=("publisher",))
-            ended = supervise(open_embedded(config), lambda _: trio.to_thread.run_sync(ask))
+    try:
+        ended = with_owners_node(folder, running, ask)
     except P2pfleetError as error:  # an urgent requirement must not depend on the count
         output.note(f"The volunteers cannot be counted: {error}")
         return None

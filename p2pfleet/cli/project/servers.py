@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext, suppress
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.options import renamed_option, stacked
 from p2pfleet.cli.output import Output, duration
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
@@ -22,14 +23,19 @@ from p2pfleet.core.model.puzzle import DEFAULT_TIME
 from p2pfleet.core.rules.hosts import Host
 from p2pfleet.core.rules.subnets import parse_host
 from p2pfleet.durable_file import os_errors_explained, replace_file
-from p2pfleet.node.data_dir import folder_option
+from p2pfleet.node.data_dir import DataDir, folder_option
 from p2pfleet.node.project.description import Project, read_project
 from p2pfleet.node.project.description.source import named_source
 from p2pfleet.node.project.owner import description, hosts
 from p2pfleet.node.project.owner.entry_points import FIRST_PORT
 from p2pfleet.node.project.owner.host_texts import Token, write_key, write_token
+from p2pfleet.ports.control import Link
 from p2pfleet.system.console import quote
 
+if TYPE_CHECKING:
+    from p2pfleet.cli.embedded import Ended
+
+Result = TypeVar("Result")
 DELIVER_S = 30.0
 
 server_options = stacked(
@@ -182,6 +188,24 @@ def _install_steps(folder: Path, name: str) -> list[str]:
     ]
 
 
+def with_owners_node(
+    folder: Path, running: bool, body: Callable[[Link], Awaitable[Result]], also: Sequence[str] = ()
+) -> Ended[Result]:
+    """Run ``body`` against the folder's node, or a publisher in this process while there is none.
+
+    That one also connects to the addresses ``also``. Raises :class:`P2pfleetError`.
+    """
+    from p2pfleet.api.following_link import follow_nodes
+    from p2pfleet.api.link import LOG_FILE, open_embedded
+    from p2pfleet.cli.embedded import supervise
+    from p2pfleet.node.logs import logged_aside
+
+    with logged_aside(folder / LOG_FILE, "info"):
+        config = load_config(None, data_dir=folder, roles=("publisher",), bootstrap=also)
+        nodes = follow_nodes(DataDir(folder, None), lambda: open_embedded(config), running=running)
+        return supervise(nodes, body)
+
+
 def deliver(
     output: Output,
     folder: Path,
@@ -193,43 +217,40 @@ def deliver(
     """Bring ``project`` to the hosts, and say of each whether its page shows it.
 
     Args:
-        running: Whether the folder's node runs. Otherwise one runs in this process meanwhile.
+        running: Whether the folder's node runs. While none does, one runs in this process.
         also: The addresses of ``targets`` that the project no longer lists.
     """
     import trio
 
-    from p2pfleet.api.link import LOG_FILE, open_embedded
-    from p2pfleet.cli.embedded import supervise
-    from p2pfleet.node.logs import logged_aside
     from p2pfleet.node.project.description.page_fetch import fetch_offers
+    from p2pfleet.system.nurseries import ungrouped
 
     waiting = list(targets)
 
     async def anywhere(url: str) -> bool:
         return True
 
-    async def confirm(host: Host) -> None:
+    async def confirm(link: Link, host: Host) -> None:
         while True:
             shown = [one.verified for one in await fetch_offers(host.page, anywhere)]
             # The node signs again if its own addresses have changed.
             if any(one and one.verified in shown for one in (project, read_project(folder))):
                 return waiting.remove(host)
+            await link.call("ping")  # replaces a node that has stopped
             await trio.sleep(1)
 
-    async def confirm_all(_: object) -> None:
-        with trio.move_on_after(DELIVER_S):
+    async def confirm_all(link: Link) -> None:
+        with ungrouped(), trio.move_on_after(DELIVER_S):
             async with trio.open_nursery() as nursery:
                 for host in targets:
-                    nursery.start_soon(confirm, host)
+                    nursery.start_soon(confirm, link, host)
 
     output.note("passing the change to the hosts")
-    with suppress(P2pfleetError), logged_aside(folder / LOG_FILE, "info"):
-        config = load_config(None, data_dir=folder, roles=("publisher",), bootstrap=also)
-        node: AbstractAsyncContextManager[object] = nullcontext()
-        supervise(node if running else open_embedded(config), confirm_all)
+    with suppress(P2pfleetError):
+        with_owners_node(folder, running, confirm_all, also)
     later = (
         "The running node passes it on when it reaches that host."
-        if running
+        if running and ControlClient(folder).alive()
         else f"Once that host is up, run: p2pfleet project update{folder_option(folder)}"
     )
     for host in targets:

@@ -7,7 +7,6 @@ from typing import Any
 
 import click
 
-from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.jobs.collection import collect_first, no_collect_option
 from p2pfleet.cli.node.workers import leave_pool, mention_workers, selected_pools
 from p2pfleet.cli.options import machines_folder
@@ -18,6 +17,7 @@ from p2pfleet.core.errors import ExitCode, suggest, usage_error
 from p2pfleet.core.model.choice import SHARE_MAX
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.project import folders
+from p2pfleet.node.project.transitions import tell_node
 from p2pfleet.node.workers.pool import joined_folders
 
 
@@ -43,10 +43,7 @@ def share(output: Output, home: Path, name: str, weight: int) -> None:
     have work. Time that one project does not use goes to the others.
     """
     found = _find(home, name)
-    client = ControlClient(Path(found["folder"]))
-    if client.alive():
-        client.call("share", network=found["network"], share=weight)
-    else:
+    if not tell_node(Path(found["folder"]), "share", network=found["network"], share=weight):
         folders.set_share(Path(found["folder"]), weight)
     _show(output, home)
 

@@ -66,26 +66,29 @@ def _ask(output: Output, home: Path, folder: Path) -> NameLeft | None:
     import trio
     from msgspec.structs import replace
 
-    from p2pfleet.config.node_file import load_config
+    from p2pfleet.config.node_file import NodeConfig, load_config
     from p2pfleet.node.logs import logged_aside
     from p2pfleet.node.project.figures.withdrawal import holders_file
     from p2pfleet.node.project.folders import project_configs
+    from p2pfleet.node.project.transitions import despite_transitions
 
     client, first = ControlClient(folder, 2 * WAIT_S), load_config(None, data_dir=home)
-    running = client.alive()
     if not (first.display_name or holders_file(folder).load()):
         return None
     output.note("taking your name off the project's page")
-    if running:
-        return WITHDRAW_NAME.call_sync(client, wait_s=WAIT_S)
-    own = next(one for one in project_configs(first) if one.data_dir == folder)
-    config = replace(own, display_name="", roles=("publisher",), slots=0, visitors=False)
 
-    async def ask() -> object:
+    async def ask(config: NodeConfig, told: bool) -> object:
         from p2pfleet.node.app import open_node
 
-        async with open_node(config) as node:
-            return await node.call(WITHDRAW_NAME.name, wait_s=WAIT_S, told=bool(own.display_name))
+        async with open_node(config, temporary=True) as node:
+            return await node.call(WITHDRAW_NAME.name, wait_s=WAIT_S, told=told)
 
-    with logged_aside(home / "client.log", config.log_level):
-        return WITHDRAW_NAME.decode(trio.run(ask))
+    def attempt() -> NameLeft:
+        if client.alive():
+            return WITHDRAW_NAME.call_sync(client, wait_s=WAIT_S)
+        own = next(one for one in project_configs(first) if one.data_dir == folder)
+        config = replace(own, display_name="", roles=("publisher",), slots=0, visitors=False)
+        with logged_aside(home / "client.log", config.log_level):
+            return WITHDRAW_NAME.decode(trio.run(ask, config, bool(own.display_name)))
+
+    return despite_transitions(attempt)

@@ -171,15 +171,14 @@ def set_share(folder: Path, share: int) -> None:
 
 def apply_projects(home: Path) -> bool:
     """Make the running node adopt the projects that ``home`` has now; ``False`` if none runs."""
-    from p2pfleet.adapters.control.client import ControlClient
-
-    client = ControlClient(home)
-    return client.alive() and bool(client.call("restart"))
+    return transitions.with_or_without_node(
+        home, lambda node: bool(node.call("restart")), lambda: False
+    )
 
 
 def reload_network(folder: Path) -> bool:
     """Give the project's running node its description; return whether there is such a node."""
-    return transitions.reload_network(folder)
+    return transitions.tell_node(folder, "reload_network")
 
 
 def leave(home: Path, folder: Path) -> bool:
@@ -237,6 +236,8 @@ def _rearrange(home: Path) -> bool:
         if time.monotonic() > deadline:
             raise usage_error(f"the node in {home} did not restart in {RESTART_S} s.", RESTART)
         time.sleep(0.1)
+    if _unfinished(home):
+        transitions.wait_for_folder(home)
     finish_leaving(home)
     return running
 

@@ -2,41 +2,79 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
-from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.adapters.control.client import ControlClient, NodeGone, NoNode
+from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.system.shared_folders import live_holder
 
 PATIENCE_S: Final = 30.0
+POLL_S: Final = 0.1
 Result = TypeVar("Result")
+
+
+def is_passing(error: P2pfleetError) -> bool:
+    """Whether ``error`` may come from a node on this machine that starts or stops."""
+    from p2pfleet.adapters.store.data_folder import FolderInUse
+
+    return isinstance(error, NodeGone) or (isinstance(error, FolderInUse) and error.by_neighbour)
 
 
 def despite_transitions(attempt: Callable[[], Result]) -> Result:
     """Repeat an ``attempt`` that works with or without a node, until one of the two holds."""
-    from p2pfleet.adapters.store.data_folder import FolderInUse
-
-    until = None
+    until, was_free = time.monotonic() + PATIENCE_S, False
     while True:
         try:
             return attempt()
         except P2pfleetError as error:
-            is_passing = isinstance(error, FolderInUse) or error.code == ExitCode.NO_NODE
-            until = until or time.monotonic() + PATIENCE_S
-            if not is_passing or time.monotonic() > until:
+            stays_free = was_free and isinstance(error, NoNode)
+            if stays_free or not is_passing(error) or time.monotonic() > until:
                 raise
-        time.sleep(0.2)
+            was_free = isinstance(error, NoNode)
+        time.sleep(POLL_S)
 
 
-def reload_network(folder: Path) -> bool:
-    """Give a running node the folder's network and description; return whether there is one."""
-    from p2pfleet.adapters.control.client import ControlClient
+def with_or_without_node(
+    folder: Path,
+    ask: Callable[[ControlClient], Result],
+    otherwise: Callable[[], Result],
+    *,
+    certain: bool = False,
+) -> Result:
+    """``ask`` the folder's node, or do ``otherwise`` if none answers or it stops meanwhile.
 
-    def attempt() -> bool:
-        client = ControlClient(folder)
-        if running := client.alive():
-            client.call("reload_network")
-        return running
+    With ``certain``, a node that starts or stops is waited for even if ``otherwise`` takes no lock.
+    """
+    client = ControlClient(folder)
+    return despite_transitions(
+        lambda: ask(client) if client.alive(certain=certain) else otherwise()
+    )
 
-    return despite_transitions(attempt)
+
+def tell_node(folder: Path, method: str, **params: Any) -> bool:
+    """Call a method of the folder's node; return whether there is one."""
+
+    def tell(client: ControlClient) -> bool:
+        client.call(method, **params)
+        return True
+
+    return with_or_without_node(folder, tell, lambda: False)
+
+
+def wait_for_folder(folder: Path) -> None:
+    """Give another command some time to release the folder, before this one takes its lock."""
+    until = time.monotonic() + PATIENCE_S
+    while live_holder(folder) not in (0, os.getpid()) and time.monotonic() < until:
+        try:
+            ping: Any = ControlClient(folder).call("ping")
+            if not ping.get("temporary"):
+                return
+        except NodeGone:
+            pass
+        except P2pfleetError:  # the lock reports it
+            return
+        time.sleep(POLL_S)

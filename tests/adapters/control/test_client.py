@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from p2pfleet import __version__
-from p2pfleet.adapters.control.client import STABLE_METHODS, ControlClient
+from p2pfleet.adapters.control.client import STABLE_METHODS, ControlClient, NodeGone
 from p2pfleet.adapters.control.server import serve_control
 from p2pfleet.adapters.control.socket_path import SOCKET_NAME
 from p2pfleet.core.errors import ExitCode, P2pfleetError, for_caller, option
@@ -48,6 +48,33 @@ def test_the_owner_controls_a_node_of_any_release(tmp_path: Path, ping: dict[str
         assert client.call("stop") == {}
 
 
+def test_a_stopping_node_answers_what_it_has_begun_and_begins_nothing_else(tmp_path, monkeypatch):
+    monkeypatch.setattr("p2pfleet.adapters.control.server.DRAIN_S", 600)
+    begun, refused, got = trio.Event(), trio.Event(), {}
+
+    async def status(_: Any) -> str:
+        begun.set()
+        await refused.wait()
+        return "done"
+
+    async def ask(method: str) -> None:
+        try:
+            got[method] = await trio.to_thread.run_sync(ControlClient(tmp_path, 600).call, method)
+        except NodeGone as error:
+            got[method] = error.code
+            refused.set()
+
+    async def main() -> None:
+        methods = {"status": status, "peers": pytest.fail}
+        async with trio.open_nursery() as nursery, serve_control(tmp_path, methods):
+            nursery.start_soon(ask, "status")
+            await begun.wait()
+            nursery.start_soon(ask, "peers")
+
+    trio.run(main)
+    assert got == {"status": "done", "peers": ExitCode.NO_NODE}
+
+
 def test_only_stop_succeeds_when_the_node_ends_before_its_reply(tmp_path: Path) -> None:
     async def main(method: str) -> Any:
         async def end(_: Any) -> None:
@@ -68,7 +95,7 @@ def test_only_stop_succeeds_when_the_node_ends_before_its_reply(tmp_path: Path) 
                 return error.message
 
     assert trio.run(main, "stop") == {}
-    assert "cut off" in trio.run(main, "status")
+    assert "stopped before it had answered" in trio.run(main, "status")
 
 
 def test_errors_name_options_as_the_caller_writes_them(tmp_path: Path) -> None:

@@ -129,7 +129,7 @@ class FakeApp(ModuleType):
 
     @asynccontextmanager
     async def open_node(
-        self, config: NodeConfig, *, liar: bool = False, projects: bool = False
+        self, config: NodeConfig, *, liar: bool = False, **_: bool
     ) -> AsyncIterator[EmbeddedNode]:
         assert not liar
         self.configs.append(config)

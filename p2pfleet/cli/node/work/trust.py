@@ -18,6 +18,7 @@ from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.project.description import read_project
 from p2pfleet.node.project.folders import home_of, project_folders
+from p2pfleet.node.project.transitions import tell_node, with_or_without_node
 from p2pfleet.node.trust import end_trust, give_trust, publishers_of, trust_obstacle, trusted_in
 from p2pfleet.ports.replies.node import CONFIGURE
 
@@ -38,7 +39,7 @@ def trust(output: Output, place: DataDir, peers: tuple[str, ...], yes: bool) -> 
     folder, keys = place.folder, frozenset(map(check_peer, peers))
     config, project = _config(folder), read_project(folder)
     # A running node decides by its own grade, which a service's restrictions may have lowered.
-    running = (client := client_of(place)).alive()
+    running = client_of(place).alive()
     if obstacle := trust_obstacle(config, "C" if running else native_grade()):
         raise obstacle
     keys = keys or publishers_of(project, load_network(folder / NETWORK_FILE))
@@ -54,9 +55,7 @@ def trust(output: Output, place: DataDir, peers: tuple[str, ...], yes: bool) -> 
         raise usage_error(
             "there is no terminal for the question.", "To accept the risk above, add --yes."
         )
-    if running:
-        client.call("trust", peers=sorted(map(peer_text, keys)))
-    else:
+    if not tell_node(folder, "trust", peers=sorted(map(peer_text, keys))):
         give_trust(config, native_grade(), folder, keys)
     _show(output, config)
 
@@ -70,9 +69,7 @@ def untrust(output: Output, place: DataDir, peers: tuple[str, ...]) -> None:
     Their models stop at once. Their jobs go on in the browser, if they can run there.
     """
     keys = frozenset(map(check_peer, peers))
-    if (client := client_of(place)).alive():
-        client.call("untrust", peers=list(peers) or None)
-    else:
+    if not tell_node(place.folder, "untrust", peers=list(peers) or None):
         end_trust(place.folder, keys or None)
     _show(output, _config(place.folder))
 
@@ -91,8 +88,11 @@ def gpu(output: Output, place: DataDir, state: str) -> None:
     from p2pfleet.node.settings import gpu_warnings
 
     on = state == "on"
-    if running := (client := client_of(place)).alive():
-        warnings = CONFIGURE.call_sync(client, gpu=on)["warnings"]
+    running = with_or_without_node(
+        place.folder, lambda client: CONFIGURE.call_sync(client, gpu=on), lambda: None
+    )
+    if running:
+        warnings = running["warnings"]
     else:
         config = _config(place.folder)
         if not (config.data_dir / NODE_FILE).exists():

@@ -18,6 +18,7 @@ from p2pfleet.config.node_file import NODE_FILE, load_config
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.node.data_dir import is_on
+from p2pfleet.node.project.transitions import with_or_without_node
 from p2pfleet.ports.replies.node import STATUS
 from p2pfleet.system.sockets import allow_restart
 
@@ -91,8 +92,14 @@ def own_addresses(folder: Path, network: NetworkFile, peer: str) -> tuple[str, .
     """
     if not is_on(folder, network):
         return ()
-    if ControlClient(folder).alive():
-        return running_addresses(folder, network)
+    return with_or_without_node(
+        folder,
+        lambda _: running_addresses(folder, network),
+        lambda: _configured_addresses(folder, peer),
+    )
+
+
+def _configured_addresses(folder: Path, peer: str) -> tuple[str, ...]:
     if not (folder / NODE_FILE).exists():
         return ()
     from p2pfleet.adapters.network.addresses import expand, is_link_local, parse_listen

@@ -12,14 +12,13 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
-from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.config.network_file import load_network, save_network
 from p2pfleet.core.errors import Malformed, suggest, usage_error
 from p2pfleet.core.model.ids import parse_peer, peer_text
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.node.data_dir import is_on, join_network, remembered_network
 from p2pfleet.node.project.owner.records import Issued, folder_key, issued_file
-from p2pfleet.node.project.transitions import despite_transitions, reload_network
+from p2pfleet.node.project.transitions import tell_node, with_or_without_node
 from p2pfleet.ports.replies.peers import MEMBERS, Member
 
 if TYPE_CHECKING:
@@ -90,10 +89,7 @@ def known_members(network: NetworkFile, folder: Path) -> list[Member]:
 
 
 def _heard_rows(network: NetworkFile, folder: Path) -> list[Member]:
-    client = ControlClient(folder)
-    return despite_transitions(
-        lambda: MEMBERS.call_sync(client) if client.alive() else _stored_rows(network, folder)
-    )
+    return with_or_without_node(folder, MEMBERS.call_sync, lambda: _stored_rows(network, folder))
 
 
 def _stored_rows(network: NetworkFile, folder: Path) -> list[Member]:
@@ -235,4 +231,4 @@ def _update_folder(folder: Path, network: NetworkFile) -> bool:
     if not is_on(folder, network):
         return False
     join_network(folder, network)
-    return reload_network(folder)
+    return tell_node(folder, "reload_network")
