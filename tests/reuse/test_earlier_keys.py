@@ -1,7 +1,6 @@
 """The rows of a data folder's earlier keys are reused, and stay the volunteers' rows."""
 
 import shutil
-from contextlib import ExitStack
 from datetime import UTC, datetime
 from pathlib import Path
 from unittest.mock import Mock
@@ -26,6 +25,7 @@ from tests.reuse.commands import (
 )
 from tests.support.e2e.jobs import paused
 from tests.support.e2e.key_changes import open_lab
+from tests.support.e2e.rationed_fleet import stalling
 from tests.support.jobs.reuse import once_computed
 from tests.tasks import tiny
 
@@ -53,10 +53,11 @@ def node(net, tmp_path):
         yield running
 
 
-def interrupted(texts):
-    def interrupt():
-        raise P2pfleetError("interrupted.", code=ExitCode.INTERRUPTED)
+def interrupt():
+    raise P2pfleetError("interrupted.", code=ExitCode.INTERRUPTED)
 
+
+def interrupted(texts):
     with once_computed(0, interrupt):
         return embed(texts, code=ExitCode.INTERRUPTED)
 
@@ -185,14 +186,9 @@ def test_own_rows_of_an_earlier_key_stay_own(net, node):
 )
 def test_the_settled_rows_of_an_unfinished_task_are_reused(net, node, monkeypatch, cancelled):
     monkeypatch.setattr(TextEncoder, "rows_per_unit", lambda *_: 1)
-    terms = "--audit", 0, "--batch", 2
-    with ExitStack() as held:
-
-        def leave():
-            held.enter_context(paused(net))
-            raise P2pfleetError("interrupted.", code=ExitCode.INTERRUPTED)
-
-        with once_computed(0.1, leave):
+    terms = "--quorum", 2, "--audit", 0, "--batch", 2
+    with stalling(net, 600):  # so between 176 and 600 of the 1,024 rows get two votes
+        with once_computed(0.1, interrupt):
             job = embed(TEXTS, *terms, code=ExitCode.INTERRUPTED)["job"]["id"]
         if cancelled:
             command("job", "cancel", job)

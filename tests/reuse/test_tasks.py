@@ -1,6 +1,5 @@
 """Tasks that reuse rows: their bound, their ways out, and what they must not reuse."""
 
-from contextlib import ExitStack
 from pathlib import Path
 
 import numpy as np
@@ -15,6 +14,7 @@ from tests.compat.interrupted import computed_units
 from tests.e2e.local import publisher, running_testnet
 from tests.reuse.commands import TEXTS, assert_right, causes, command, embed, invoke, vectors
 from tests.support.e2e.jobs import paused, poison
+from tests.support.e2e.rationed_fleet import stalling
 from tests.support.jobs.reuse import once_computed
 from tests.tasks import tiny
 
@@ -202,14 +202,9 @@ def test_the_rows_so_far_count_those_that_await_their_checks(net, monkeypatch):
 
 def test_results_that_await_their_checks_survive_a_restart_and_a_cancel(net, node, monkeypatch):
     monkeypatch.setattr(TextEncoder, "rows_per_unit", lambda *_: 1)
-    with ExitStack() as held:
-
-        def crash():
-            held.enter_context(paused(net))
-            node.kill()
-
-        with once_computed(0.1, crash):
-            job = embed(TEXTS, "--batch", 2, code=ExitCode.NO_NODE)["job"]["id"]
+    with stalling(net, 600):  # so between 176 and 600 of the 1,024 rows get two votes
+        with once_computed(0.1, node.kill):
+            job = embed(TEXTS, "--quorum", 2, "--batch", 2, code=ExitCode.NO_NODE)["job"]["id"]
         node.start()
         assert command("job", "cancel", job)["rows"]["settled"] > 50
 

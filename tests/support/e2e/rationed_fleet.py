@@ -2,19 +2,47 @@
 
 import subprocess
 import sys
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.tasks.text.encoder import TextEncoder
 from tests.e2e.hosted_locally import LocalProject
 from tests.reuse.commands import TEXTS, command
+from tests.support.e2e.jobs import paused
 from tests.support.waiting import wait_until
 from tests.tasks import tiny
 
 ROWS, ROWS_A_UNIT, ROOT = TEXTS[:768], 8, Path(__file__).parents[3]
 UNITS = len(ROWS) // ROWS_A_UNIT
 TASK = "embed", "model", "in.txt", "--batch", 1, "--own-cores", 0, "--wait-for-peers"
+
+
+@contextmanager
+def _rationed_node(folder, *options):
+    script = ROOT / "tests" / "support" / "e2e" / "rationed.py"
+    with folder.with_suffix(".log").open("w") as log:
+        words = sys.executable, "-P", script, "run", *options, "--data-dir", folder
+        process = subprocess.Popen(words, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
+    with process:
+        try:
+            yield
+        finally:
+            process.terminate()
+
+
+@contextmanager
+def stalling(net, units):
+    """Replace the volunteers of ``net`` by two that never finish more than ``units`` each."""
+    options = "--network", net.network, "--listen", "/ip4/127.0.0.1/tcp/0", "--slots", "1"
+    with paused(net), ExitStack() as stack:
+        folders = [Path(name).absolute() for name in ("ann", "bob")]
+        for folder in folders:
+            folder.with_suffix(".units").write_text(str(units))
+            stack.enter_context(_rationed_node(folder, *options, "--agree"))
+        for folder in folders:
+            wait_until("the volunteer runs", ControlClient(folder, timeout_s=60).alive)
+        yield
 
 
 class Fleet(LocalProject):
@@ -32,12 +60,7 @@ class Fleet(LocalProject):
                 self._start(self.join(name, slots=1))
 
     def _start(self, folder):
-        script = ROOT / "tests" / "support" / "e2e" / "rationed.py"
-        with folder.with_suffix(".log").open("w") as log:
-            words = sys.executable, "-P", script, "run", "--data-dir", folder
-            process = subprocess.Popen(words, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
-        self.enter_context(process)
-        self.callback(process.terminate)
+        self.enter_context(_rationed_node(folder))
         self.workers.append(ControlClient(folder, timeout_s=60))
 
     def do(self, *words, code=0):
