@@ -83,7 +83,7 @@ class Progress:
         settled: Units with a final result.
         contested: Units with conflicting results that are being resolved.
         failed: Units that ended without a result.
-        running: Executions in progress.
+        running: Executions that volunteers have claimed. Most may not have started yet.
         volunteers: Volunteers taking part.
         seconds: Time since publication.
         reason: Why the job is stalled, if it is.

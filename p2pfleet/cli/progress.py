@@ -134,7 +134,7 @@ class JobProgress:
 
     def _unit_facts(self, job: JobView, done: int, now: float) -> str:
         units, blocked, here = expected_units(job), _blocked(job), _here(job)
-        running, volunteers = job["running"], job["volunteers"]
+        claims, volunteers = job["running"], job["volunteers"]
         if is_over(job) and not volunteers:
             here = "no volunteer took part"
         left = self._left_s(job, done, units, now)
@@ -144,7 +144,7 @@ class JobProgress:
             f"{job['certified']} awaiting checks" if job["certified"] else "",
             f"{job['contested']} disputed" if job["contested"] else "",
             f"{job['failed']} failed" if job["failed"] else "",
-            f"{running} executions running" if running or not (blocked or here) else "",
+            f"{counted(claims, 'execution')} claimed" if claims or not (blocked or here) else "",
             here,
             blocked or (counted(volunteers, "volunteer") if volunteers or not here else ""),
             self.rate if here or not blocked else "",

@@ -82,3 +82,10 @@ def missed_bound(job: JobView, max_wrong: float | None) -> list[str]:
         f"with the reused rows, the error bound does not meet {option('max_wrong', max_wrong)}. "
         "Compute all rows again with --anew (in Python, resume=False)."
     ]
+
+
+def unit_states_text(units: int, certified: int, settled: int, failed: int, left: int) -> str:
+    """Count a job's units by state. The ``certified`` ones include those that are ``settled``."""
+    return (
+        f"{units}: {certified} certified, {settled} of them settled, {failed} failed, {left} open"
+    )

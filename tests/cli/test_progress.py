@@ -56,7 +56,7 @@ def test_a_terminal_shows_a_bar_with_units_replicas_and_volunteers() -> None:
     assert code == 0, seen
     assert "Traceback" not in seen
     assert "36/36 units" in seen
-    assert "1 awaiting checks, 4 executions running, 3 volunteers" in seen
+    assert "1 awaiting checks, 4 executions claimed, 3 volunteers" in seen
 
 
 def test_elsewhere_there_is_a_line_now_and_then() -> None:

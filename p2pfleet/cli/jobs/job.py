@@ -123,7 +123,7 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
 
     The name, purpose, subject and licence come from the publisher and are not verified.
     """
-    from p2pfleet.cli.jobs.summary_text import account_lines
+    from p2pfleet.cli.jobs.summary_text import account_lines, job_lines
     from p2pfleet.client.stored_tasks import with_input
     from p2pfleet.evidence.summary import ACCOUNT, Account  # imports trio, which is slow
 
@@ -134,19 +134,7 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
     view, account = with_job_node(output, place, body)
     view, now_ms = with_input(place.folder, view), time.time_ns() // 10**6
     found = with_retries(view)
-    hidden = [
-        "failures", "reason", "custody", "energy", "priority", "deadline_ms", "budget", "basis",
-        "counted", "done", "waiting", "auditing", "parts", "prepared", "preparing", "unpublished",
-        "outlook", "uncollected", "collecting", "republishing",
-        "retries", "with_retries", "rows", "expires_ms", "disk_trouble", "seconds", "published_ms",
-        "paused", "steerable", "expires_h", "notice_ms", "silent",
-    ]  # fmt: skip
-    if not found["counted"]:
-        hidden += ["open", "certified", "settled", "contested", "failed"]
-    if _restored(found):
-        hidden += ["running", "votes", "volunteers"]
-    fields = {**found, "state": stakes.state_word(found)}
-    lines = [f"{key:<14}{value}" for key, value in fields.items() if key not in hidden]
+    lines = job_lines(found, live=not _restored(found))
     if parts := found.get("parts"):
         lines.append(f"{'parts':<14}{', '.join(part['job'][:12] for part in parts)}")
     if retries := found.get("retries"):

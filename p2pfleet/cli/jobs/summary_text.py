@@ -1,14 +1,88 @@
-"""Format a job's contributors, disputed results and timeline for the terminal."""
+"""Format a job's facts, contributors, disputed results and timeline for the terminal."""
 
 from __future__ import annotations
 
+from p2pfleet.cli import stakes
 from p2pfleet.cli.output import table
 from p2pfleet.evidence.report.markup import moment, span
-from p2pfleet.evidence.row_text import counted
+from p2pfleet.evidence.row_text import ROW, counted, unit_states_text
 from p2pfleet.evidence.summary import Account, Course
+from p2pfleet.ports.replies.jobs import DelegateView, JobView
 
 OWN = "only the publisher's"
 SHOWN = 20
+_DELEGATE = {
+    "kept": "has the job's secret",
+    "stranger": "refused, because it does not know this publisher",
+    "full": "refused, because it has no room",
+    "unable": "cannot keep the job's secret",
+}
+
+
+def job_lines(job: JobView, live: bool) -> list[str]:
+    """Format what a job is and how far it has come. Only a ``live`` one has its votes counted."""
+    rows, upload = job["rows"], job.get("upload")
+    works = live and job["state"] == "active"
+    facts = {
+        "job": job["id"],
+        "name": job["name"],
+        "purpose": job["purpose"],
+        "subject": job["subject"],
+        "licence": job["licence"],
+        "publisher": job["publisher"] + (" (this node)" if job["own"] else ""),
+        "state": stakes.state_word(job),
+        "input": job.get("input"),
+        "output": job.get("output"),
+        "asked for": _rule_text(job),
+        "rows": rows and f"{rows['total']:,}: {rows['computed']:,} computed, "
+        f"{rows['settled']:,} of them settled",
+        "reused": _rows_text(job.get("reused"), "of earlier runs"),
+        "postponed": _rows_text(job.get("postponed"), "to be published after the others"),
+        "withdrawn": _rows_text(job.get("withdrawn"), "whose volunteers were caught"),
+        "single vote": _rows_text(job.get("one_signature"), "on one volunteer's signature"),
+        "caught": ", ".join(job.get("caught", ())),
+        "units": _units_text(job),
+        "batches": (job.get("batch") or 1) > 1 and f"{job['batch']} units each",
+        "claimed": works and counted(job["running"], "execution"),
+        "votes": live and f"{job['votes']:,}",
+        "volunteers": live and f"{job['volunteers']:,}",
+        "own share": job.get("own_cores") and f"{counted(job['own_cores'], 'core')} here",
+        "upload": upload and upload["summary"],
+        "browser tabs": job.get("not_for_tabs") and f"skip it, because {job['not_for_tabs']}",
+        "key delegate": _delegate_text(job["key_delegate"]),
+        "warning": " ".join(job.get("host_trouble", ())),
+    }  # fmt: skip
+    return [f"{label:<14}{text}" for label, text in facts.items() if text]
+
+
+def _rows_text(rows: int | None, which: str) -> str:
+    return f"{counted(rows, ROW)} {which}" if rows else ""
+
+
+def _units_text(job: JobView) -> str:
+    if not job["counted"]:  # another publisher's job: this node saw only some votes
+        return str(job["units"])
+    certified = job["certified"] + job["settled"]  # the view counts each unit in one state
+    left = job["open"] + job["contested"]
+    text = unit_states_text(job["units"], certified, job["settled"], job["failed"], left)
+    return text + (f", {job['contested']} of those disputed" if job["contested"] else "")
+
+
+def _rule_text(job: JobView) -> str:
+    if job.get("weighted"):
+        rule = "two volunteers that agree, or a trusted one"
+    elif job["confidence"] is None:
+        rule = f"{counted(job['quorum'] or 0, 'volunteer')} with one answer"
+    else:
+        sure, faulty = 100 * job["confidence"], 100 * (job["assume_faulty"] or 0)
+        rule = f"{sure:.10g} % sure of an answer, if {faulty:.10g} % of the volunteers are faulty"
+    return f"{rule}; at most {counted(job['replicas_max'], 'execution')} a unit"
+
+
+def _delegate_text(delegate: DelegateView | None) -> str:
+    if delegate is None:
+        return ""
+    return f"{delegate['peer']} {_DELEGATE.get(delegate['answer'], '')}".rstrip()
 
 
 def account_lines(account: Account, units: int) -> list[str]:

@@ -20,7 +20,7 @@ from p2pfleet.config.node_file import NODE_FILE, default_data_dir, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.bound_words import worded
 from p2pfleet.core.model.ids import PeerId, peer_text
-from p2pfleet.evidence.row_text import copied_text, one_signature_text
+from p2pfleet.evidence.row_text import copied_text, one_signature_text, unit_states_text
 from p2pfleet.jobs.output_names import EVIDENCE_SUFFIX, evidence_path, format_of
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.own_publishers import is_remembered
@@ -279,8 +279,8 @@ def _lines(
         f"publisher   {peer_text(found.publisher)}" + (f" ({root})" if root else ""),
         f"signature   {'valid' if found.signed else 'missing or invalid'} (format {found.format})",
         f"asked for   {found.plain_rule}",
-        f"units       {found.units}: {found.certified} certified, {found.settled} of them settled,"
-        f" {found.failed} failed, {found.open} open",
+        "units       "
+        + unit_states_text(found.units, found.certified, found.settled, found.failed, found.open),
         f"outputs     {found.outputs if page is None or page.outputs else 'not included'}, "
         f"{_authors(found)}",
         f"decided by  the publisher's execution: {found.audited}; a single vote: "

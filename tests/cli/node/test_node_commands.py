@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import signal
 import subprocess
 import sys
@@ -179,6 +180,19 @@ def test_a_job_shows_who_computed_it_where_answers_differed_and_when(
     assert document(invoke("job", "show", JOB, "--json"))["account"] == ACCOUNT
     node.answers["account"] = lambda _: None  # a job that the node refused
     assert "computed by" not in invoke("job", "show", JOB).stdout
+
+
+def test_a_job_is_shown_in_words_and_its_settled_units_are_certified(invoke, node) -> None:
+    counts = {"open": 1, "contested": 1, "certified": 2, "settled": 5, "failed": 1, "running": 40}
+    delegate = {"peer": OTHER, "answer": "kept"}
+    node.answers["job"] = lambda _: job(**counts, key_delegate=delegate, alone=False, upload=None)
+    shown = invoke("job", "show", JOB).stdout
+    assert "10: 7 certified, 5 of them settled, 1 failed, 2 open, 1 of those disputed\n" in shown
+    assert "claimed       40 executions\n" in shown
+    assert f"{OTHER} has the job's secret" in shown
+    assert not re.search(r"None|True|False|[_{]|running", shown)
+    node.answers["job"] = lambda _: job(quorum=None, confidence=0.999, assume_faulty=0.2)
+    assert "99.9 % sure of an answer, if 20 % of" in invoke("job", "show", JOB).stdout
 
 
 def test_a_job_may_be_named_by_its_first_digits(invoke: Invoke, node: FakeNode) -> None:

@@ -89,6 +89,7 @@ def test_show_tells_who_computed_and_where_answers_differed(
     said = p2pfleet("job", "show", job, "--data-dir", owner).stdout
     assert "computed by" in said
     assert "first answer" in said
+    assert "36: 36 certified, 36 of them settled, 0 failed, 0 open" in said
 
 
 def test_a_stranger_verifies_the_page_offline(owner: Path, page: Path, tmp_path: Path) -> None:
