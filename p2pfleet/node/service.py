@@ -363,16 +363,22 @@ class NodeService:
         def read() -> list[list[tuple[JobId, int, str, int]]]:
             return [last_changes(self.store, one, views[one]["contradicted"] > 0) for one in views]
 
-        names, numbering = self.keeper.names.view(), cache(self.jobs.numbering)
+        names, size = self.keeper.names.view(), cache(self._batch_size)
 
         def events(updates: list[tuple[JobId, int, str, int]]) -> list[EventView]:
-            return story_view([(job, numbering(job)[n], kind, at) for job, n, kind, at in updates])
+            return story_view([(job, n * size(job), kind, at) for job, n, kind, at in updates])
 
         for view, changes in zip(views.values(), await trio.to_thread.run_sync(read), strict=True):
             view["name"], view["changes"] = names.get(view["peer"], ""), events(changes)
             if peer is not None:
                 view["events"] = events(self.store.story(_peer(peer)))
         return sorted(views.values(), key=lambda view: (-view["score"], view["peer"]))
+
+    def _batch_size(self, job: JobId) -> int:
+        try:
+            return self.jobs.outcomes.batching(job).size or 1
+        except P2pfleetError:  # the job is gone
+            return 1
 
     @rpc
     async def reputation_history(self) -> list[RecordView]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
@@ -582,16 +581,6 @@ class JobService:
         await self.driver.durable_unless_stalled()
         groups, certificates = self._groups, Certificates(self.store, self.packs, self.outcomes)
         return await certificates.of(groups.view(job), groups.group(job), groups.uses(job), unit)
-
-    def numbering(self, job: JobId) -> range:
-        """Map each protocol unit of ``job`` to the number that commands give to its first item."""
-        try:
-            size, parts = self.outcomes.batching(job).size or 1, self._groups.group(job).parts
-        except P2pfleetError:  # the job is gone
-            size, parts = 1, ()
-        # A task has the id of its first own job, and may list parts that it reuses before that.
-        first = next((part.items[0] for part in parts if part.id == job), 0)
-        return range(first, sys.maxsize, size)
 
     @rpc
     async def results(
