@@ -54,7 +54,7 @@ class _Answer(NamedTuple):
 
 
 def ranked_units(store: Store, job: JobId, manifest: Manifest) -> Iterator[tuple[int, int]]:
-    """Yield (rank, unit), lowest for a unit with a dissenting vote, then for a settled one."""
+    """Yield (rank, unit), lowest for a catch, then for other dissent; settled units first."""
     moves = store.moves(job)
     caught = {move.unit for move in moves if move.kind in CAUGHT}
     differed = {move.unit for move in moves if move.kind == DIFFERED}
@@ -63,8 +63,8 @@ def ranked_units(store: Store, job: JobId, manifest: Manifest) -> Iterator[tuple
     for unit, state, detail in store.units(job):
         certificate = _certificate(state, detail)
         if certificate is not None:
-            opposed = unit in caught or (certificate.against and (is_exact or unit in differed))
-            yield (0 if opposed else 2) + (state != "settled"), unit
+            opposed = certificate.against and (is_exact or unit in differed)
+            yield (0 if unit in caught else 2 if opposed else 4) + (state != "settled"), unit
 
 
 def proof_at(

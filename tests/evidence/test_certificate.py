@@ -158,12 +158,12 @@ def test_the_default_unit_has_a_dissenting_vote_or_else_is_the_first_settled():
     job.settle(1, state="certified")
     assert chosen() == 1
     job.settle(2)
-    job.settle(3)
+    job.settle(5)
     assert chosen() == 2
-    job.settle(5, against=job.booth.vote([MALLORY], 5, BAD))
-    assert chosen() == 5
-    job.updates = [ReputationUpdate(3, MALLORY, "failed audit")]  # its vote is not listed
+    job.settle(3, against=job.booth.vote([MALLORY], 3, BAD))
     assert chosen() == 3
+    job.updates = [ReputationUpdate(5, MALLORY, "failed audit")]  # its vote is not listed
+    assert chosen() == 5
 
 
 def test_the_command_verifies_what_is_on_the_disk_without_a_running_node(tmp_path):
