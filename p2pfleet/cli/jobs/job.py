@@ -122,6 +122,8 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
     """Show a job's progress, volunteers, disputed results and timeline.
 
     The name, purpose, subject and licence come from the publisher and are not verified.
+    For another publisher's job, 'heard of' says from whom this node first got it: by gossip,
+    directly from its publisher, or by anti-entropy repair. A restarted node no longer knows.
     """
     from p2pfleet.cli.jobs.summary_text import account_lines, job_lines
     from p2pfleet.client.stored_tasks import with_input

@@ -7,7 +7,7 @@ from p2pfleet.cli.output import table
 from p2pfleet.evidence.report.markup import moment, span
 from p2pfleet.evidence.row_text import ROW, counted, unit_states_text
 from p2pfleet.evidence.summary import Account, Course
-from p2pfleet.ports.replies.jobs import DelegateView, JobView
+from p2pfleet.ports.replies.jobs import DelegateView, HeardView, JobView
 
 OWN = "only the publisher's"
 SHOWN = 20
@@ -16,6 +16,12 @@ _DELEGATE = {
     "stranger": "refused, because it does not know this publisher",
     "full": "refused, because it has no room",
     "unable": "cannot keep the job's secret",
+}
+_HEARD = {
+    "gossip": "by gossip from {}",
+    "publisher": "directly from its publisher",
+    "repair": "by anti-entropy repair from {}",
+    "disk": "before this node's last start; restored from its disk",
 }
 
 
@@ -30,6 +36,7 @@ def job_lines(job: JobView, live: bool) -> list[str]:
         "subject": job["subject"],
         "licence": job["licence"],
         "publisher": job["publisher"] + (" (this node)" if job["own"] else ""),
+        "heard of": _heard_text(job.get("heard")),
         "state": stakes.state_word(job),
         "input": job.get("input"),
         "output": job.get("output"),
@@ -53,6 +60,10 @@ def job_lines(job: JobView, live: bool) -> list[str]:
         "warning": " ".join(job.get("host_trouble", ())),
     }  # fmt: skip
     return [f"{label:<14}{text}" for label, text in facts.items() if text]
+
+
+def _heard_text(heard: HeardView | None) -> str:
+    return "" if heard is None else _HEARD.get(heard["by"], "from {}").format(heard["from"])
 
 
 def _rows_text(rows: int | None, which: str) -> str:

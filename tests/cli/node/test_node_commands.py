@@ -380,3 +380,21 @@ def test_peers_says_in_words_how_each_was_found(invoke: Invoke, node: FakeNode) 
     heading, *rows = invoke("peers").stdout.splitlines()
     cells = [row[heading.index("found by") : heading.index("roles")].strip() for row in rows]
     assert cells == ["mDNS", "it dialled us", f"relay of {OTHER[-8:]}", "-"]
+
+
+@pytest.mark.parametrize(
+    ("by", "source", "words"),
+    [
+        ("gossip", OTHER, f"by gossip from {OTHER}"),
+        ("repair", OTHER, f"by anti-entropy repair from {OTHER}"),
+        ("publisher", OTHER, "directly from its publisher"),
+        ("disk", None, "restored from its disk"),
+    ],
+)
+def test_a_job_says_how_it_was_heard_of(
+    invoke: Invoke, node: FakeNode, by: str, source: str | None, words: str
+) -> None:
+    assert "heard of" not in invoke("job", "show", JOB).stdout
+    node.answers["job"] = lambda _: job(own=False, heard={"from": source, "by": by})
+    shown = invoke("job", "show", JOB).stdout.splitlines()
+    assert [line.endswith(words) for line in shown if line.startswith("heard of")] == [True]

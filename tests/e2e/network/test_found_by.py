@@ -121,3 +121,6 @@ def test_a_volunteer_says_from_whom_it_heard_of_a_finished_job(
     assert by in ways
     assert source in {job["publisher"], *live_ids(testnet)[:-1]}
     assert document("job", "show", job["id"][:12], *volunteer)["heard"] == listed["heard"]
+    shown = p2pfleet("job", "show", job["id"][:12], *volunteer).stdout.splitlines()
+    (line,) = [line for line in shown if line.startswith("heard of")]
+    assert line.endswith("its publisher" if by == "publisher" else f"{by} from {source}")
