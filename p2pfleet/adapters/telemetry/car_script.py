@@ -19,6 +19,8 @@ DAY_RATE: Final = 600
 DAWN_MINUTE: Final = 6 * 60
 DRIVE_MINUTES: Final = 35
 ABSENT_MINUTES: Final = 9 * 60
+WIFI_RANGE_S: Final = 0.5
+"""A car that leaves keeps its connections this long, as on a driveway. It releases its claims."""
 
 
 class Script(msgspec.Struct, frozen=True):

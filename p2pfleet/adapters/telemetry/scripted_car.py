@@ -18,6 +18,7 @@ import trio
 
 from p2pfleet.adapters.telemetry.broker import FilePath, SourceSection
 from p2pfleet.adapters.telemetry.car_script import (
+    WIFI_RANGE_S,
     Place,
     Script,
     load_script,
@@ -28,8 +29,6 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.ports.telemetry import Listener, SourceState
 
 TICK_S: Final = 0.1
-WIFI_RANGE_S: Final = 0.5
-"""A car that leaves keeps its connections this long, as on a driveway. It releases its claims."""
 MINUTE_MS: Final = 60_000
 UNHEARD_MAX_MS: Final = 100_000
 """Below the default ``stale_after_s``."""

@@ -10,8 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
-from p2pfleet.adapters.telemetry.car_script import Script, place_at
-from p2pfleet.adapters.telemetry.scripted_car import WIFI_RANGE_S
+from p2pfleet.adapters.telemetry.car_script import WIFI_RANGE_S, Script, place_at
 from p2pfleet.testnet.netns import Host
 
 ASK_EVERY_S = 1.0
