@@ -16,7 +16,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
-from p2pfleet.adapters.control.client import NotReady
+from p2pfleet.adapters.control.client import NoNode, NotReady
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.part_messages import split_part_name
 from p2pfleet.local.cars import car_view, script_of
@@ -24,6 +24,7 @@ from p2pfleet.local.fork_server import PROGRAM
 from p2pfleet.local.records import Kind
 from p2pfleet.node.data_dir import DEFAULT_NETWORK, folder_option
 from p2pfleet.node.project.folders import has_project
+from p2pfleet.node.project.transitions import starting_node
 from p2pfleet.node.timeline import TIMELINE
 from p2pfleet.ports.replies.energy import ENERGY
 from p2pfleet.ports.replies.jobs import JOBS
@@ -67,7 +68,7 @@ def status_of(
     absent = FileNotFoundError | NotADirectoryError | ConnectionRefusedError
     if not isinstance(error.__cause__, absent):
         return None, {"message": error.message, "advice": error.advice, "command": ""}
-    if state == "running":
+    if state == "running" or (isinstance(error, NoNode) and starting_node(member.home)):
         return None, {"message": "This node is starting.", "advice": "", "command": ""}
     if isinstance(error, NotReady):
         return None, {"message": "This node is starting or stopping.", "advice": "", "command": ""}

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
+from contextlib import contextmanager
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -50,9 +53,7 @@ def test_a_list_of_stored_entries_needs_no_answer(invoke, home, command):
 def test_doctor_and_the_dashboard_do_not_offer_to_start_a_second_node(home):
     with lock_data_dir(home):
         assert not peers(CheckContext(home)).advice
-        with pytest.raises(P2pfleetError) as raised:
-            ControlClient(home).call("status")
-    member = Mock(home=home, **{"reader.entry.return_value.error": raised.value})
+        member = Mock(home=home, **{"reader.entry.return_value.error": absence(home)})
     _, shown = status_of(member)
     assert ("starting" in shown["message"], shown["command"]) == (True, "")
 
@@ -65,6 +66,42 @@ def test_a_node_counts_as_starting_before_its_slow_steps(invoke, home, monkeypat
     )
     assert "is starting" in invoke("run").stderr
     assert "No node is running" in invoke("status").stderr
+
+
+@contextmanager
+def loading(tmp_path, *words, **variables):
+    """Run a program called p2pfleet that never gets as far as the lock."""
+    script = tmp_path / "p2pfleet.py"
+    script.write_text("print(flush=True); input()")
+    command, pipe = [sys.executable, script, *words], subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, env=os.environ | variables) as process:
+        process.stdout.readline()
+        yield
+        process.communicate(b"\n")
+
+
+def test_a_node_counts_as_starting_while_python_loads_it(invoke, home, tmp_path):
+    for words in ("run",), ("run", "--data-dir", str(home)), ("run", f"--data-dir={home}"):
+        with loading(tmp_path, *words):
+            for command in "status", "pause", "job list":
+                said = invoke(*command.split()).stderr
+                assert ("is starting" in said, "No node" in said) == (True, False), said
+            assert not peers(CheckContext(home)).advice
+            member = Mock(home=home, **{"reader.entry.return_value.error": absence(home)})
+            assert status_of(member)[1]["message"] == "This node is starting."
+    for words, variables in (
+        (("run", "--data-dir", "other"), {}),
+        (("run",), {"P2PFLEET_DATA_DIR": "other"}),
+        (("ui",), {}),
+    ):
+        with loading(tmp_path, *words, **variables):
+            assert "No node is running" in invoke("status").stderr
+
+
+def absence(home):
+    with pytest.raises(P2pfleetError) as raised:
+        ControlClient(home).call("status")
+    return raised.value
 
 
 @pytest.mark.parametrize("command", ["status", "energy"])

@@ -94,7 +94,7 @@ def embed(project, texts, *options):
     )  # fmt: skip
 
 
-def test_a_short_command_leaves_its_exact_figures_on_the_page(project):
+def test_a_short_command_leaves_exact_figures_on_the_page_without_a_caught_liar(project):
     embed(project, TEXTS[:300], "--purpose", "Search old letters")
 
     shown = page(project)  # no waiting: the command has ended only after the host's answer
@@ -108,6 +108,29 @@ def test_a_short_command_leaves_its_exact_figures_on_the_page(project):
         return local.p2pfleet("credit", "--data-dir", project.Ada.data_dir).stdout
 
     wait_until("the volunteer knows what it did", lambda: " 300 texts " in credit())
+
+    (first,) = local.document("job", "list", "--own", "--data-dir", project.laptop.data_dir)
+    local.document("job", "remove", first["id"], "--data-dir", project.laptop.data_dir)
+    catch_bo(project)
+    assert leaders(project) == {"Ada": {"texts": 300}}, "even the removed task leaves it out"
+    assert (page(project)["work"]["helpers"], len(project.one.client.call("names"))) == (1, 2)
+
+
+def catch_bo(project):
+    """Let Bo lie alone in a job that is audited in full."""
+    home = project.Bo.data_dir
+    project.Ada.stop()
+    project.Bo.stop()
+    where = "--data-dir", home, "--network", home / "network.toml"
+    options = "--liar", "--foreground", "--listen", "/ip4/127.0.0.1/tcp/0"
+    with local.node(home, "testnet", "node", *options, *where):
+        model = local.affine_model(project.folder / "affine.onnx")
+        files = local.inputs(project.folder / "inputs", 1)
+        done = local.document(
+            "submit", model, *files, "--quorum", "1", "--audit", "1", "--own-cores", "0",
+            "--data-dir", project.laptop.data_dir,
+        )  # fmt: skip
+    assert done["basis"]["wrong"] == 1
 
 
 @pytest.mark.long

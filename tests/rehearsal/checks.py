@@ -112,7 +112,8 @@ def the_page_agrees_with_the_receipts(project: Project, _: list[Task]) -> None:
     shown = {name: amounts for _, name, *amounts in rows}
     held = {name: amounts_text(receipts(project, name)) for name in (*HONEST, "liar")}
     say(f"  {shown}")
-    assert shown == {name: some for name, some in held.items() if some}, f"the receipts: {held}"
+    shown.pop("liar", None)  # it has lost what it did before its catch, but not its receipts
+    assert shown == {name: held[name] for name in HONEST if held[name]}, f"the receipts: {held}"
     totals, table = page.inner_text("#totals"), project.table
     assert re.search(rf"Machines online\s+{len(held)}\b", totals), totals
     for kind in ("prompts", "texts"):  # no row counts twice, however often she repeats a command

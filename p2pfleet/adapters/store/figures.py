@@ -196,6 +196,13 @@ class FigureStore(LazyDatabase):
         )  # fmt: skip
         return int(sum(row[2] for row in rows)), {kind: int(amount) for kind, amount, _ in rows}
 
+    def naming(self, publisher: PeerId, peer: PeerId) -> list[WorkStatement]:
+        """Return the statements of ``publisher`` that give ``peer`` a share."""
+        query = "SELECT body FROM shares CROSS JOIN statements ON number = statement"
+        return self._decoded(
+            self._rows(f"{query} WHERE peer = ? AND publisher = ?", peer, publisher)
+        )
+
     def has_share(self, peer: PeerId) -> bool:
         """Whether any statement gives ``peer`` a share."""
         return bool(self._rows("SELECT 1 FROM shares WHERE peer = ? LIMIT 1", peer))

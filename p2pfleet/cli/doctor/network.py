@@ -20,6 +20,7 @@ from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.notices import UNREACHED, join_remedy
 from p2pfleet.node.project.description import PROJECT_FILE
 from p2pfleet.node.project.folders import home_of
+from p2pfleet.node.project.transitions import starting_node
 from p2pfleet.ports.network import PageRoute
 from p2pfleet.system.proxy import configured_proxy
 from p2pfleet.system.shared_folders import live_holder
@@ -193,7 +194,7 @@ async def _is_node(encrypted: bool, stream: trio.abc.Stream) -> bool:
 def peers(context: CheckContext) -> Finding:
     """Who is connected."""
     if context.status is None:
-        if live_holder(context.folder):
+        if live_holder(context.folder) or starting_node(home_of(context.folder)):
             return Finding("peers", "unknown", "the node does not answer; it may be starting")
         begin = start_advice(folder_option(home_of(context.folder)))
         return Finding("peers", "unknown", "no node is running", begin)

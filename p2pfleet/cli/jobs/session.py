@@ -15,6 +15,7 @@ from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.node.data_dir import DataDir, folder_option
 from p2pfleet.node.logs import log_to_file
+from p2pfleet.node.project.transitions import starting_node
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.ports.control import Link
 from p2pfleet.system.shared_folders import live_holder
@@ -97,7 +98,7 @@ def check_used(place: DataDir) -> None:
     if not _was_used(place.folder) and not client_of(place).alive(certain=True):
         others = sorted(filter(_was_used, place.folder.glob("networks/*")))
         named = " or".join(map(folder_option, others))
-        raise P2pfleetError(
+        raise starting_node(place.folder) or P2pfleetError(
             f"No node is running in {place.folder}, and no job is stored there.",
             f"For the jobs of another network, add{named}"
             if others

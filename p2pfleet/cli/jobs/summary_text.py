@@ -13,7 +13,7 @@ OWN = "only the publisher's"
 SHOWN = 20
 _DELEGATE = {
     "kept": "has the job's secret",
-    "stranger": "refused, because it does not know this publisher",
+    "stranger": "refused, because its owner has not allowed this publisher",
     "full": "refused, because it has no room",
     "unable": "cannot keep the job's secret",
 }

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import click
 import msgspec
+from msgspec.structs import replace
 
 from p2pfleet.cli.node.agreement import has_agreed, upnp_told
+from p2pfleet.cli.node.config_text import config_lines
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.energy import energy_document
@@ -24,7 +26,7 @@ def config() -> None:
 @click.option("--profile", metavar="FILE", help="Check this file instead of node.toml.")
 @located
 def check(output: Output, place: DataDir, profile: str | None) -> None:
-    """Validate node.toml and network.toml and show the effective settings."""
+    """Validate node.toml and network.toml and show the main settings; --json has all."""
     file = profile_file(profile) if profile else None
     from p2pfleet.node.telemetry_setup import read_sources, source_name, unheard
 
@@ -37,25 +39,12 @@ def check(output: Output, place: DataDir, profile: str | None) -> None:
     )
     warnings = unheard(found)
     document = config_document(found)
-    document["sources"] = [source_name(source) for source in found.sources]
-    document |= {"agreed": has_agreed(found), "upnp_told": upnp_told(found)}
-    name = found.network.parameters.name
-    flat = {
-        **document,
-        "network": f"{name} ({found.network.id.hex()[:8]})",
-        "puzzle_bits": found.network.parameters.puzzle_bits,
-    }
-    del flat["patience"]
-    for section in ("energy", "meter", "work", "page"):
-        values = flat.pop(section)
-        assert isinstance(values, dict)
-        flat |= {f"{section}.{key}": value for key, value in values.items()}
+    sources, agreed = [source_name(source) for source in found.sources], has_agreed(found)
+    document |= {"sources": sources, "agreed": agreed, "upnp_told": upnp_told(found)}
+    lines = config_lines(replace(found, upnp_told=upnp_told(found)), sources, agreed)
     output.result(
         {"ok": True, "config": document, "warnings": warnings},
-        [
-            *(f"{key:<30}{_text(value)}" for key, value in flat.items()),
-            *(f"warning: {warning}" for warning in warnings),
-        ],
+        [*lines, *(f"warning: {warning}" for warning in warnings)],
     )
 
 
@@ -87,13 +76,3 @@ def config_document(found: NodeConfig) -> dict[str, object]:
         "onnxruntime_min": None if requirement is None else requirement.onnxruntime,
     }
     return document
-
-
-def _text(value: object) -> str:
-    if isinstance(value, tuple | list):
-        return ", ".join(map(_text, value)) or "none"
-    if isinstance(value, dict):
-        return " ".join(f"{key} {_text(each)}" for key, each in value.items())
-    if isinstance(value, bool):
-        return "yes" if value else "no"
-    return str(value)

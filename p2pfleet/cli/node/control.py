@@ -170,6 +170,9 @@ def _status_reply(output: Output, place: DataDir) -> Any:
             raise
         if not output.as_json:
             output.result(None, tasks.lines)
+        from p2pfleet.cli.node.service import correct_start_advice
+
+        correct_start_advice(error, place)
         raise CommandFailed(error.message, error.suggestion, error.code, tasks.fields) from error
 
 

@@ -34,6 +34,7 @@ from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.installation.layout import stable_python
 from p2pfleet.node.data_dir import DataDir, folder_option, make_folder
 from p2pfleet.node.project.folders import LEFT, home_of, project_folders
+from p2pfleet.node.project.transitions import starting_node
 from p2pfleet.system.files import user_id
 from p2pfleet.system.login import run_tool
 from p2pfleet.system.processes import is_root
@@ -128,11 +129,13 @@ def start_command(folder: Path) -> list[str]:
 
 
 def correct_start_advice(error: P2pfleetError, place: DataDir) -> None:
-    """Replace the advice to use ``run`` if the folder has a service, or has left its projects."""
+    """Replace the advice to use ``run`` where a node starts, is a service, or has no project."""
     if isinstance(error, NoNode):
         with suppress(P2pfleetError, OSError):
             home = home_of(place.folder)
-            if place.network is None and _has_left(home):
+            if starting := starting_node(home):
+                error.message, error.suggestion = starting.message, starting.suggestion
+            elif place.network is None and _has_left(home):
                 error.suggestion = "This machine has left its last project. " + NO_PROJECT
             elif words := start_command(home):
                 start = f"Otherwise start its service with: p2pfleet {' '.join(words)}"

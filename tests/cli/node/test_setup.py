@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import stat
 from pathlib import Path
 
+import msgspec
 import pytest
 
+from p2pfleet.cli.node.config_text import RULES
 from p2pfleet.cli.output import Output
 from p2pfleet.config.network_file import save_network
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import ExitCode
+from p2pfleet.core.model.energy import Preferences
 from p2pfleet.core.model.ids import parse_peer
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.core.model.puzzle import fits
@@ -130,10 +134,34 @@ def test_an_identity_of_another_network_is_not_taken_along(
     assert {path: path.read_bytes() for path in home.iterdir()} == before
 
 
+@pytest.mark.parametrize("profile", ["volunteer", "vehicle", "publisher", "bootstrap"])
+def test_config_check_speaks_in_words(invoke: Invoke, home: Path, profile: str) -> None:
+    invoke("init", "--profile", profile)
+    shown = invoke("config", "check").stdout.replace(str(home), "").partition("warning:")[0]
+    assert not re.search(r"None|True|False|[_{]", shown)
+    assert ("pauses below 60 % charge" in shown) == (profile == "vehicle")
+
+
+def test_config_check_names_each_rule_of_the_policy(invoke: Invoke, home: Path) -> None:
+    tuning = {
+        "battery_kwh", "full_power_w", "run_without_cpu_sensor", "share_location",
+    }  # fmt: skip
+    default = msgspec.structs.asdict(Preferences())
+    assert {key for key, value in default.items() if value in (None, False)} == {*RULES, *tuning}
+    invoke("init")
+    (home / "node.toml").write_text(
+        '[energy]\nbased_on = "none"\nmin_outside_celsius = 0\nrun_on_battery = false\n'
+        '[[energy.windows]]\ndays = ["sat"]\nstart = "22:00"\nend = "06:00"\n'
+    )
+    shown = invoke("config", "check").stdout
+    for rule in "at 0 °C outside", "on battery", "from 22:00 to 06:00 at 100 % on sat":
+        assert rule in shown
+
+
 def test_config_check_shows_the_puzzle(invoke: Invoke) -> None:
     invoke("init")
     assert document(invoke("config", "check", "--json"))["config"]["network"]["puzzle_bits"] == 4
-    assert ["puzzle_bits", "4"] in [
+    assert ["puzzle", "4", "bits"] in [
         line.split() for line in invoke("config", "check").stdout.splitlines()
     ]
 

@@ -122,9 +122,14 @@ class WorkReporter:
                     await self._try(task, members)
 
     async def _reopen_withdrawn(self) -> None:
-        """Count the ended tasks of a newly caught peer again, since they may have lost results."""
+        """Count the ended tasks of a newly caught peer again, since they may have lost results.
+
+        It also loses its shares, even in the tasks that were removed.
+        """
         standing = self._node.standing
         caught: set[tuple[PeerId, object]] = {*standing.caught.items(), *standing.proved.items()}
+        for peer, _ in caught - (self._caught or set()):
+            await trio.to_thread.run_sync(self._strike, peer)
         for peer, _ in () if self._caught is None else caught - self._caught:
             theirs = await trio.to_thread.run_sync(self._figures.amounts, peer, AMOUNTS_KEPT)
             if marks := {one.job: (one.task, False) for one in theirs if one.job in self._counted}:
@@ -215,14 +220,26 @@ class WorkReporter:
             )  # fmt: skip
         elif old is not None and old.figures.state == "active":  # removed, or continued in private
             new = replace(old, figures=replace(old.figures, state="ended", open=()))
-        if new is not None and new != old:
-            new = replace(new, sequence=max(self._sequence + 1, self._clock.wall_ms()))
-            signed = VerifiedStatement(self._signer.seal(new), new)
-            self._sequence, self.signed = self._figures.keep(me, self._sequence, [signed]), True
+        if new is not None:
+            self._state(new, old)
         if amounts:
             self._figures.keep_amounts(amounts)
         if marks:
             self._figures.mark_counted(marks)
+
+    def _strike(self, peer: PeerId) -> None:
+        for old in self._figures.naming(self._node.me, peer):
+            self._state(old, old)
+
+    def _state(self, new: WorkStatement, old: WorkStatement | None) -> None:
+        """Sign a statement if it has changed. It omits who was caught since its task began."""
+        me, voids = self._node.me, self._node.standing.voids
+        shares = tuple(one for one in new.shares if not voids([one.peer], new.figures.started_ms))
+        new = replace(new, shares=shares, helpers=new.helpers - len(new.shares) + len(shares))
+        if new != old:
+            new = replace(new, sequence=max(self._sequence + 1, self._clock.wall_ms()))
+            signed = VerifiedStatement(self._signer.seal(new), new)
+            self._sequence, self.signed = self._figures.keep(me, self._sequence, [signed]), True
 
     # ---- volunteers --------------------------------------------------------------------------
 
