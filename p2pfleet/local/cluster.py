@@ -165,55 +165,60 @@ class LocalNetwork:
             save_network(self.network_file, NetworkFile(parameters))
             self.nodes = tuple(msgspec.structs.replace(one, process=None) for one in earlier)
             try:
-                options = ["--slots", str(slots), *(["--while-stdin"] if while_we_live else [])]
+                shared = self._trust_options(publisher, only_for)
+                shared += ["--while-stdin"] if while_we_live else []
+                shared += _foreground_options(nodes * max(1, slots)) if foreground else []
                 delays = slow_s if isinstance(slow_s, Sequence) else [slow_s] * nodes
-                slowed = [("--slow", str(one)) if one else () for one in delays]
-                if foreground:
-                    # Nobody can edit these nodes' settings for a large model.
-                    share_mb = (
-                        usable_memory().available * 3 // 4 // (nodes * max(1, slots) + 1) >> 20
-                    )
-                    options += ["--foreground", "--memory-mb", str(share_mb)]
-                options += ["--beside", str(self.folder(0))] if publisher else []
-                for trusted in [self.folder(0)] if publisher else [one.folder for one in only_for]:
-                    make_folder(trusted)
-                    options += ["--only-for", peer_text(folder_key(trusted).peer)]
                 lying, driving = choose_roles(nodes, liars, cars, earlier)
                 records = [
                     NodeRecord(
                         number,
                         number in lying,
-                        options=(*options, *slowed[number]),
+                        options=_options(0 if entry_only and not number else slots, delay, shared),
                         car=number in driving,
                         day=day and number in driving,
-                        name=name,
+                        name=names[number] if names else "",
                     )
-                    for number, name in enumerate(names or [""] * nodes)
+                    for number, delay in enumerate(delays)
                 ]
-                if entry_only:
-                    idle = ("--slots", "0", *options[2:])
-                    records[0] = msgspec.structs.replace(records[0], options=idle)
                 self.nodes = (_publisher(0) if publisher else records[0], *records[1:])
                 self._set_up_cars()
                 if ordered_ids:
                     create_descending_identities(map(self.folder, range(nodes)))
-                self._start(self.nodes[0], _at(seats[0], ports.get(0)), interruptions)
-                self._wait_until_up(1, 0, time.monotonic() + 120)
-                self._list_entry_points(parameters, 1)
-                deadline = time.monotonic() + 120 + 15 * nodes
-                for number, record in enumerate(records[1:], 1):
-                    self._start(record, _at(seats[number], ports.get(number)), interruptions)
-                    self._wait_until_few_begin(deadline)
-                self._wait_until_up(nodes, min(nodes - 1, 1 if publisher else peers), deadline)
-                while publisher and time.monotonic() < deadline:
-                    if self._is_ready(0, nodes - 1):
-                        break
-                    self._pause()
+                places = [_at(seats[number], ports.get(number)) for number in range(nodes)]
+                self._start_all(parameters, places, peers, interruptions)
                 self._list_entry_points(parameters, entry_points)
             except BaseException:
                 with interruptions.held():
                     self._stop()
                 raise
+
+    def _trust_options(self, publisher: bool, only_for: Sequence[DataDir]) -> list[str]:
+        options = ["--beside", str(self.folder(0))] if publisher else []
+        for trusted in [self.folder(0)] if publisher else [one.folder for one in only_for]:
+            make_folder(trusted)
+            options += ["--only-for", peer_text(folder_key(trusted).peer)]
+        return options
+
+    def _start_all(
+        self,
+        parameters: NetworkParameters,
+        seats: Sequence[Seat],
+        peers: int,
+        interruptions: Interruptions,
+    ) -> None:
+        """Start node 0, then the others with its address, and wait until they are connected."""
+        (first, *others), nodes = self.nodes, len(self.nodes)
+        self._start(first, seats[0], interruptions)
+        self._wait_until_up(1, 0, time.monotonic() + 120)
+        self._list_entry_points(parameters, 1)
+        deadline = time.monotonic() + 120 + 15 * nodes
+        for record in others:
+            self._start(record, seats[record.number], interruptions)
+            self._wait_until_few_begin(deadline)
+        self._wait_until_up(nodes, min(nodes - 1, 1 if first.publisher else peers), deadline)
+        while first.publisher and time.monotonic() < deadline and not self._is_ready(0, nodes - 1):
+            self._pause()
 
     def set_up_alone(self) -> None:
         """Make node 0's folder that of a network without other nodes, and start nothing."""
@@ -545,6 +550,16 @@ class LocalNetwork:
 
 def _publisher(number: int) -> NodeRecord:
     return NodeRecord(number, False, publisher=True, options=("--slots", "0", "--while-stdin"))
+
+
+def _options(slots: int, slow_s: float, shared: Sequence[str]) -> tuple[str, ...]:
+    return ("--slots", str(slots), *shared, *(("--slow", str(slow_s)) if slow_s else ()))
+
+
+def _foreground_options(all_slots: int) -> list[str]:
+    # Nobody can edit these nodes' settings for a large model.
+    share_mb = usable_memory().available * 3 // 4 // (all_slots + 1) >> 20
+    return ["--foreground", "--memory-mb", str(share_mb)]
 
 
 def _at(seat: Seat, earlier_port: int | None) -> Seat:

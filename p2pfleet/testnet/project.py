@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from p2pfleet.config.network_file import load_network, save_network
-from p2pfleet.config.node_file import NODE_FILE
-from p2pfleet.config.toml_file import quoted, write_file
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.node.data_dir import make_folder
@@ -18,19 +15,15 @@ from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.node.signals import Interruptions
 
 
-def make_project(network: LocalNetwork, names: Sequence[str], **fields: Any) -> Path:
+def make_project(network: LocalNetwork, volunteers: int, **fields: Any) -> Path:
     """Prepare a ``network`` that has not started, and return the data folder of its owner.
 
     Args:
-        network: Start it with a volunteer for each name; then call :func:`start_owner`.
-        names: The volunteers' display names; an empty one stays anonymous.
+        network: Start it with that many volunteers; then call :func:`start_owner`.
+        volunteers: Their number. The owner is the next node.
         **fields: The fields of the project's description.
     """
-    for number, name in enumerate(names):
-        if name:
-            make_folder(network.folder(number))
-            write_file(network.folder(number) / NODE_FILE, f"display_name = {quoted(name)}\n")
-    folder = network.folder(len(names))
+    folder = network.folder(volunteers)
     make_folder(folder)
     owner = folder_key(folder)
     parameters = NetworkParameters(f"testnet-{owner.peer.hex()[-8:]}", True, owner.peer)

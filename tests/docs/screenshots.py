@@ -144,7 +144,7 @@ def dashboard(folder: Path | None) -> None:
     interruptions = Interruptions()
     with tempfile.TemporaryDirectory() as scratch:
         network = LocalNetwork(Path(scratch), print)
-        make_project(network, [""] * 5, **PROJECT)
+        make_project(network, 5, **PROJECT)
         replay(network.folder(0), "00:00", "24:00", 600)
         try:
             network.up(5, 1, interruptions, while_we_live=True, slow_s=1.0)
@@ -209,10 +209,12 @@ def project(folder: Path | None) -> None:
     interruptions, settings = Interruptions(), PageConfig(listen="127.0.0.1")
     with tempfile.TemporaryDirectory() as scratch, public.listener_for(settings) as listener:
         network = LocalNetwork(Path(scratch), print)
-        owner = make_project(network, VOLUNTEERS, **PROJECT)
+        owner = make_project(network, len(VOLUNTEERS), **PROJECT)
         (owner / "node.toml").write_text("visitors = true\n")
         try:
-            network.up(len(VOLUNTEERS), 0, interruptions, while_we_live=True, slow_s=0.3)
+            network.up(
+                len(VOLUNTEERS), 0, interruptions, while_we_live=True, slow_s=0.3, names=VOLUNTEERS
+            )
             publisher = start_owner(network, interruptions)
             for number in range(6):
                 wav(owner.parent / "talks" / f"{number}.wav", bursts(25, number))

@@ -160,8 +160,8 @@ def test_the_tour(machine):
     signers = [node for node in nodes if node["peer"][-8:] in said["unit show"]]
     assert len([node for node in signers if not node["liar"]]) >= 2
     assert "valid" in said["unit show"]
-    (liar,) = (line for line in said["reputation"].splitlines() if nodes[5]["peer"][-8:] in line)
-    assert float(re.search(r" (0\.\d+) ", liar)[1]) < 0.5
+    liar = re.search(rf"{nodes[5]['peer'][-8:]} .*? (0\.\d+) ", said["reputation"])
+    assert float(liar[1]) < 0.5
     assert re.search(r"(?m)^ +0 +laptop +stopped ", said["testnet status"])
     assert (nodes[2]["car"]["place"], nodes[2]["executed"]) == ("parked", 0)
     first = json.loads(Path("net/testnet.json").read_text())["nodes"][2]["address"]

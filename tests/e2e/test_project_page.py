@@ -48,7 +48,7 @@ def open_project(tmp_path_factory):
         (folder / name).mkdir(mode=0o700, parents=True)
     listed = [folder_key(folder / name).peer for name in ("colleague", "net/node-2")]
     owner = make_project(
-        network, [MARKUP, ""], name=MARKUP, purpose=f"**Birds** {MARKUP}", page=url,
+        network, 2, name=MARKUP, purpose=f"**Birds** {MARKUP}", page=url,
         publishers=listed,
     )  # fmt: skip
     (owner / "node.toml").write_text(f"{PUBLISHER}page_port = {port}\n")
@@ -61,7 +61,7 @@ def open_project(tmp_path_factory):
         ]
 
     try:
-        network.up(2, 0, interruptions, while_we_live=True)
+        network.up(2, 0, interruptions, while_we_live=True, names=[MARKUP, ""])
         with local.node(
             owner, "run", "--data-dir", owner, "--network", network.network_file
         ) as node:

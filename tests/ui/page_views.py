@@ -174,14 +174,15 @@ def main() -> int:
         folder = Path(scratch)
         network = LocalNetwork(folder / "network", lambda _: None)
         owner = make_project(
-            network, [f"Volunteer {number}" for number in range(volunteers)], name="Bird calls",
+            network, volunteers, name="Bird calls",
             purpose=os.urandom(1000).hex(" ", 3), page=f"http://127.0.0.1:{port}",
         )  # fmt: skip
         (owner / "node.toml").write_text(PUBLISHER.format(port=port))
         rows = 128 * int(5 * volunteers * options.rounds * options.seconds + 200)
         np.save(folder / "x.npy", np.random.default_rng(0).random((rows, 256), np.float32))
         try:
-            network.up(volunteers, 0, interruptions, while_we_live=True)
+            names = [f"Volunteer {number}" for number in range(volunteers)]
+            network.up(volunteers, 0, interruptions, while_we_live=True, names=names)
             with local.node(
                 owner, "run", "--data-dir", owner, "--network", network.network_file
             ) as node:

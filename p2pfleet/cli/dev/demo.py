@@ -174,9 +174,7 @@ def _project_page(network: LocalNetwork, nodes: int) -> Iterator[str]:
     page = PageConfig(listen="127.0.0.1")
     with listener_for(page) as listener:
         url = address_of(listener, page)
-        folder = make_project(
-            network, [""] * nodes, name="Handwritten digits", purpose=ABOUT, page=url
-        )
+        folder = make_project(network, nodes, name="Handwritten digits", purpose=ABOUT, page=url)
         write_file(folder / NODE_FILE, "visitors = true\n")
         with serving(folder, listener, page):
             yield url

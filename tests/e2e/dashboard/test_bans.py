@@ -38,10 +38,10 @@ def project(tmp_path_factory):
     port = free_port()
     network = local_network(tmp_path_factory.mktemp("bans") / "net")
     url, interruptions = f"http://127.0.0.1:{port}", Interruptions()
-    home = make_project(network, [MARKUP, "Bodhi"], name="Birds", page=url)
+    home = make_project(network, 2, name="Birds", page=url)
     (home / "node.toml").write_text(GATEWAY.format(port=port) + "page_proxies = []\n")
     try:
-        network.up(2, 0, interruptions, while_we_live=True)
+        network.up(2, 0, interruptions, while_we_live=True, names=[MARKUP, "Bodhi"])
         with (
             patch.dict(os.environ, XDG_CACHE_HOME=str(CACHE)),  # it has the engine
             local.node(home, "run", "--data-dir", home, "--network", network.network_file) as node,

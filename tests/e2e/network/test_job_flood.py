@@ -138,7 +138,7 @@ def fleet(tmp_path: Path, project: bool) -> Iterator[Fleet]:
     network, signals = LocalNetwork(tmp_path / "net", lambda _: None), Interruptions()
     try:
         if project:
-            make_project(network, [""], name="Flooded", page="http://127.0.0.1:8742")
+            make_project(network, 1, name="Flooded", page="http://127.0.0.1:8742")
         network.up(1, 0, signals, while_we_live=True, slow_s=1.0)
         if project:
             start_owner(network, signals)

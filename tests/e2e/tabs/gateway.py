@@ -42,7 +42,7 @@ def project(folder: Path, volunteers: int = 1):
     for home in homes:
         home.mkdir(mode=0o700, parents=True)
     url, listed = f"http://127.0.0.1:{port}", [folder_key(home).peer for home in homes]
-    owner = make_project(network, [""] * volunteers, name="Birds", page=url, publishers=listed)
+    owner = make_project(network, volunteers, name="Birds", page=url, publishers=listed)
     (owner / "node.toml").write_text(GATEWAY.format(port=port))
     with ExitStack() as stack:
         stack.callback(network.down, interruptions)
