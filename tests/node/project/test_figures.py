@@ -2,6 +2,7 @@
 
 import json
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pyarrow as pa
 import pytest
@@ -16,12 +17,14 @@ from p2pfleet.core.model.amounts import amount_text, count_text, progress_text
 from p2pfleet.core.model.energy import Decision, Reason
 from p2pfleet.core.model.rows import RowLayout, StoredLayout
 from p2pfleet.core.state.node.consent import Consent
+from p2pfleet.core.state.peers.reputation import ReputationTable
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.jobs.job_note import JobNote
 from p2pfleet.jobs.task_record import Part, Record
 from p2pfleet.node.project.figures.counting import TaskCounter
 from p2pfleet.node.project.figures.page import PublicFigures, progress_of
+from p2pfleet.node.project.figures.reporter import WorkReporter
 from p2pfleet.node.project.figures.visitors import VisitorFigures
 from p2pfleet.ports.network import Received
 from p2pfleet.publisher.parts.records import TaskRecords
@@ -48,6 +51,19 @@ from tests.core.samples import (
 from tests.support.node.project import figures_of, statement, store
 
 __all__ = ["store"]
+
+
+def test_a_peer_caught_before_the_start_loses_its_shares_in_the_tasks_begun_until_then(
+    store, tmp_path
+):
+    store.keep(PAULA, 0, [statement(1, task=1), statement(2, task=5, settled=7)])
+    node = Mock(me=PAULA, jobs={}, ended={}, standing=ReputationTable(caught={BOB: 3}))
+    parts = Mock(node=node), Mock(), store, Mock(), Mock(seal=seal), SystemClock()
+    trio.run(WorkReporter(tmp_path, *parts).update)
+    assert [store.shares(peer, [PAULA])[1] for peer in (ALICE, BOB)] == [
+        {"texts": 307}, {"texts": 7},
+    ]  # fmt: skip
+    assert store.totals([PAULA]) == ({"texts": 307}, 2, False)
 
 
 def test_a_repeated_or_older_statement_never_counts_twice(store, tmp_path):
