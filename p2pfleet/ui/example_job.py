@@ -37,7 +37,7 @@ _LOOK_EVERY_S: Final = 0.1
 
 def example_request(volunteers: Sequence[NodeRecord], cores: int) -> SubmitRequest:
     """Return a job that takes ``volunteers`` about ``LASTS_S`` on a machine with ``cores``."""
-    layout = layout_of(volunteers)
+    layout = layout_of(node for node in volunteers if not node.liar)  # a liar is soon excluded
     offered = layout.nodes * layout.slots / (STEADY_UNIT_S + layout.slow_s)
     executions = LASTS_S * min(offered, cores / STEADY_UNIT_S)
     units = min(STEADY_UNITS, max(len(volunteers), round(executions / QUORUM)))
@@ -53,7 +53,7 @@ def publish_example(testnet: LocalNetwork, folder: Path, volunteers: Sequence[No
     client = ControlClient(folder)
     _wait(client.alive, START_S)
     check_network(DataDir(folder, testnet.network_file), STATUS.call_sync(client)["network"])
-    # A node that has just started has nobody to gossip to. Cars that are away never connect.
+    # A node that has just started has nobody to tell, and a liar should not miss the job.
     _wait(lambda: STATUS.call_sync(client)["peers"] >= len(volunteers), CONNECT_S)
     return SUBMIT.call_sync(client, **example_request(volunteers, usable_cores()).params())["job"]
 

@@ -12,6 +12,7 @@ from typing import Final
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.model.ids import peer_text
+from p2pfleet.local.cars import car_view
 from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.local.records import NodeRecord, ProcessState
 from p2pfleet.node.data_dir import DEFAULT_NETWORK, remembered_network
@@ -19,6 +20,7 @@ from p2pfleet.node.project.description import PROJECT_FILE, read_project
 from p2pfleet.node.project.folders import project_folders
 from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.node.signals import Interruptions
+from p2pfleet.ports.replies.node import STATUS
 from p2pfleet.system.signals import FREEZE, KILL, THAW
 from p2pfleet.ui.example_job import OwnPublisher, publish_example
 from p2pfleet.ui.reader import NodeReader
@@ -56,6 +58,12 @@ class Member:
     def is_car(self) -> bool:
         """Whether it is one of a testnet's cars."""
         return self.record is not None and self.record.car
+
+    def is_present(self) -> bool:
+        """Whether a testnet's node runs and, if it is a car, is at home."""
+        status = self.reader.read(STATUS, 1) if self.process_state() == "running" else None
+        car = car_view(status) if status and self.is_car else None
+        return status is not None and (car is None or car["place"] == "parked")
 
     def process_state(self) -> ProcessState | None:
         """Return the state of a testnet node's process; ``None`` for another node."""
@@ -135,10 +143,8 @@ class Fleet:
                 self._own.start()
             elif first.process_state() == "stopped":
                 self.control(first.key, "restart")
-            running = [one.record for one in members if one.process_state() == "running"]
-            volunteers = [record for record in running if record and not record.publisher]
-            if not volunteers:
-                raise P2pfleetError("no volunteer is running.", "Restart one first.")
+            nodes = [one.record for one in members if one.record and one.is_present()]
+            volunteers = [node for node in nodes if not node.publisher]
             return publish_example(self.testnet, first.home, volunteers)
 
     def close(self) -> None:

@@ -45,8 +45,8 @@ DIGITS = resource_path("testnet", "jobs", "digits")
 SIZES = {"desktop": (1152, 720), "phone": (390, 844)}
 VOLUNTEERS = ("Ada's laptop", "Town library", "Grace's car", "")
 MACHINES = (
-    "Laptop at home", "Laptop in the lab", "Car in the garage", "Commuter's car",
-    "Car at a charger", "Laptop in a café",
+    "Office laptop", "Kitchen laptop", "Car in the garage", "Commuter car", "Car at a charger",
+    "Basement laptop",
 )  # fmt: skip
 MID_JOB = """() => {
     const bar = document.querySelector("[role=progressbar]");

@@ -18,7 +18,7 @@ export function discoveryCard(peers, { newest_job: job }) {
   const found = (member) => grouped(member.peers, (seen) => seen.found_by).map(([by, some]) => h("div", h("span.note", `${FOUND[by] ?? "unknown"}: `), names(some)));
   const heard = ({ peer, heard }) => {
     if (peer === job.publisher) return h("span.note", "published here");
-    if (!heard) return h("span.note", "not known here");
+    if (!heard) return h("span.note", "not heard of");
     return h("div", h("span.note", `${HEARD[heard.by] ?? heard.by}${heard.from ? ": " : ""}`), heard.from && peerName(heard.from));
   };
   const row = ({ member }) => [member.name, member.peers.length ? found(member) : h("span.note", "no connection"), ...(job ? [heard(member)] : [])];

@@ -25,7 +25,7 @@ DAY_MS = 86_400_000
 
 @pytest.fixture
 def network(tmp_path, monkeypatch):
-    monkeypatch.setattr(example_job, "LASTS_S", 1.0)
+    monkeypatch.setattr(example_job, "LASTS_S", 0.0)  # one unit for each volunteer
     made = local.local_network(tmp_path / "net")
     try:
         made.up(4, 1, Interruptions(), while_we_live=True, cars=1, names=NAMES)
