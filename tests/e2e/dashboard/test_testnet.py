@@ -294,6 +294,11 @@ def test_the_graph_has_room_for_long_names_and_leaves_them_out_of_a_crowd(
         page.set_viewport_size({"width": width, "height": 800})
         check_layout(page, f"graph-{nodes}")
 
+    # Its peers may list a car for a while after it has left.
+    for member in view["members"][1:]:
+        member["car"] = {"place": "away", "charge_pct": 50}
+    expect(page.get_by_role("group", name="with 0 connections")).to_be_visible()
+
 
 def test_a_job_is_cancelled_and_retried_from_the_page(fleet, page):
     with paused(fleet, 0, 1, LIAR):
