@@ -142,6 +142,7 @@ class Stage:
 
     def leave(self) -> None:
         self.absence.advance(1)
+        self.absence.advance(2)  # it is still stopping
         self.end_process()
         self.absence.advance(3)
 
