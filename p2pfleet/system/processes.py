@@ -1,13 +1,15 @@
-"""Start, limit and end processes."""
+"""Start, find, limit and end processes."""
 
 from __future__ import annotations
 
 import os
 import subprocess
 import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
-from typing import Any, Final
+from pathlib import Path
+from typing import Any, Final, NamedTuple
 
 from p2pfleet.system import allow_open_files
 
@@ -185,3 +187,33 @@ def tune_malloc() -> None:
             mallopt(_M_ARENA_MAX, 2)
             mallopt(_M_MMAP_THRESHOLD, 4 * 2**20)
             mallopt(_M_TRIM_THRESHOLD, 32 * 2**20)  # it no longer follows the threshold above
+
+
+class Running(NamedTuple):
+    """A process, with its arguments, working folder and environment."""
+
+    pid: int
+    words: Sequence[str]
+    folder: Path
+    environment: Mapping[str, str]
+
+
+def find_running(wanted: Callable[[Sequence[str]], bool]) -> Iterator[Running]:
+    """Yield the processes whose arguments are ``wanted``, and that this user may inspect."""
+    if sys.platform == "linux":  # without psutil, which loads slowly
+        for entry in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):
+                if wanted(words := _strings(entry / "cmdline")):
+                    pairs = (one.partition("=")[::2] for one in _strings(entry / "environ"))
+                    yield Running(int(entry.name), words, (entry / "cwd").readlink(), dict(pairs))
+    else:
+        import psutil
+
+        for process in psutil.process_iter():
+            with suppress(psutil.Error, OSError):
+                if wanted(words := process.cmdline()):
+                    yield Running(process.pid, words, Path(process.cwd()), process.environ())
+
+
+def _strings(file: Path) -> list[str]:
+    return os.fsdecode(file.read_bytes()).rstrip("\0").split("\0")

@@ -4,21 +4,18 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 from itertools import pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from p2pfleet.adapters.control.client import ControlClient, NodeGone, NoNode, NotReady
 from p2pfleet.config.node_file import DATA_DIR_VARIABLE
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.node.data_dir import WORKER
 from p2pfleet.system.files import data_folder
+from p2pfleet.system.processes import Running, find_running
 from p2pfleet.system.shared_folders import holder_of, live_holder
-
-if TYPE_CHECKING:
-    import psutil
 
 _HOME_VARIABLES: Final = ("HOME", "XDG_DATA_HOME", "LOCALAPPDATA")
 PATIENCE_S: Final = 30.0
@@ -79,28 +76,29 @@ def starting_node(home: Path) -> NotReady | None:
 
     It does that only once Python has loaded it, and the agreement is answered.
     """
-    import psutil
-
     others = os.getpid(), holder_of(home).pid  # the last holder may still be exiting
-    for process in psutil.process_iter():
-        with suppress(psutil.Error, OSError):
-            if process.pid not in others and _runs_node_in(process, home):
-                message = f"The node in {home} is starting (pid {process.pid})."
-                return NotReady(message, "Try again in a moment.", ExitCode.NO_NODE)
+    for process in find_running(lambda words: _arguments(words)[:1] == ["run"]):
+        if process.pid not in others and _runs_node_in(process, home):
+            message = f"The node in {home} is starting (pid {process.pid})."
+            return NotReady(message, "Try again in a moment.", ExitCode.NO_NODE)
     return None
 
 
-def _runs_node_in(process: psutil.Process, home: Path) -> bool:
-    words = process.cmdline()
-    program = next((n for n, one in enumerate(words[:4]) if Path(one).stem == "p2pfleet"), None)
-    if program is None or words[program + 1 : program + 2] != ["run"]:
-        return False
-    words = [part for word in words[program + 2 :] for part in word.split("=", 1)]
-    options, theirs = dict(pairwise(words)), process.environ()
+def _arguments(words: Sequence[str]) -> list[str]:
+    """Return what follows p2pfleet in a command line, which may begin with an interpreter."""
+    for number, word in enumerate(words[:4]):
+        if Path(word).stem == "p2pfleet":
+            return [part for one in words[number + 1 :] for part in one.split("=", 1)]
+    return []
+
+
+def _runs_node_in(process: Running, home: Path) -> bool:
+    words = _arguments(process.words)
+    options, theirs = dict(pairwise(words)), process.environment
     if "--data-dir" not in options and ("--network" in options or WORKER in words):
         return False  # it chooses its folder later
     if named := options.get("--data-dir") or theirs.get(DATA_DIR_VARIABLE):
-        return Path(process.cwd(), os.path.expanduser(named)).resolve() == home.resolve()
+        return Path(process.folder, os.path.expanduser(named)).resolve() == home.resolve()
     is_alike = all(theirs.get(name) == os.environ.get(name) for name in _HOME_VARIABLES)
     return is_alike and home == data_folder()
 
