@@ -144,7 +144,7 @@ class JobProgress:
             f"{job['certified']} awaiting checks" if job["certified"] else "",
             f"{job['contested']} disputed" if job["contested"] else "",
             f"{job['failed']} failed" if job["failed"] else "",
-            f"{counted(claims, 'execution')} claimed" if claims or not (blocked or here) else "",
+            f"{counted(claims, 'execution')} claimed" if claims else "",
             here,
             blocked or (counted(volunteers, "volunteer") if volunteers or not here else ""),
             self.rate if here or not blocked else "",

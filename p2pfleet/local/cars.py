@@ -9,13 +9,19 @@ from typing import Final, TypedDict
 import msgspec
 
 from p2pfleet.adapters.telemetry.car_script import Place, Script, first_departure, load_script
+from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.config.toml_file import write_file
 from p2pfleet.node.data_dir import profile_file
 from p2pfleet.ports.replies.node import Status
 
 SCRIPT_FILE: Final = "car.json"
-_SOURCE: Final = f'\n[[telemetry]]\nkind = "scripted"\nfile = "{SCRIPT_FILE}"\n'
+_SOURCE: Final = f"""
+[[telemetry]]
+kind = "scripted"
+file = "{SCRIPT_FILE}"
+network_file = "../{NETWORK_FILE}"
+"""
 
 
 class CarView(TypedDict):

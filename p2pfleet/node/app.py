@@ -33,6 +33,7 @@ from p2pfleet.installation.layout import own_installation
 from p2pfleet.jobs.job_note import SUBMITTED
 from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.models.cache import ModelFolders, caching_models
+from p2pfleet.node.assembly.car_link import follow_car
 from p2pfleet.node.assembly.parts import Folder, Parts, open_parts
 from p2pfleet.node.assembly.services import Services, load_services
 from p2pfleet.node.ban_service import BanService
@@ -267,7 +268,7 @@ async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> Non
         nursery.start_soon(_forward_proofs, parts.members, driver)
     if (car := machine.sources.car) and all(map(on_loopback, config.listen)):
         # Loopback never goes down. In a scenario's namespaces, the emulator cuts the link.
-        nursery.start_soon(car.switch_link, network.set_link)
+        nursery.start_soon(follow_car, car, network)
     nursery.start_soon(receive, network, config.network.id, driver.submit, clock, driver.traffic)
 
 

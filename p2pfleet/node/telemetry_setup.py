@@ -137,7 +137,7 @@ class OpenSources:
                     self.clock, self.rate = played.clock, source.rate
                     self.telemetry.append(played)
                 case ScriptedSource():
-                    self.car = ScriptedCar(Path(source.file))
+                    self.car = ScriptedCar(source)
                     self.clock, self.rate = self.car.clock, self.car.rate
                     self.telemetry.append(self.car)
                 case MqttSource():

@@ -40,9 +40,10 @@ KM_A_PCT: Final = 4.1
 
 
 class ScriptedSource(SourceSection, frozen=True, kw_only=True, tag="scripted"):
-    """``[[telemetry]]`` with ``kind = "scripted"``: a testnet's car, and its script."""
+    """``[[telemetry]]`` with ``kind = "scripted"``: a car's script, and its testnet's file."""
 
     file: FilePath
+    network_file: FilePath = ""
 
 
 class FastClock:
@@ -69,6 +70,10 @@ class FastClock:
         """Return the car's time, in milliseconds since 1970."""
         return self._wall_ahead_ms + self.monotonic_ms()
 
+    def skip(self, ms: int) -> None:
+        """Let ``ms`` of the car's time pass at once."""
+        self._began_s -= ms / 1000 / self._rate
+
     def unreported_ms(self) -> int:
         """Return the car's time since the last report."""
         return self._elapsed_ms() - self._reported_ms
@@ -83,9 +88,10 @@ class FastClock:
 class ScriptedCar:
     """A :class:`Telemetry` with its own ``clock``. Raises P2pfleetError for a damaged script."""
 
-    def __init__(self, file: Path) -> None:
-        self._file = file
-        self._script = load_script(file)
+    def __init__(self, source: ScriptedSource) -> None:
+        self.network_file = Path(source.network_file) if source.network_file else None
+        self._file = Path(source.file)
+        self._script = load_script(self._file)
         self.rate = self._script.rate
         self.clock = FastClock(self.rate)
         self._place = place_at(self._script, time.time())
@@ -95,6 +101,8 @@ class ScriptedCar:
     async def run(self, listener: Listener) -> NoReturn:
         """Report each minute of the car's time, and at once when it moves, until cancelled."""
         self._report(listener, self._place)
+        await trio.sleep(TICK_S)
+        self.clock.skip(MINUTE_MS)  # the car stood there before its node started
         while True:
             await trio.sleep(TICK_S)
             with suppress(P2pfleetError):  # on Windows, it cannot be read while it is replaced

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import ExitCode, usage_error
 from p2pfleet.core.model.ids import parse_peer
 from p2pfleet.local.cluster import ENTRY_POINTS, MAX_NODES, LocalNetwork
-from p2pfleet.local.records import Layout, layout_of
+from p2pfleet.local.records import Layout, NodeRecord, layout_of
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.system import HAS_NAMESPACES
@@ -68,7 +69,7 @@ def up(output: Output, /, trust: tuple[Path, ...], directory: Path, **given: Any
     liars, cars and other options that it had, unless you give new ones. Only --trust is not kept.
     """
     network = LocalNetwork(directory, output.note)
-    layout = _layout(layout_of(network.nodes), given)
+    layout = _layout(network.nodes, given)
     interruptions = Interruptions()
     trusted = [DataDir(folder, None) for folder in trust]
     if not trusted and not HAS_NAMESPACES:
@@ -96,7 +97,8 @@ def up(output: Output, /, trust: tuple[Path, ...], directory: Path, **given: Any
     cars = [node for node in network.nodes if node.car]
     lines = [
         f"{layout.nodes} nodes are up, {layout.liars} of them lying",
-        *([f"cars      nodes {', '.join(str(car.number) for car in cars)}"] if cars else []),
+        *_numbers("cars", cars),
+        *_numbers("liars", [node for node in network.nodes if node.liar]),
         f"network   {network.network_file}",
         f"watch     p2pfleet ui --testnet {quote(network.directory)}",
         f"publish   p2pfleet submit MODEL.onnx INPUTS... --network {file} --output results",
@@ -106,12 +108,17 @@ def up(output: Output, /, trust: tuple[Path, ...], directory: Path, **given: Any
     output.result(_document(network), lines)
 
 
-def _layout(earlier: Layout, given: dict[str, Any]) -> Layout:
-    """Apply the options that were given. Those that were kept shrink with the network."""
+def _numbers(role: str, nodes: Sequence[NodeRecord]) -> list[str]:
+    return [f"{role:<10}{', '.join(f'node {one.number}' for one in nodes)}"] if nodes else []
+
+
+def _layout(records: Sequence[NodeRecord], given: dict[str, Any]) -> Layout:
+    """Apply the options that were given. A smaller network keeps the roles of its first nodes."""
     given = {name: value for name, value in given.items() if value is not None}
+    earlier = layout_of(records[: given.get("nodes")])
     nodes = given.get("nodes", earlier.nodes)
     for role in ("liars", "cars"):
-        if given.setdefault(role, min(getattr(earlier, role), nodes)) > nodes:
+        if given.setdefault(role, getattr(earlier, role)) > nodes:
             raise usage_error(
                 f"{given[role]} {role} are too many for {nodes} nodes.",
                 f"Lower --{role}, or raise --nodes.",
@@ -130,7 +137,9 @@ def status(output: Output, directory: Path) -> int:
     network.node(0)
     document = _document(network)
     output.result(document, node_table(document["nodes"]))
-    return ExitCode.OK if all(row["answers"] for row in document["nodes"]) else ExitCode.NO_NODE
+    if silent := [row["name"] for row in document["nodes"] if not row["answers"]]:
+        output.note(f"no answer from {', '.join(silent)}")
+    return ExitCode.NO_NODE if silent else ExitCode.OK
 
 
 @testnet.command(epilog=exit_codes(ExitCode.DAMAGED))
@@ -148,7 +157,10 @@ def down(output: Output, directory: Path) -> None:
     with interruptions.raised():
         stopped = network.down(interruptions)
     swept = sweep()
-    lines = [f"{stopped} nodes stopped" if stopped else "no node was running"]
+    none = "no node was running" + (
+        "" if network.nodes else f": {network.directory} has no testnet"
+    )
+    lines = [f"{stopped} nodes stopped" if stopped else none]
     if swept:
         lines.append(f"stopped {swept} processes left by a killed scenario")
     output.result({"directory": str(network.directory), "stopped": stopped, "swept": swept}, lines)

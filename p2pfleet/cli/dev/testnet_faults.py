@@ -41,7 +41,7 @@ def drive(output: Output, number: int, directory: Path) -> None:
     """
     network = _running(output, directory, number)
     network.drive(number)
-    row = _wait(output, network, number, lambda row: row["state"] == "driving" and not row["peers"])
+    row = _wait(output, network, number, _is_gone)
     output.result(row, [f"{row['name']} is driving: it computes nothing, and has no connections"])
 
 
@@ -79,7 +79,11 @@ def restart(output: Output, number: int, directory: Path) -> None:
     with interruptions.raised():
         network.restart(number, interruptions)
     row = _wait(output, network, number, lambda row: bool(row["answers"]))
-    output.result(row, [f"{row['name']} is up"])
+    output.result(row, [f"{row['name']} is up: {state_text(row)}"])
+
+
+def _is_gone(row: Row) -> bool:
+    return row["state"] == "driving" and not (row["peers"] or row["address"])
 
 
 def _is_home(row: Row) -> bool:

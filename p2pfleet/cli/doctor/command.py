@@ -230,7 +230,9 @@ def _sandbox(sandbox: SandboxView, context: CheckContext) -> Finding:
     grade = sandbox["grade"]
     seen = f"grade {grade}{': ' if sandbox['reason'] else ''}{sandbox['reason']}"
     if grade == "A":
-        seen += ", untrusted models are isolated"
+        seen += (
+            ", untrusted models are isolated: a test process reached no file, network or process"
+        )
         if any(one["name"] == "landlock" and not one["held"] for one in sandbox["properties"]):
             seen += (
                 "; this kernel has no Landlock, so a container without namespaces would get "

@@ -6,7 +6,7 @@ const THREE_DIGITS = new Intl.NumberFormat(undefined, { maximumSignificantDigits
 export const number = (value) => PLAIN.format(value);
 export const rounded = (value) => THREE_DIGITS.format(value);
 export const count = (value, noun) => `${number(value)} ${noun}${value === 1 ? "" : "s"}`;
-export const shortPeer = (peer) => `…${peer.slice(-6)}`;
+export const shortPeer = (peer) => `…${peer.slice(-8)}`;
 export const sum = (rows, key) => rows.reduce((total, row) => total + (row[key] ?? 0), 0);
 /** Pairs of a key and its items, sorted by key. */
 export const grouped = (items, keyOf) => [...new Set(items.map(keyOf))].sort().map((key) => [key, items.filter((one) => keyOf(one) === key)]);

@@ -11,7 +11,7 @@ from trio.testing import MockClock
 
 from p2pfleet.adapters.telemetry import scripted_car
 from p2pfleet.adapters.telemetry.car_script import Script, first_departure, place_at
-from p2pfleet.adapters.telemetry.scripted_car import FastClock, ScriptedCar
+from p2pfleet.adapters.telemetry.scripted_car import FastClock, ScriptedCar, ScriptedSource
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.energy import VEHICLE, Kept
@@ -53,7 +53,7 @@ def test_an_order_holds_until_the_next_departure_or_return():
 def test_a_damaged_script_is_explained(tmp_path):
     (tmp_path / "car.json").write_text('{"order": "flying"}')
     with pytest.raises(P2pfleetError, match=r"car\.json cannot be read"):
-        ScriptedCar(tmp_path / "car.json")
+        ScriptedCar(ScriptedSource(file=str(tmp_path / "car.json")))
 
 
 def test_readings_do_not_go_stale_while_the_node_gets_no_core():
@@ -97,7 +97,7 @@ def test_work_stops_within_a_second_and_before_the_link_goes(tmp_path, monkeypat
         return [one for one, _ in itertools.groupby(happened)]
 
     async def main():
-        car = ScriptedCar(tmp_path / "car.json")
+        car = ScriptedCar(ScriptedSource(file=str(tmp_path / "car.json")))
         meter = SimpleNamespace(own_power_w=5.0, own_energy_kwh=0.0)
         controller = PowerController(
             VEHICLE, [car, OwnUse(meter, lambda: 0, car.rate)], car.clock, rate=car.rate,
@@ -108,7 +108,7 @@ def test_work_stops_within_a_second_and_before_the_link_goes(tmp_path, monkeypat
         async with trio.open_nursery() as nursery:
             await nursery.start(controller.run)
             nursery.start_soon(car.switch_link, set_link)
-            assert (await within(2, lambda: None))[-1] == "run"
+            assert (await within(0.3, lambda: None))[-1] == "run"
             if day is None:
                 gone = await within(1, lambda: cars.send_car(tmp_path, "driving"))
             else:

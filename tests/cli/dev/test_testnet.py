@@ -140,7 +140,7 @@ def test_a_stopped_testnet_is_resumed_as_it_was(invoke, net):
     assert roles(invoke, net, "--nodes", 5, "--cars", 1, "--no-day") == (5, [3], [2])
     assert script_of(net / "node-2").leaves_minute is None
     assert not (net / "node-1" / "node.toml").exists(), "it would wait for a car for ever"
-    assert roles(invoke, net, "--nodes", 1, "--liars", 0) == (1, [], [0])
+    assert roles(invoke, net, "--nodes", 3) == (3, [], [2]), "no honest key begins to lie"
 
 
 def test_a_testnet_of_0_6_0_is_resumed_with_its_liar(invoke, net):

@@ -23,10 +23,11 @@ def test_results_are_collected_once_a_restarted_publisher_answers(
     node.answers |= {"submit": lambda _: SUBMITTED, "job": job}
     network = Mock(nodes=[Mock(peer=OTHER, publisher=False)])
     network.folder.return_value, network.ask.return_value = home, DONE
+    plan = Mock(publisher=Mock(away=False), expect=Mock(within_s=60))
     request = SubmitRequest(model="model.onnx", inputs=("in.npz",), name="model")
 
     published = publish_there(
-        Output(), network, 1, Mock(waits=False), request, tmp_path / "out", 60, Mock()
+        Output(), network, 1, Mock(waits=False), request, tmp_path / "out", plan, Mock()
     )
 
     assert (published.job, published.late) == (DONE, False)
