@@ -41,7 +41,7 @@ QUICK_START, TOUR = ROOT / "docs" / "quick-start.md", ROOT / "testnet" / "README
 SERVICE = ROOT / "docs" / "service.md"
 INVITATION = "p2pfleet-invitation-1:..."
 LINK = "https://papers.example.org"
-VARIES = r"\d+(?= connections| of 36)|(?<=fell to )[\d.]+"
+VARIES = r"\d+(?= connections| units\.)|(?<=fell to )[\d.]+"
 ASKS_CONSENT = (["network", "new"], ["network", "join"], ["join"], ["init"], ["service", "install"])
 
 

@@ -13,7 +13,7 @@ from typing import Any
 import click
 
 from p2pfleet.adapters.control.client import ControlClient
-from p2pfleet.cli.dev.demo_story import LEAVING_UNIT_S, QUORUM, Story, cast_of
+from p2pfleet.cli.dev.demo_story import LEAVING_UNIT_S, QUORUM, UNIT_S, Story, cast_of
 from p2pfleet.cli.dev.local_publication import Published, publish_here
 from p2pfleet.cli.jobs.waiting import outcome, succeeded
 from p2pfleet.cli.options import with_output
@@ -92,9 +92,8 @@ def demo(
     ):
         output.note(f"starting {nodes} volunteers, {liars} of them lying")
         cast = cast_of(nodes, liars)
-        slow_s = [
-            LEAVING_UNIT_S * (one == cast.leaving) + WATCHED_UNIT_S * ui for one in range(nodes)
-        ]
+        unit_s = WATCHED_UNIT_S if ui else UNIT_S
+        slow_s = [unit_s + LEAVING_UNIT_S * (one == cast.leaving) for one in range(nodes)]
         page = running.enter_context(_project_page(network, nodes)) if ui else ""
         data_dir = network.folder(nodes) if ui else folder / "publisher"
         network.up(

@@ -17,8 +17,11 @@ from p2pfleet.ports.replies.peers import PEERS, REPUTATION
 QUORUM: Final = 2
 CARS: Final = ("Car in the garage", "Car on the driveway")
 LAPTOPS: Final = ("Office laptop", "Kitchen laptop", "Basement laptop")
-LEAVING_UNIT_S: Final = 0.15
-"""The car that will leave takes this much longer for a unit, so that it has one when it does."""
+UNIT_S: Final = 0.03
+"""Each unit takes this much longer, so that the job outlasts a car's departure."""
+LEAVING_UNIT_S: Final = 0.1
+"""The car that will leave is slower still, so that it is in the middle of a unit when it does."""
+UNITS_BEFORE_LEAVING: Final = 2
 
 
 class Cast(NamedTuple):
@@ -108,13 +111,15 @@ class Story:
         if (car := car_view(status)) and car["place"] == "driving" and status["paused"]:
             self._leaving = None
             view = await JOB.call(link, job=job)
-            if left := view["units"] - view["settled"] - view["certified"]:
+            if view["settled"] + view["certified"] < view["units"]:
                 self.tell(
                     "drove_off",
-                    f"{self._cast.names[number]} drove off and stopped computing, with "
-                    f"{left} of {view['units']} units still open.",
+                    f"{self._cast.names[number]} drove off in mid-job and stopped computing, "
+                    f"after {counted(status['executed'], 'unit')}.",
                 )
-        elif status["executed"] and any(one["claimed"] for one in status["works_on"]):
+        elif status["executed"] >= UNITS_BEFORE_LEAVING and any(
+            one["claimed"] for one in status["works_on"]
+        ):
             self._network.drive(number)
 
     async def _tell_liars(self, link: Link) -> None:

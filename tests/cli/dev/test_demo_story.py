@@ -31,7 +31,7 @@ def told(monkeypatch, *, moves, paused, open_units, contradicted):
     readings = {"is_moving": moves, "is_on_wifi": not moves, "state_of_charge_pct": 80}
     status = {
         "readings": {name: {"value": value} for name, value in readings.items()},
-        "paused": paused, "executed": 1, "works_on": [{"claimed": 2}],
+        "paused": paused, "executed": 2, "works_on": [{"claimed": 2}],
     }  # fmt: skip
     job = {"units": 36, "settled": 30, "certified": 6 - open_units}
     records = [{"peer": "4", "contradicted": contradicted, "score": 0.33}]

@@ -16,7 +16,7 @@ def test_results_are_collected_once_a_restarted_publisher_answers(
     node: FakeNode, home: Path, tmp_path: Path
 ) -> None:
     def job(_: Any) -> dict[str, Any]:
-        if len(node.of("job")) == 1:
+        if len(node.of("job")) == 2:  # the first is asked right after publishing
             raise Refusal("starting.", "", 4)
         return DONE
 
