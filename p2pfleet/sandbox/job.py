@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import math
 import signal
 from bisect import bisect_right
@@ -45,6 +46,8 @@ _GRACE_SECONDS = 1
 _SURVIVED = ("input", "output")
 
 _T = TypeVar("_T")
+log = logging.getLogger(__name__)
+
 _R = TypeVar("_R", Ready, Counted, Done, Advanced, Surveyed)
 
 
@@ -100,6 +103,7 @@ class ChildJob(SandboxJob):
         self._group_ms: dict[int, float] = {}  # each unit's share of the wall time
         self._uncharged_us = 0
         self._request = 0
+        self._most_rows = CALL_UNITS_MAX
         self._ran = False
         self._busy = False
         self._killed = False
@@ -244,6 +248,13 @@ class ChildJob(SandboxJob):
         ended = {*reply.numbers, *reply.aside}
         if len(reply.numbers) != len(reply.units) or not ended <= shares.keys():
             raise BadReply("an unexpected reply")
+        if 0 < reply.halved_to < self._most_rows:
+            self._most_rows = reply.halved_to
+            log.warning(
+                "a call of the model failed, probably for lack of memory; its job goes on more "
+                "slowly, with at most %d prompts in a call",
+                reply.halved_to,
+            )
         self._uncharged_us += 1000 * wall_ms * self._terms.threads
         for number in numbers:
             shares[number] += wall_ms / len(numbers)

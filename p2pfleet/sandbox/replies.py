@@ -70,11 +70,15 @@ class Done(_Reply, frozen=True, tag="done"):
 
 
 class Advanced(_Reply, frozen=True, tag="advanced"):
-    """A group ran: ``units`` as in :class:`Done`, their numbers, and those set aside."""
+    """A group ran: ``units`` as in :class:`Done`, their numbers, and those set aside.
+
+    ``halved_to`` is the most rows of a call since one has failed, or 0.
+    """
 
     units: Annotated[tuple[tuple[Payload, Microseconds], ...], Meta(max_length=CALL_UNITS_MAX)]
     numbers: Annotated[tuple[int, ...], Meta(max_length=CALL_UNITS_MAX)]
     aside: Annotated[tuple[int, ...], Meta(max_length=CALL_UNITS_MAX)]
+    halved_to: Annotated[int, Meta(ge=0, le=CALL_UNITS_MAX)] = 0
 
 
 class Counted(_Reply, frozen=True, tag="counted"):

@@ -10,6 +10,7 @@ import trio
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import Limits, RunOptions, WeightBlob
 from p2pfleet.core.wire.generation import prompt_bundle, with_draft
+from p2pfleet.sandbox.inside.generation import caches
 from p2pfleet.sandbox.inside.generation.caches import PaddedCache, SharedCache
 from p2pfleet.sandbox.pool import open_sandbox
 from p2pfleet.sandbox.unconfined import open_unconfined
@@ -74,6 +75,45 @@ def test_the_memory_decides_the_size_of_the_group(layout, memory, steps):
     assert max(count for _, count in steps) == 5
 
 
+@pytest.mark.parametrize(("layout", "memory"), [("genai", 2**19), ("optimum", 3 * 2**19)])
+@pytest.mark.parametrize("temperature", [0, 700_000])
+def test_rows_that_outgrow_the_memory_wait_and_keep_their_answers(
+    layout, memory, temperature, steps, monkeypatch
+):
+    """The cache has about 680 positions: for 3 whole texts of 158, or for 21 of up to 32."""
+    decoding, sizes = Decoding(150, temperature_ppm=temperature), []
+    for kind in (SharedCache, PaddedCache):
+
+        def step(cache, tokens, real=kind.step):
+            logits = real(cache, tokens)
+            held = cache._buffers if layout == "genai" else cache._past
+            sizes.append(held[0].shape[0] * held[0].shape[2] / cache._tokens)
+            return logits
+
+        monkeypatch.setattr(kind, "step", step)
+    inputs = [prompt_bundle([n] * 8, 150 if n % 3 else 20, n) for n in range(24)]
+    outputs = Grouped(prepared(decoder(layout)), decoding, memory)(inputs)
+    assert as_alone(outputs, layout, decoding, inputs)
+    assert max(count for _, count in steps) == 21
+    assert 0.9 < max(sizes) <= 1, "the cache uses its memory, and no more"
+
+
+def test_a_text_that_is_costly_to_read_again_joins_only_with_room_to_grow(steps):
+    """Four texts of 158 tokens fit into 682 positions, but not for three more steps."""
+    child, reads = Grouped(prepared(decoder("genai")), Decoding(8), 2**19), []
+    read = child.model._texts.read
+    child.model._texts.read = lambda answer: (reads.append(1), read(answer))
+    child([prompt_bundle([n] * 158) for n in range(6)])
+    assert len(reads) == 6
+
+
+def test_ample_memory_is_allocated_once(monkeypatch):
+    made, resize = [], caches.resize
+    monkeypatch.setattr(caches, "resize", lambda *given: (made.append(given[2:4]), resize(*given)))
+    Grouped(prepared(decoder("genai")), Decoding(100))([prompt_bundle([n] * 8) for n in range(6)])
+    assert made == [(6, 128)]
+
+
 @pytest.mark.parametrize(("lengths", "rows"), [([104] * 6, 4), ([230] * 3, 1), ([20, 200], 1)])
 def test_a_group_leaves_the_memory_for_reading_a_long_prompt(lengths, rows, steps):
     """The memory holds 1,024 positions, and reading takes three for each of a text."""
@@ -101,7 +141,9 @@ def test_an_unprepared_model_takes_one_prompt_at_a_time(layout, steps):
 def test_a_model_that_fails_on_several_rows_goes_on_with_fewer():
     model = onnx.load_from_string(decoder())
     model.graph.input[0].type.tensor_type.shape.dim[0].dim_value = 1
-    assert as_alone(Grouped(prepared(model.SerializeToString()))(INPUTS), "optimum")
+    child = Grouped(prepared(model.SerializeToString()))
+    assert as_alone(child(INPUTS), "optimum")
+    assert child.model.group.halved_to == 1
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)

@@ -322,6 +322,16 @@ async def test_a_lie_about_a_group_is_a_crash(lie: str) -> None:
 
 
 @guarded()
+async def test_each_halving_of_a_group_is_logged_once(caplog) -> None:
+    async with scripted_child() as child:
+        job = await child.loaded()
+        for number, rows in enumerate((0, 8, 8, 4, 8), 1):
+            await child.say(["advanced", number, [], [], [], rows])
+            await job.advance({5: GOOD})
+    assert [one.args for one in caplog.records if "lack of memory" in one.msg] == [(8,), (4,)]
+
+
+@guarded()
 async def test_a_group_can_neither_claim_more_time_than_passed_nor_run_forever() -> None:
     async with scripted_child() as child:
         job = await child.loaded()

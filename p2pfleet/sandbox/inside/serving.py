@@ -100,7 +100,8 @@ def serve(
             elif more:
                 assert isinstance(model, Decoder)
                 _advance(model, payload, more[1], terms, budget)
-                _send(channel, ["advanced", number, *_finished(model, channel, terms)])
+                ended = _finished(model, channel, terms)
+                _send(channel, ["advanced", number, *ended, model.group.halved_to])
             else:
                 _send(channel, ["done", number, _run(model, payload, channel, terms, budget)])
         except ModelError as fault:

@@ -1,4 +1,8 @@
-"""The KV cache of a group of texts of different lengths, and the call that extends them all."""
+"""The KV cache of a group of texts of different lengths, and the call that extends them all.
+
+Most answers end long before their limit, so a row takes memory only for the text that it has. All
+rows are as wide as the longest, and the group must give up a row when they outgrow the memory.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +18,20 @@ Array = np.ndarray[Any, Any]
 Run = Callable[[list[str], dict[str, Array]], list[Array]]
 
 _ROUND_TOKENS = 32
+HEADROOM_TOKENS, HEADROOM_SHARE = 16, 1 / 4
+"""A row joins only if every text can still grow by the larger of these. A row that must leave is
+read again, and the longer its text is, the more steps it takes to make up for that."""
 
 
 class GroupCache(Protocol):
     """Rows, each with the cache of one text. After an exception it must be discarded."""
 
-    def fits(self, length: int) -> bool:
-        """Whether the memory allows one more row that may grow to ``length`` positions."""
+    @property
+    def is_outgrown(self) -> bool:
+        """Whether a row must leave before the next step. A single row never has to."""
+
+    def fits(self, used: int, length: int) -> bool:
+        """Whether the memory allows one more row of ``used`` tokens that may reach ``length``."""
 
     def add(self, past: Sequence[Array], used: int, length: int) -> None:
         """Append a row that starts as the cache ``past`` of a text of ``used`` tokens."""
@@ -33,31 +44,40 @@ class GroupCache(Protocol):
 
 
 class _Rows:
-    """The present and the reserved length of each row, for a memory of ``tokens`` positions."""
+    """The present and the greatest length of each row, for a memory of ``tokens`` positions."""
 
     def __init__(self, engine: Engine, tokens: int) -> None:
         self._engine = engine
         self._layout = engine.layout
         self._tokens = tokens
         self._lengths: list[int] = []
-        self._reserved: list[int] = []
+        self._limits: list[int] = []
 
-    def fits(self, length: int) -> bool:
-        return len(self._lengths) < self._most_rows(self._width(length))
+    @property
+    def is_outgrown(self) -> bool:
+        return len(self._lengths) > max(1, self._most_rows(self._next_width()))
+
+    def fits(self, used: int, length: int) -> bool:
+        texts = zip([used, *self._lengths], [length, *self._limits], strict=True)
+        soon = max(
+            min(limit, now + max(HEADROOM_TOKENS, int(now * HEADROOM_SHARE)))
+            for now, limit in texts
+        )
+        return len(self._lengths) < self._most_rows(width_for(soon))
 
     def _most_rows(self, width: int) -> int:
         return self._tokens // (width + self._layout.state_tokens)
 
+    def _next_width(self) -> int:
+        return width_for(max(self._lengths) + 1)
+
     def add(self, past: Sequence[Array], used: int, length: int) -> None:
         self._lengths.append(used)
-        self._reserved.append(length)
+        self._limits.append(length)
 
     def remove(self, row: int) -> None:
-        for values in (self._lengths, self._reserved):
+        for values in (self._lengths, self._limits):
             fill_gap(values, row)
-
-    def _width(self, length: int) -> int:
-        return width_for(max([length, *self._reserved]))
 
     def _grown(self) -> Array:
         """Count one more token in each row, and return the mask, padded on the right."""
@@ -80,13 +100,9 @@ class SharedCache(_Rows):
 
     def add(self, past: Sequence[Array], used: int, length: int) -> None:
         """Copy ``past`` into the next row, after resizing the buffers if they lack room."""
-        row, (rows, _, width, _) = len(self._lengths), self._buffers[0].shape
-        if row == rows or length > width:
-            width = self._width(length)
-            rows = max(1, min(max(2 * row, self._expected), self._most_rows(width)))
-            self._bound = {}
-            resize(self._engine, self._buffers, rows, width, self._lengths)
+        filled, row = [*self._lengths], len(self._lengths)
         super().add(past, used, length)
+        self._make_room(filled)
         for one, buffer, array in zip(self._layout.caches, self._buffers, past, strict=True):
             self._engine.copy(Place(buffer, row), Place(array, 0), used, one.axis)
 
@@ -100,10 +116,26 @@ class SharedCache(_Rows):
 
     def step(self, tokens: Sequence[int]) -> Array:
         """Run the model on the buffers in place."""
+        self._make_room(self._lengths)
         if (rows := len(tokens)) not in self._bound:
             self._bound = {rows: self._engine.in_place(self._buffers, rows)}
         feeds = self._layout.feeds([[token] for token in tokens], (), self._grown())
         return self._bound[rows](feeds)
+
+    def _make_room(self, filled: Sequence[int]) -> None:
+        """Let the buffers hold the next step of all rows. ``filled`` has the positions to keep.
+
+        They become as wide as the memory allows, so that ample memory needs no further copy.
+        """
+        count, needed = len(self._lengths), self._next_width()
+        rows, _, width, _ = self._buffers[0].shape
+        if count <= rows and needed <= width:
+            return
+        rows = max(count, min(max(2 * count - 2, self._expected), self._most_rows(needed)))
+        allowed = (self._tokens // rows - self._layout.state_tokens) // _ROUND_TOKENS
+        width = max(needed, min(width_for(max(self._limits)), allowed * _ROUND_TOKENS))
+        self._bound = {}
+        resize(self._engine, self._buffers, rows, width, filled)
 
 
 class PaddedCache(_Rows):

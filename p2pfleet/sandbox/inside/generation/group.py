@@ -35,6 +35,7 @@ class Group:
     Attributes:
         finished: Units that are no longer in progress, with their answer or ``None`` if set aside.
         used_us: Each unit's share of the processor time.
+        halved_to: The most rows of a call since one has failed; 0 before that.
     """
 
     def __init__(self, engine: Engine, reader: Reader, packer: Packer, cpu_ms: int) -> None:
@@ -42,7 +43,7 @@ class Group:
         self.used_us: Counter[int] = Counter()
         self._engine, self._reader, self._cpu_ms, layout = engine, reader, cpu_ms, engine.layout
         self._packer = packer
-        self._cache_tokens = self._owed_us = 0
+        self._cache_tokens = self._owed_us = self.halved_to = 0
         self._fed: dict[int, int] = {}  # how many tokens of each row's answer its cache holds
         self._waiting: dict[int, Answer] = {}
         self._rows: list[tuple[int, Answer]] = []
@@ -82,6 +83,7 @@ class Group:
             shares = {number: 1}
             self._read(number, self._waiting.pop(number))
         else:
+            self._requeue_youngest()
             shares, owed = {number: 1 for number, _ in self._rows}, -1
             self._step()
         used_us, total = (self._engine.clock_ns() - began_ns) // 1000, max(1, sum(shares.values()))
@@ -154,12 +156,13 @@ class Group:
     def _has_room(self, answer: Answer) -> bool:
         if self._cache is None:
             return True
+        used = len(answer.prompt) + len(answer.tokens)
         return (
             len(self._rows) < self._most
             and self._reader.is_long(answer) == self._long
             and not self._packer.is_large(answer)
-            and self._cache.fits(len(answer.prompt) + answer.limit)
-            and self._cache_tokens <= self._packer.room_beside(len(answer.prompt))
+            and self._cache.fits(used, len(answer.prompt) + answer.limit)
+            and self._cache_tokens <= self._packer.room_beside(used)
         )
 
     def _read(self, number: int, answer: Answer, needed: bool = True) -> None:
@@ -185,6 +188,16 @@ class Group:
         except Exception:
             self._restart()
 
+    def _requeue_youngest(self) -> None:
+        """Make rows wait until the others have room for a step. They keep their tokens.
+
+        The longest answer always stays, so every row ends at last.
+        """
+        while self._cache is not None and self._cache.is_outgrown:
+            row = min(range(len(self._rows)), key=lambda at: len(self._rows[at][1].tokens))
+            self._waiting = dict([self._rows[row]]) | self._waiting
+            self._leave(row)
+
     def _step(self) -> None:
         assert self._cache is not None
         try:
@@ -209,7 +222,7 @@ class Group:
         if len(rows) == 1:
             self.finished[rows[0][0]] = None
             return
-        self._most = len(rows) // 2
+        self._most = self.halved_to = len(rows) // 2
         self._waiting = dict(rows) | self._waiting
 
     def _leave(self, row: int) -> None:
