@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import partial
 from unittest.mock import Mock
 
 import onnx
@@ -11,15 +12,24 @@ from msgspec.structs import replace
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.decoding import Decoding
+from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.model.job import Exact
 from p2pfleet.core.model.needs import accepted_needs
 from p2pfleet.core.rules.admission import table_fault
 from p2pfleet.core.rules.consent import unaccepted
-from p2pfleet.core.wire.generation import UnitDecoding, prompt_bundle
+from p2pfleet.core.wire.generation import UnitDecoding, draft_of, prompt_bundle
 from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.models import reading
-from p2pfleet.publisher.submit.generation.trial import SKETCH_TOLERANCE
+from p2pfleet.publisher.submit.generation.findings import (
+    TRIALS_FILE,
+    Findings,
+    StoredTrial,
+    StoredTrials,
+)
+from p2pfleet.publisher.submit.generation.timing import Pace
+from p2pfleet.publisher.submit.generation.trial import SKETCH_TOLERANCE, GenerationTrial
 from p2pfleet.publisher.submit.limits import Usage, fitted
+from p2pfleet.publisher.submit.prepare import NodeServices, prepare
 from p2pfleet.sandbox.config import ENGINE_SINCE
 from p2pfleet.tables.inputs.bundle_file import SUFFIX, write_bundles
 from tests.generation.tiny import VOCABULARY, decoder, prompt_files
@@ -148,6 +158,70 @@ def test_the_trial_loads_the_model_once(draft, running, monkeypatch):  # noqa: F
     monkeypatch.setattr(running[0], "load", load)
     draft()
     assert load.call_count == 1
+
+
+@pytest.fixture
+def stored(publisher, running, monkeypatch):  # noqa: F811
+    """Give the publisher stored trials, and count the trials that run."""
+    services = NodeServices(
+        publisher.packs, running[0], sha256, trials=StoredTrials(publisher.files)
+    )
+    monkeypatch.setattr(publisher.submitter, "prepare", partial(prepare, services))
+    runs, run = [], GenerationTrial._run
+    monkeypatch.setattr(GenerationTrial, "_run", lambda *given: (runs.append(1), run(*given))[1])
+    return runs
+
+
+def test_a_stored_trial_gives_the_same_job_and_holds_no_answer(draft, stored, publisher):  # noqa: F811
+    first, again = draft(), draft(prompts=[[3] * 30, [4] * 3, [8] * 12])
+    assert len(stored) == 1
+    for field in ("limits", "comparison", "lease_ms"):
+        assert getattr(again.manifest, field) == getattr(first.manifest, field)
+    assert (again.options, again.needs) == (first.options, first.needs)
+    assert len(again.first.outputs) == len(first.first.outputs)
+    assert any(draft_of(first.first.outputs))
+    assert not any(draft_of(again.first.outputs))
+
+    (publisher.files / TRIALS_FILE).write_text("[{")
+    draft(), draft()
+    assert len(stored) == 2, "a damaged file is replaced"
+
+
+@pytest.mark.parametrize(
+    ("change", "trials"),
+    [
+        ({"prompts": [[1] * 47]}, 1),
+        ({"prompts": [[1] * 16]}, 1),
+        ({"prompts": [[1] * 48]}, 2),
+        ({"prompts": [[1] * 15]}, 2),
+        ({"decoding": replace(DECODING, seed=6)}, 1),
+        ({"decoding": replace(DECODING, temperature_ppm=0)}, 2),
+        ({"model": decoder("genai")}, 2),
+        ({"memory_mb": 700}, 2),
+        ({"decoding": replace(DECODING, gap_ppm=1000)}, 2),
+    ],
+)
+def test_only_another_model_terms_or_length_are_tried_again(draft, stored, change, trials):
+    """The first job's longest text has 70 tokens."""
+    draft(), draft(**change)
+    assert len(stored) == trials
+
+
+def test_a_stored_trial_does_not_hide_the_end_of_the_context(draft, stored):
+    draft(prompts=[[1] * 984])
+    with pytest.raises(P2pfleetError, match="1,026 with"):
+        draft(prompts=[[1] * 986])
+
+
+def test_a_failed_check_is_not_stored(draft, stored):
+    assert not draft(decoder(dynamic=True)).options.decoding.gap_ppm
+    draft(decoder(dynamic=True))
+    assert len(stored) == 2
+
+
+def test_a_longer_text_gets_more_memory_than_the_stored_trial_took():
+    trial = StoredTrial("", Findings(Pace(1, 1), 100, b"", ""), Usage(900, weights_bytes=500), ())
+    assert [trial.usage_for(text).memory_bytes for text in (80, 100, 125)] == [900, 900, 1000]
 
 
 def test_separate_weights_do_not_push_a_limit_past_default_volunteers():

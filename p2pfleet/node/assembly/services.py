@@ -31,6 +31,7 @@ from p2pfleet.node.service import NodeService
 from p2pfleet.node.tabs.visitors import Visitors
 from p2pfleet.ports.replies.sandbox import UnitRun
 from p2pfleet.publisher.submit.fitting_bench import SpareBench
+from p2pfleet.publisher.submit.generation.findings import StoredTrials
 from p2pfleet.publisher.submit.model.warm_trials import WarmTrials
 from p2pfleet.publisher.submit.prepare import NodeServices, prepare, read_signature
 from p2pfleet.publisher.submit.submitter import Submitter
@@ -144,8 +145,9 @@ async def _job_service(parts: Parts, spare: SpareBench) -> JobService:
     finished = FinishedJobs(store, packs, config.data_dir / SUBMITTED)
     await trio.to_thread.run_sync(finished.tidy)
     warm = WarmTrials(parts.executor.lend) if config.offline else None
+    trials = StoredTrials(config.data_dir)
     services = NodeServices(
-        packs, sandbox, parts.signer.job_secret, spare, parts.executor.adopt, warm
+        packs, sandbox, parts.signer.job_secret, spare, parts.executor.adopt, warm, trials
     )
     prepare_job = partial(prepare, services)
     return JobService(

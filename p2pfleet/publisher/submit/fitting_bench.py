@@ -129,6 +129,11 @@ class FittingBench(Bench):
             return limits_of(self.request).memory_bytes
         return max(self._ceiling, self.limits.memory_bytes)
 
+    @property
+    def holds_weights_once(self) -> bool:
+        """Whether the child has loaded the model in the slower way that needs less memory."""
+        return self._family is not None
+
     async def start(self, spare: SpareBench | None = None) -> None:
         """Load the model, or take over the child of ``spare``. Raises :class:`ExecutionFault`."""
         other = None if spare is None else spare.take()

@@ -63,6 +63,7 @@ from p2pfleet.publisher.submit.batching import FULL_OPTIMIZATION_GAIN, Audience,
 from p2pfleet.publisher.submit.fingerprint import SameJob
 from p2pfleet.publisher.submit.fitting_bench import DEFAULT_NODE, FittingBench, SpareBench
 from p2pfleet.publisher.submit.generation import trial as generation
+from p2pfleet.publisher.submit.generation.findings import Findings, StoredTrials
 from p2pfleet.publisher.submit.generation.timing import TRIAL_TOKENS
 from p2pfleet.publisher.submit.items import (
     InputFiles,
@@ -209,6 +210,7 @@ class NodeServices(NamedTuple):
     """Takes over the trial's child, so that audits need not load the model again."""
     warm: WarmTrials | None = None
     """Only an offline node has it."""
+    trials: StoredTrials | None = None
 
 
 class PublisherContext(NamedTuple):
@@ -412,7 +414,7 @@ class _Loaded(NamedTuple):
     needs: tuple[str, ...]
     quantised: bool
     own_class: bytes
-    findings: generation.Findings | None
+    findings: Findings | None
 
 
 class _Packed(NamedTuple):
@@ -524,8 +526,9 @@ async def _try_and_pack(
     samples, trial = Samples(leading, lead, axis), Trial(bench, request)
     if request.decoding is not None:
         layout = await trio.to_thread.run_sync(lambda: loaded.model.in_place_layout)
+        stored = None if job.node.trials is None else (job.node.trials, loaded.cid)
         trial = generation.GenerationTrial(
-            bench, request, loaded.quantised, loaded.own_class, loaded.findings, layout
+            bench, request, loaded.quantised, loaded.own_class, loaded.findings, layout, stored
         )
         samples = trial.prompts
     items = Items(source, samples, bench.most_memory, request)

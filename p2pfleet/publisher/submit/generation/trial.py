@@ -6,24 +6,29 @@ a group, and checks them. It never generates a whole answer, which may take minu
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Final
 
 import numpy as np
+import trio
 from msgspec.structs import replace
 
 from p2pfleet.core.errors import Malformed, P2pfleetError, option, usage_error
 from p2pfleet.core.model.comparison import OutputTolerance, Tolerance
 from p2pfleet.core.model.decoding import DRAFT_TOKENS_MAX, Decoding
+from p2pfleet.core.model.ids import Cid, sha256
 from p2pfleet.core.model.job import Exact, RunOptions
 from p2pfleet.core.model.needs import IN_PLACE, MASKS, UNIT_DECODING
 from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.rules.terms import LEASE_BATCHES, Load
 from p2pfleet.core.wire.generation import TOKEN_BYTES, draft_of, prompt_bundle, with_draft
+from p2pfleet.core.wire.tensors import decode_bundle, encode_bundle
+from p2pfleet.installation.build import build_id
 from p2pfleet.jobs.request import Series, SubmitRequest
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
 from p2pfleet.publisher.submit.batching import Audience
 from p2pfleet.publisher.submit.fitting_bench import FittingBench
 from p2pfleet.publisher.submit.generation.batching import prompts_per_batch
+from p2pfleet.publisher.submit.generation.findings import Findings, StoredTrial, StoredTrials
 from p2pfleet.publisher.submit.generation.memory import needed_memory
 from p2pfleet.publisher.submit.generation.timing import Pace, trial_tokens, usual_rows
 from p2pfleet.publisher.submit.items import Sample, Samples
@@ -125,20 +130,6 @@ def drafts(request: SubmitRequest) -> bool:
     return request.decoding is not None and request.decoding.gap_ppm > 0 and not request.exact
 
 
-class Findings(NamedTuple):
-    """What a trial has learnt about a model, from texts of up to ``longest_text`` tokens.
-
-    Attributes:
-        output: A short answer.
-        uncheckable: Why one pass cannot confirm an answer; empty if it can.
-    """
-
-    pace: Pace
-    longest_text: int
-    output: bytes
-    uncheckable: str
-
-
 class GenerationTrial(Trial):
     """The trial of a job with ``decoding``. ``work`` and ``first`` describe a mean prompt.
 
@@ -149,6 +140,7 @@ class GenerationTrial(Trial):
         own_class: This node's numeric class.
         findings: Those of an earlier trial. Only a longer text is then measured.
         layout: The model's, if it reads prompts into one cache.
+        stored: The trials of earlier commands, and the model's hash.
 
     Attributes:
         prompts: Must see every input before :meth:`measure`.
@@ -162,9 +154,10 @@ class GenerationTrial(Trial):
         own_class: bytes,
         findings: Findings | None = None,
         layout: Layout | None = None,
+        stored: tuple[StoredTrials, Cid] | None = None,
     ) -> None:
         super().__init__(bench, request)
-        self.findings, self._layout = findings, layout
+        self.findings, self._layout, self._stored = findings, layout, stored
         assert request.decoding is not None
         self.prompts = Prompts(request.decoding)
         self.comparison = Exact() if request.exact else SKETCH_TOLERANCE
@@ -205,7 +198,7 @@ class GenerationTrial(Trial):
             self.work = await bench.count(prompt_bundle([0] * (prompts.total // prompts.count)))
             shared = len(prompts.common) if prompts.count > 1 else 0
             shared_work = shared and await bench.count(prompt_bundle([0] * shared))
-            self.findings = found = await self._run(self.findings)
+            self.findings = found = await self._recall_or_run()
         except ExecutionFault as fault:
             problem, remedy = explained(fault, bench)
             if fault.kind == "model":
@@ -226,6 +219,33 @@ class GenerationTrial(Trial):
             self.work -= shared_work - shared_work // prompts.count
         self._estimate(found.pace)
         self.first = Execution(found.output, self.first_us, self.first_us // 1000)
+
+    async def _recall_or_run(self) -> Findings:
+        """Take the findings of a stored trial, or else measure and store them."""
+        if self._stored is None or self.findings is not None:
+            return await self._run(self.findings)
+        (trials, model), bench, prompts = self._stored, self._bench, self.prompts
+        key, text = await trio.to_thread.run_sync(self._key, model), prompts.longest_text
+        known = await trio.to_thread.run_sync(trials.find, key, text)
+        if known is not None and (usage := known.usage_for(text)).memory_bytes <= bench.most_memory:
+            bench.usage |= usage
+            prompts.needs += known.needs
+            return known.findings
+        own_needs, found = len(prompts.needs), await self._run(None)
+        # A failed check may be the fault of one prompt, and would double the cost of later jobs.
+        if not (found.uncheckable or bench.exceeded):
+            blank = found._replace(output=_blank(found.output))
+            trial = StoredTrial(key, blank, bench.usage, prompts.needs[own_needs:])
+            await trio.to_thread.run_sync(trials.add, trial)
+        return found
+
+    def _key(self, model: Cid) -> str:
+        """Name everything but the text that a trial's findings depend on."""
+        bench, request, decoding = self._bench, self._request, self._decoding
+        limits = request.memory_mb, request.cpu_s, request.output_mb
+        check = request.exact, decoding.gap_ppm, decoding.temperature_ppm, decoding.top_p_ppm
+        machine = build_id(), self._own_class, bench.holds_weights_once
+        return sha256(repr((model, bench.options.weights, limits, check, machine)).encode()).hex()
 
     async def _run(self, earlier: Findings | None) -> Findings:
         """Run what ``earlier`` does not cover. Raises :class:`ExecutionFault`."""
@@ -341,6 +361,12 @@ class GenerationTrial(Trial):
         if distance > gap_ppm / 10**6 / GAP_MARGIN:
             return f"the model fails its own check: its logits differ by {distance:.2g}"
         return ""
+
+
+def _blank(output: bytes) -> bytes:
+    """Return an output of the same shapes, without the answer."""
+    tensors = decode_bundle(output, len(output))
+    return encode_bundle(tuple(replace(one, data=bytes(len(one.data))) for one in tensors))
 
 
 def _distance(first: bytes, second: bytes) -> float:

@@ -16,7 +16,8 @@ from msgspec.structs import replace
 from p2pfleet.core.model.ids import Cid
 from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.publisher.submit.fitting_bench import FittingBench
-from p2pfleet.publisher.submit.generation.trial import Findings, GenerationTrial
+from p2pfleet.publisher.submit.generation.findings import Findings
+from p2pfleet.publisher.submit.generation.trial import GenerationTrial
 from p2pfleet.publisher.submit.limits import CPU, Usage
 from p2pfleet.publisher.submit.model.job_model import JobModel
 from p2pfleet.publisher.submit.trial import Trial
