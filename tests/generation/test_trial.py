@@ -182,7 +182,11 @@ def test_a_stored_trial_gives_the_same_job_and_holds_no_answer(draft, stored, pu
     assert any(draft_of(first.first.outputs))
     assert not any(draft_of(again.first.outputs))
 
-    (publisher.files / TRIALS_FILE).write_text("[{")
+    file = publisher.files / TRIALS_FILE
+    file.write_text(re.sub(r'"memory_bytes": \d+', f'"memory_bytes": {2**30}', file.read_text()))
+    assert draft().manifest.limits.memory_bytes > 2**30 > first.manifest.limits.memory_bytes
+
+    file.write_text("[{")
     draft(), draft()
     assert len(stored) == 2, "a damaged file is replaced"
 

@@ -114,8 +114,10 @@ def test_work_stops_within_a_second_and_before_the_link_goes(tmp_path, monkeypat
             else:
                 gone = await within(7, lambda: cars.begin_day(tmp_path, now.time()))
             assert gone == ["leave", "link down"]
-            assert "run" not in await within(40, lambda: None)
-            assert controller.readings()["state_of_charge_pct"]["value"] < 80
+            assert "run" not in await within(100 if day is None else 40, lambda: None)
+            assert controller.readings()["state_of_charge_pct"]["value"] == (
+                66 if day is None else 73
+            )
             back = await within(2, lambda: cars.send_car(tmp_path, "parked"))
             assert ("link up" in back, back[-1] in ("run", "link up")) == (True, True)
             assert controller.decision.action == "run"
