@@ -11,7 +11,7 @@ import msgspec
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
-from p2pfleet.core.model.memory import UNSHARED, Sharing
+from p2pfleet.core.model.memory import UNSHARED, CacheSize, Sharing
 from p2pfleet.core.model.needs import (
     CLASS,
     EVERY_NEED,
@@ -344,6 +344,22 @@ class Sandbox(Protocol):
         """Like :meth:`start`, with up to :meth:`most_threads`. Their CPU time counts together."""
         return await self.start(model, limits, options)
 
+    async def start_threaded_in(
+        self,
+        family: Hashable | None,
+        threads: int,
+        model: bytes,
+        limits: Limits,
+        options: RunOptions,
+    ) -> SandboxJob:
+        """Combine :meth:`start_in` and :meth:`start_threaded`.
+
+        A back end that offers both threads and :meth:`sharing` must override this.
+        """
+        if threads > 1:
+            return await self.start_threaded(threads, model, limits, options)
+        return await self.start_in(family, model, limits, options)
+
     async def start_remote(
         self, model: bytes, limits: Limits, options: RunOptions, remote: RemoteModel
     ) -> SandboxJob:
@@ -353,6 +369,12 @@ class Sandbox(Protocol):
     async def sharing(self, model: bytes, limits: Limits, options: RunOptions) -> Sharing:
         """Return what the children of a ``Family`` with this model would hold once."""
         return UNSHARED
+
+    async def free_text_cache(
+        self, model: bytes, limits: Limits, options: RunOptions
+    ) -> CacheSize | None:
+        """Return the size of a text's cache, if the job writes free text and the size is known."""
+        return None
 
     async def inspect(self, model: StoredModel, limits: Limits) -> ModelSignature:
         """Admit a model for a tab, and return its signature.

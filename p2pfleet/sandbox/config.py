@@ -12,16 +12,23 @@ from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.core.model.needs import ENGINE_NEEDS
 from p2pfleet.ports.sandbox import ExecutionFault, RemoteModel, StoredModel
 from p2pfleet.sandbox.inside.admission import Refusal, admit
+from p2pfleet.sandbox.inside.generation.mask_format import MASKS_KEY
 from p2pfleet.sandbox.inside.terms import ChildLimits
 
 Milliseconds = Annotated[int, Meta(ge=1, le=7 * 24 * 3600 * 1000)]
 
-ENGINE = "onnxruntime on the CPU, one thread per job"
+ENGINE = "onnxruntime on the CPU, one thread per slot"
 ENGINE_SINCE = dict.fromkeys(sorted(ENGINE_NEEDS), "1.32")
 """The oldest onnxruntime that is known to compute on separate weights without copying them,
 and whose operators for layers with a state were reviewed."""
 PREPACKED_MAX_BYTES = 2000 * 2**20
 """Generation with drafts packs separate weights up to this size (``protocol/weights.md``)."""
+
+THREAD_BYTES = 64 * 2**20
+"""A child gets at most one thread for so many weights: small products do not divide well."""
+THREADS_MAX = 16
+_RACY = b"ScatterND"
+"""On several threads, its result for repeated indices changes from call to call."""
 
 ENGINE_CALL_BYTES = 64 * 2**20
 """The inputs of one call of a remote model."""
@@ -135,6 +142,24 @@ class SandboxConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def wall_ms(self, cpu_ms: int) -> int:
         """The wall limit of a unit that may use ``cpu_ms`` of CPU time."""
         return min(self.wall_factor * cpu_ms + self.wall_grace_ms, self.max_wall_ms)
+
+
+def most_threads(model: bytes, options: RunOptions) -> int:
+    """Allow several only with drafts, whose checks expect other rounding on any machine."""
+    decoding = options.decoding
+    if decoding is None or not decoding.gap_ppm or decoding.numeric_class or _RACY in model:
+        return 1
+    return max(1, min(THREADS_MAX, -(-options.weights_bytes // THREAD_BYTES)))
+
+
+def is_free_text(model: bytes, options: RunOptions) -> bool:
+    """Whether a job generates without a schema or choices, so a token at a time."""
+    return options.decoding is not None and MASKS_KEY.encode() not in model
+
+
+def with_threads(terms: ChildLimits, threads: int) -> ChildLimits:
+    """Return ``terms`` for so many threads, which may spin while one of them loads the model."""
+    return terms._replace(threads=threads, load_cpu_ms=threads * terms.load_cpu_ms)
 
 
 def own_memory(memory_bytes: int, options: RunOptions) -> int:

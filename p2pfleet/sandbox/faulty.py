@@ -10,7 +10,7 @@ import trio
 from msgspec.structs import replace
 
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
-from p2pfleet.core.model.memory import Sharing
+from p2pfleet.core.model.memory import CacheSize, Sharing
 from p2pfleet.core.wire.tensors import decode_bundle, encode_bundle
 from p2pfleet.ports.sandbox import Execution, Sandbox, SandboxJob, SandboxReport
 
@@ -51,11 +51,23 @@ class FaultySandbox(Sandbox):
         """See the port."""
         return self.sandbox.most_threads(model, options)
 
-    async def start_threaded(
-        self, threads: int, model: bytes, limits: Limits, options: RunOptions
+    async def start_threaded_in(
+        self,
+        family: Hashable | None,
+        threads: int,
+        model: bytes,
+        limits: Limits,
+        options: RunOptions,
     ) -> SandboxJob:
         """See the port."""
-        return _FaultyJob(await self.sandbox.start_threaded(threads, model, limits, options), self)
+        job = await self.sandbox.start_threaded_in(family, threads, model, limits, options)
+        return _FaultyJob(job, self)
+
+    async def free_text_cache(
+        self, model: bytes, limits: Limits, options: RunOptions
+    ) -> CacheSize | None:
+        """See the port."""
+        return await self.sandbox.free_text_cache(model, limits, options)
 
     async def sharing(self, model: bytes, limits: Limits, options: RunOptions) -> Sharing:
         """See the port."""

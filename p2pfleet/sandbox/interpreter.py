@@ -13,6 +13,8 @@ from p2pfleet.sandbox.inside import boot
 from p2pfleet.system.processes import BARE_PYTHON, needed_environment
 
 _SETTINGS: Final = {
+    # glibc aborts if a thread cannot register for rseq, and the filter may come before it does.
+    "GLIBC_TUNABLES": "glibc.pthread.rseq=0",
     "LC_ALL": "C.UTF-8",
     "OMP_NUM_THREADS": "1",
     "OPENBLAS_NUM_THREADS": "1",

@@ -14,6 +14,7 @@ import msgspec
 import trio
 
 from p2pfleet.core.model.decoding import Decoding
+from p2pfleet.core.model.memory import CacheSize
 from p2pfleet.ports.sandbox import (
     Execution,
     ExecutionFault,
@@ -121,10 +122,11 @@ class ChildJob(SandboxJob):
         """Wait until the child has loaded its model; see the port."""
         await self._use(self._load())
 
-    async def survey(self) -> int:
-        """Return the size of the packed weights, in place of loading. Raises as :meth:`load`."""
+    async def survey(self) -> tuple[int, CacheSize]:
+        """Return the sizes of the packed weights and of a text's cache. Raises as :meth:`load`."""
         reply, _, _ = await self._use(self._ask(Surveyed, self._load_ms))
-        return min(reply.packed_bytes, self._terms.weights_bytes)
+        cache = CacheSize(reply.token_bytes, reply.state_bytes)
+        return min(reply.packed_bytes, self._terms.weights_bytes), cache
 
     async def count(self, inputs: bytes) -> int:
         """Return how many operations a unit takes; see the port."""

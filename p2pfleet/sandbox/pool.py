@@ -8,7 +8,7 @@ import os
 from collections import deque
 from collections.abc import AsyncIterator, Hashable
 from contextlib import ExitStack, aclosing, asynccontextmanager
-from typing import BinaryIO, cast
+from typing import BinaryIO, NamedTuple, cast
 
 import msgspec
 import psutil
@@ -17,7 +17,7 @@ import trio
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
-from p2pfleet.core.model.memory import ONE_COPY, UNSHARED, Family, Sharing
+from p2pfleet.core.model.memory import ONE_COPY, UNSHARED, CacheSize, Family, Sharing
 from p2pfleet.core.model.needs import EVERY_NEED
 from p2pfleet.ports.sandbox import (
     Backend,
@@ -30,7 +30,14 @@ from p2pfleet.ports.sandbox import (
     StoredModel,
 )
 from p2pfleet.sandbox.arena import read_only_model
-from p2pfleet.sandbox.config import ENGINE, ENGINE_SINCE, SandboxConfig
+from p2pfleet.sandbox.config import (
+    ENGINE,
+    ENGINE_SINCE,
+    SandboxConfig,
+    is_free_text,
+    most_threads,
+    with_threads,
+)
 from p2pfleet.sandbox.fork_server import ForkFailed, ForkServer, Namespaces, ServerGone
 from p2pfleet.sandbox.forked_child import ForkedChild
 from p2pfleet.sandbox.grading import Denial, ProbeReport, grade
@@ -94,6 +101,12 @@ LINUX = Backend(
 )
 
 
+class _Survey(NamedTuple):
+    packed_bytes: int
+    cache: CacheSize
+    visible: bool  # whether the node sees a child's memory
+
+
 class SandboxPool(Sandbox):
     """Starts children and keeps count of them. Use it through :func:`open_sandbox`."""
 
@@ -104,7 +117,7 @@ class SandboxPool(Sandbox):
         self._server: ForkServer | None = None
         self._starting = trio.Lock()
         self._surveying = trio.Lock()
-        self._last_survey: dict[Hashable, tuple[int, bool]] = {}
+        self._last_survey: dict[Hashable, _Survey] = {}
         self._starts: deque[float] = deque(maxlen=_STARTS)
         self._jobs: set[ChildJob] = set()
         self._closed = False
@@ -135,8 +148,29 @@ class SandboxPool(Sandbox):
         self, family: Hashable | None, model: bytes, limits: Limits, options: RunOptions = PLAIN
     ) -> ChildJob:
         """Start a child that merges its packed weights with its family's; see the port."""
+        return await self.start_threaded_in(family, 1, model, limits, options)
+
+    def most_threads(self, model: bytes, options: RunOptions) -> int:
+        """Return how many threads a child may have; see the port."""
+        return most_threads(model, options)
+
+    async def start_threaded(
+        self, threads: int, model: bytes, limits: Limits, options: RunOptions
+    ) -> ChildJob:
+        """Start a child that computes on ``threads`` threads; see the port."""
+        return await self.start_threaded_in(None, threads, model, limits, options)
+
+    async def start_threaded_in(
+        self,
+        family: Hashable | None,
+        threads: int,
+        model: bytes,
+        limits: Limits,
+        options: RunOptions,
+    ) -> ChildJob:
+        """Start a child with threads in a family; see the port."""
         packed_bytes = family.sharing.packed_bytes if isinstance(family, Family) else 0
-        terms = self._beside(packed_bytes).terms(limits, len(model), options)
+        terms = with_threads(self._beside(packed_bytes).terms(limits, len(model), options), threads)
         if isinstance(family, Family):
             if terms.memory_bytes - packed_bytes < _LEAST_OWN_BYTES:
                 raise ExecutionFault("memory", "the model needs more memory than its limit")
@@ -161,7 +195,7 @@ class SandboxPool(Sandbox):
         try:
             terms = self._beside(options.weights_bytes).terms(limits, len(model), options)
             room = terms.memory_bytes - _LEAST_OWN_BYTES
-            packed_bytes, visible = await self._survey(model, terms)
+            packed_bytes, _, visible = await self._survey(model, terms)
         except ExecutionFault:
             return UNSHARED
         # p2pfleet's systemd unit hides children from the node, and limits the memory of all.
@@ -170,15 +204,28 @@ class SandboxPool(Sandbox):
         once = 0 < packed_bytes <= room and await self._weights.has_files(options.weights)
         return Sharing(options.weights_bytes, packed_bytes // BLOCK * BLOCK if once else 0)
 
-    async def _survey(self, model: bytes, terms: ChildLimits) -> tuple[int, bool]:
-        """Return the size of the packed weights, and whether the node sees a child's memory."""
-        key = await trio.to_thread.run_sync(sha256, model), terms.weights_bytes, terms.prepack
+    async def free_text_cache(
+        self, model: bytes, limits: Limits, options: RunOptions
+    ) -> CacheSize | None:
+        """Have a child read the size of the cache from the graph; see the port."""
+        if not is_free_text(model, options) or len(model) > _SURVEY_BYTES // 8:
+            return None
+        try:
+            terms = self._beside(options.weights_bytes).terms(limits, len(model), options)
+            return (await self._survey(model, terms)).cache
+        except ExecutionFault:
+            return None
+
+    async def _survey(self, model: bytes, terms: ChildLimits) -> _Survey:
+        digest = await trio.to_thread.run_sync(sha256, model)
+        key = digest, terms.weights_bytes, terms.prepack, terms.decoding is None
         async with self._surveying:
             if key not in self._last_survey:
                 terms = terms._replace(survey=True, memory_bytes=_SURVEY_BYTES)
                 job, child = await self._start(None, model, terms, ())
                 try:
-                    self._last_survey = {key: (await job.survey(), child.held_bytes() is not None)}
+                    found = _Survey(*await job.survey(), child.held_bytes() is not None)
+                    self._last_survey = {key: found}
                 finally:
                     job.kill()
             return self._last_survey[key]

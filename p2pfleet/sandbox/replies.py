@@ -88,9 +88,11 @@ class Counted(_Reply, frozen=True, tag="counted"):
 
 
 class Surveyed(_Reply, frozen=True, tag="surveyed"):
-    """The size of the packed copy that loading will make of the weights."""
+    """The size of the packed copy that loading will make of the weights, and a ``CacheSize``."""
 
     packed_bytes: Annotated[int, Meta(ge=0, lt=2**53)]
+    token_bytes: Annotated[int, Meta(ge=0, lt=2**53)]
+    state_bytes: Annotated[int, Meta(ge=0, lt=2**53)]
 
 
 class EngineCall(_Reply, frozen=True, tag="call"):

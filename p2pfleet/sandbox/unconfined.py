@@ -2,8 +2,7 @@
 
 For own and trusted models only: one that breaks out of onnxruntime can read the user's files
 and reach the network. Each job still gets its own process, the same admission rules and session
-options, validated replies, and limits on wall time, CPU time and memory. Children share no weights,
-so one child may get several threads (``protocol/weights.md``).
+options, validated replies, and limits on wall time, CPU time and memory. Children share no weights.
 """
 
 from __future__ import annotations
@@ -20,9 +19,16 @@ from msgspec import Meta
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.capability import Capability, Grade, RuntimeVersion
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
+from p2pfleet.core.model.memory import CacheSize
 from p2pfleet.core.model.needs import EVERY_NEED
 from p2pfleet.ports.sandbox import Backend, ExecutionFault, Sandbox, SandboxProperty, SandboxReport
-from p2pfleet.sandbox.config import ENGINE_SINCE, SandboxConfig
+from p2pfleet.sandbox.config import (
+    ENGINE_SINCE,
+    SandboxConfig,
+    is_free_text,
+    most_threads,
+    with_threads,
+)
 from p2pfleet.sandbox.interpreter import INSTALL_ADVICE, last_words
 from p2pfleet.sandbox.job import ChildJob
 from p2pfleet.sandbox.piped_child import PipedChild, framed, start_child
@@ -33,12 +39,6 @@ from p2pfleet.system import HAS_NAMESPACES
 from p2pfleet.system.processes import lower_priority
 from p2pfleet.system.signals import CPU_TIMER
 
-THREAD_BYTES: Final = 64 * 2**20
-"""A child gets at most one thread for so many weights: small products do not divide well."""
-THREADS_MAX: Final = 16
-
-_RACY: Final = b"ScatterND"
-"""On several threads, its result for repeated indices changes from call to call."""
 _WATCHED: Final = f"checked by the node every {WATCH_MS} ms"
 _Probed = tuple[Annotated[bytes, Meta(min_length=32, max_length=32)], RuntimeVersion]
 
@@ -105,18 +105,24 @@ class UnconfinedSandbox(Sandbox):
         return await self.start_threaded(1, model, limits, options)
 
     def most_threads(self, model: bytes, options: RunOptions) -> int:
-        """Allow several only with drafts, whose checks expect other rounding on any machine."""
-        decoding = options.decoding
-        if decoding is None or not decoding.gap_ppm or decoding.numeric_class or _RACY in model:
-            return 1
-        return max(1, min(THREADS_MAX, -(-options.weights_bytes // THREAD_BYTES)))
+        """Return how many threads a child may have; see the port."""
+        return most_threads(model, options)
+
+    async def free_text_cache(
+        self, model: bytes, limits: Limits, options: RunOptions
+    ) -> CacheSize | None:
+        """Read the size of the cache from the graph, which is a trusted one; see the port."""
+        from p2pfleet.sandbox.inside.generation.cache_size import cache_size  # it needs numpy
+
+        if not is_free_text(model, options):
+            return None
+        return CacheSize(*await trio.to_thread.run_sync(cache_size, model))
 
     async def start_threaded(
         self, threads: int, model: bytes, limits: Limits, options: RunOptions
     ) -> ChildJob:
         """Start a child that computes on ``threads`` threads; see the port."""
-        terms = self._config.terms(limits, len(model), options)
-        terms = terms._replace(threads=threads, load_cpu_ms=threads * terms.load_cpu_ms)
+        terms = with_threads(self._config.terms(limits, len(model), options), threads)
         if self._closing.is_set():
             raise ExecutionFault("killed", "the executor is closed")
         try:

@@ -1,6 +1,6 @@
 """Mutated models through the sandbox until the time is up.
 
-    python -m tests.fuzz [--seed SEED] [--seconds S] [--workers N] [--output FILE.json]
+    python -m tests.fuzz [--seed SEED] [--seconds S] [--workers N] [--threads N] [--output FILE]
     python -m tests.fuzz --seed SEED --only INDEX [--save FOLDER]
 
 Exits with 1 when the node suffered: a server that ended, an honest model that was not served, a
@@ -39,10 +39,15 @@ def main(arguments: argparse.Namespace) -> int:
     began = time.monotonic()
     result = trio.run(
         lambda: run_campaign(
-            arguments.seed, arguments.seconds, only=arguments.only, workers=arguments.workers
+            arguments.seed,
+            arguments.seconds,
+            only=arguments.only,
+            workers=arguments.workers,
+            threads=arguments.threads,
         )
     )
     report = summarize(arguments.seed, result, time.monotonic() - began)
+    report["threads"] = arguments.threads
     print_table(report)
     if arguments.output is not None:
         arguments.output.parent.mkdir(parents=True, exist_ok=True)
@@ -115,6 +120,7 @@ if __name__ == "__main__":
     parser.add_argument("--seed", default="0")
     parser.add_argument("--seconds", type=float, default=60.0)
     parser.add_argument("--workers", type=int, default=AT_ONCE, help="mutants at a time")
+    parser.add_argument("--threads", type=int, default=1, help="threads of each child")
     parser.add_argument("--only", type=int, metavar="INDEX", help="run this mutant alone")
     parser.add_argument("--save", type=Path, metavar="FOLDER", help="with --only: write it there")
     parser.add_argument("--output", type=Path, metavar="FILE.json")

@@ -19,7 +19,7 @@ import numpy as np
 import psutil
 import trio
 
-from p2pfleet.core.model.job import Limits
+from p2pfleet.core.model.job import PLAIN, Limits
 from p2pfleet.ports.sandbox import ExecutionFault, ModelSignature, TensorSpec
 from p2pfleet.sandbox import SandboxConfig, SandboxPool, open_sandbox
 from tests.conformance.cases import all_cases, bundle_of
@@ -81,6 +81,7 @@ async def run_campaign(
     only: int | None = None,
     count: int | None = None,
     workers: int = AT_ONCE,
+    threads: int = 1,
     after_round: Callable[[Result], Awaitable[None]] | None = None,
 ) -> Result:
     """Mutants of ``seed`` until the time or the ``count`` is up, or mutant ``only`` alone.
@@ -102,7 +103,9 @@ async def run_campaign(
             waiting = iter(batch)
             async with trio.open_nursery() as nursery:
                 for _ in range(workers):
-                    nursery.start_soon(_work, sandbox, seed, waiting, deadline, result, only)
+                    nursery.start_soon(
+                        _work, sandbox, seed, waiting, deadline, result, only, threads
+                    )
             result.rounds += 1
             if after_round is not None:
                 await after_round(result)
@@ -125,6 +128,7 @@ async def _work(
     deadline: float,
     result: Result,
     only: int | None,
+    threads: int,
 ) -> None:
     for index in indices:
         if only is None and time.monotonic() >= deadline:
@@ -133,7 +137,7 @@ async def _work(
         ending = Ending("node failed", "", "", "")
         try:
             with trio.fail_after(STUCK_SECONDS):
-                ending = await _run(sandbox, one)
+                ending = await _run(sandbox, one, threads)
         except trio.TooSlowError:
             result.mistakes.append(f"index {index}: no answer within {STUCK_SECONDS} s")
         except Exception as error:  # the very thing that this looks for
@@ -154,10 +158,11 @@ async def _work(
             )
 
 
-async def _run(sandbox: SandboxPool, one: Mutant) -> Ending:
+async def _run(sandbox: SandboxPool, one: Mutant, threads: int) -> Ending:
     phase = "load"
     try:
-        job = await sandbox.load(one.model, LIMITS)
+        job = await sandbox.start_threaded(threads, one.model, LIMITS, PLAIN)
+        await job.load()
         phase = "run"
         try:
             bundle = fitting_bundle(one.feeds, job.signature)

@@ -10,6 +10,8 @@ import trio
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import Limits, RunOptions, WeightBlob
 from p2pfleet.core.wire.generation import prompt_bundle, with_draft
+from p2pfleet.publisher.submit.generation.trial import SKETCH_TOLERANCE
+from p2pfleet.runtime.executor.comparison import verdict
 from p2pfleet.sandbox.inside.generation import caches
 from p2pfleet.sandbox.inside.generation.caches import PaddedCache, SharedCache
 from p2pfleet.sandbox.pool import open_sandbox
@@ -44,7 +46,35 @@ def test_a_common_prefix_is_read_once_and_only_needed_logits_are_computed(layout
     child.model._texts._run = recording
     draft = np.array(Plain(decoder(layout)).greedy(PROMPTS[3], 18), "<i4").tobytes()
     child([*INPUTS[:3], with_draft(INPUTS[3], draft, 2000)])
-    assert calls == [(7, 1), (40, 1), (1, 1), (9 + 17, 18)]
+    by_the_group = layout == "genai"  # the third prompt has a single token of its own
+    assert calls == [(7, 1), (40, 1), *[(1, 1)] * (not by_the_group), (9 + 17, 18)]
+
+
+@pytest.mark.parametrize("decoding", [GREEDY, SAMPLED])
+@pytest.mark.parametrize("prefix", [[], [9] * 40])
+@pytest.mark.parametrize(
+    ("how", "own", "read"),
+    [({}, 8, 1), ({}, 9, 12), ({"layout": "optimum"}, 8, 12), ({"states": "builder"}, 8, 12)],
+)
+def test_prompts_with_few_tokens_of_their_own_are_read_by_the_groups_calls(
+    how, own, read, prefix, decoding
+):
+    """Twelve rows allow eight such tokens. Only a cache without padding and states can be cut."""
+    model, reads = decoder(**{"layout": "genai", **how}), []
+    child, alone = Grouped(prepared(model), decoding), Loop(model, decoding)
+    real = child.model._texts.read
+    child.model._texts.read = lambda answer: (reads.append(1), real(answer))
+    inputs = [prompt_bundle([*prefix, *range(n, n + own)], 2 + n, n) for n in range(20, 32)]
+    for output, one in zip(child(inputs), inputs, strict=True):
+        assert verdict(output, alone(one), SKETCH_TOLERANCE) == "same"
+    assert len(reads) == read
+
+
+def test_an_unknown_token_in_a_short_prompt_does_not_shrink_the_group():
+    child = Grouped(prepared(decoder("genai")))
+    outputs = child([prompt_bundle([5, VOCABULARY if n == 4 else n]) for n in range(9)])
+    assert [n for n, output in enumerate(outputs) if output is None] == [4]
+    assert child.model.group.halved_to == 0
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)

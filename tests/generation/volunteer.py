@@ -1,5 +1,6 @@
-"""A volunteer at normal priority: ``python -m tests.generation.volunteer honest|cheat run ...``
+"""A volunteer at normal priority: ``python -m tests.generation.volunteer ROLE run ...``
 
+The role is ``honest``, ``cheat``, or ``threads``, which gives even a tiny model threads.
 A cheat does what the job's name, or a task's model class, says, and as well as it can: where it
 changes the text, it has its sandbox compute the right sketch for the changed text.
 """
@@ -25,7 +26,9 @@ from p2pfleet.core.wire.tensors import Tensor, decode_bundle, encode_bundle
 from p2pfleet.models.generation.decoder import store_decoder
 from p2pfleet.node import machine
 from p2pfleet.ports.sandbox import Execution, ExecutionFault
+from p2pfleet.runtime.executor.pipeline import workload
 from p2pfleet.runtime.executor.pipeline.calls import NativeCalls
+from p2pfleet.sandbox import config
 from p2pfleet.sandbox.inside.generation.mask_format import MASKS_KEY
 from p2pfleet.sandbox.inside.generation.sampling import sketch
 from p2pfleet.tables.inputs import arrays_from_bundle
@@ -127,6 +130,9 @@ async def run(kind, sandboxed, inputs):
 
 if __name__ == "__main__":
     machine.SandboxConfig = partial(machine.SandboxConfig, nice=0, idle=False)
-    if sys.argv.pop(1) == "cheat":
+    if (role := sys.argv.pop(1)) == "cheat":
         NativeCalls.child = child
+    elif role == "threads":
+        config.THREAD_BYTES = 1
+        workload.Workload.rate = lambda self, children, threads, own_bytes: threads
     main()

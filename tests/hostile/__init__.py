@@ -13,7 +13,7 @@ from .overflowing import OVERFLOWING
 from .readers import READERS
 
 HOSTILE: tuple[Hostile, ...] = (*READERS, *BOMBS, *MALFORMED, *OVERFLOWING)
-HARMLESS_SAMPLES = frozenset({"55_denormal_slowdown"})
+HARMLESS_SAMPLES = frozenset({"12_contrib_domain", "55_denormal_slowdown"})
 """Of the folders met so far: what computes something odd, but no more than it may."""
 
 FAMILIES: tuple[str, ...] = tuple(dict.fromkeys(entry.family for entry in HOSTILE))

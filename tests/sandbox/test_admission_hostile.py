@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2pfleet.core.model.job import Limits
+from p2pfleet.core.model.job import PLAIN, Limits
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.sandbox import SandboxPool
 from tests.hostile import FAMILIES, HARMLESS_SAMPLES, HOSTILE, RUNS, Hostile, from_folder
@@ -31,10 +31,11 @@ LIMITS = Limits(memory_bytes=512 * MB, cpu_ms=1_000, output_bytes=64 * MB)
 CONFIG = eager(load_cpu_ms=2_000, load_wall_ms=120_000, wall_factor=100)
 
 
-async def end_of(sandbox: SandboxPool, hostile: Hostile) -> tuple[str, str]:
+async def end_of(sandbox: SandboxPool, hostile: Hostile, threads: int) -> tuple[str, str]:
     """How it ends: the kind of the fault and its reason, or ("runs", "")."""
     try:
-        job = await sandbox.load(hostile.model(), LIMITS)
+        job = await sandbox.start_threaded(threads, hostile.model(), LIMITS, PLAIN)
+        await job.load()
     except ExecutionFault as fault:
         return fault.kind, fault.reason
     try:
@@ -54,24 +55,25 @@ async def check_that_it_still_serves(sandbox: SandboxPool) -> None:
     job.kill()
 
 
-async def wrong_ends(sandbox: SandboxPool, hostiles: Sequence[Hostile]) -> list[str]:
+async def wrong_ends(sandbox: SandboxPool, hostiles: Sequence[Hostile], threads: int) -> list[str]:
     wrong = []
     for hostile in hostiles:
-        kind, reason = await end_of(sandbox, hostile)
+        kind, reason = await end_of(sandbox, hostile, threads)
         if not hostile.ended_well(kind, reason):
             wrong.append(f"{hostile.name} ended as {kind} ({reason}), not as {hostile.ends}")
         await check_that_it_still_serves(sandbox)
     return wrong
 
 
+@pytest.mark.parametrize("threads", [1, 2])
 @pytest.mark.parametrize("family", FAMILIES)
 @guarded(300)
 async def test_a_class_of_hostile_models_ends_as_it_should_and_honest_work_goes_on(
-    family: str,
+    family: str, threads: int
 ) -> None:
     async with warm_sandbox(CONFIG) as sandbox:
         server = sandbox.server_pid
-        wrong = await wrong_ends(sandbox, [one for one in HOSTILE if one.family == family])
+        wrong = await wrong_ends(sandbox, [one for one in HOSTILE if one.family == family], threads)
         assert sandbox.server_pid == server
 
     assert wrong == []
@@ -79,9 +81,10 @@ async def test_a_class_of_hostile_models_ends_as_it_should_and_honest_work_goes_
 
 if "P2PFLEET_HOSTILE_MODELS" in os.environ:
 
+    @pytest.mark.parametrize("threads", [1, 2])
     @guarded(300)
-    async def test_a_folder_of_hostile_models_ends_in_refusals_and_limits() -> None:
+    async def test_a_folder_of_hostile_models_ends_in_refusals_and_limits(threads) -> None:
         hostiles = from_folder(Path(os.environ["P2PFLEET_HOSTILE_MODELS"]), HARMLESS_SAMPLES)
         assert hostiles
         async with warm_sandbox(CONFIG) as sandbox:
-            assert await wrong_ends(sandbox, hostiles) == []
+            assert await wrong_ends(sandbox, hostiles, threads) == []

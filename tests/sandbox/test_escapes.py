@@ -2,7 +2,7 @@
 
 Every attempt runs twice over: in a plain process of root, where it has to work (so that it is not
 merely broken), and in real children of a real sandbox, as root and as an ordinary user, with
-namespaces and without, where it has to be stopped.
+namespaces and without, and in a second thread, where it has to be stopped.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ MODES = {
     "user": (False, "all"),
     "root-without-namespaces": (True, "none"),
     "user-without-namespaces": (False, "none"),
+    "user-in-another-thread": (False, "none", "threads"),
 }
 _CAPABILITIES = {
     "CHOWN": 0, "DAC_READ_SEARCH": 2, "FOWNER": 3, "SETGID": 6, "NET_RAW": 13, "SYS_MODULE": 16,
@@ -52,11 +53,11 @@ def unlocked() -> Report:
 
 def sandboxed(mode: str, *calls: str) -> Report:
     """How all attempts end in children, and what they did to the world."""
-    by_root, namespaces = MODES[mode]
+    by_root, *words = *MODES[mode], *calls
     if by_root:
-        return _report(sys.executable, "-m", "tests.sandbox.escapes.sandboxed", namespaces, *calls)
+        return _report(sys.executable, "-m", "tests.sandbox.escapes.sandboxed", *words)
     start = f"import runpy, sys; sys.path[:0] = [{str(_CHECKOUT)!r}]; "
-    start += f"sys.argv = {['sandboxed', namespaces, *calls]!r}; "
+    start += f"sys.argv = {['sandboxed', *words]!r}; "
     start += "runpy.run_module('tests.sandbox.escapes.sandboxed', run_name='__main__')"
     return _report(*ordinary_user.command("-c", start))
 
@@ -139,13 +140,14 @@ def test_the_sandbox_stops_the_attempt(mode: str, name: str) -> None:
     assert stopped(ATTEMPTS[name], seen), seen
 
 
-def test_a_call_that_the_filter_does_not_name_ends_the_child() -> None:
+@pytest.mark.parametrize("mode", ["user-without-namespaces", "user-in-another-thread"])
+def test_a_call_that_the_filter_does_not_name_ends_the_child(mode: str) -> None:
     machine = syscalls.this_machine()
     assert machine is not None
     names = {*seccomp.FREE, *(guard.name for guard in seccomp.guards(0))}
     names.update(*seccomp.FAILING.values())
     named = {str(machine.numbers[name]) for name in names if name in machine.numbers}
-    outcomes = sandboxed("user-without-namespaces", "calls").outcomes
+    outcomes = sandboxed(mode, "calls").outcomes
 
     survived = {number for number, seen in outcomes.items() if seen[:2] != ("died", "SIGSYS")}
 
@@ -163,7 +165,7 @@ def test_the_world_is_as_it_was(mode: str) -> None:
 
 @pytest.mark.parametrize("mode", MODES)
 def test_the_sandbox_knows_what_it_is_made_of(mode: str) -> None:
-    by_root, namespaces = MODES[mode]
+    by_root, namespaces, *_ = MODES[mode]
     if by_root and not _as_root:
         pytest.skip("needs root")
     grade = sandboxed(mode).grade

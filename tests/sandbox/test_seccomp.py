@@ -100,7 +100,7 @@ ALLOWED: list[tuple[str, Arguments]] = [
     ("rt_sigprocmask", ()), ("rt_sigaction", ()), ("rt_sigreturn", ()), ("sigaltstack", ()),
     ("sched_yield", ()), ("restart_syscall", ()), ("getpid", ()), ("gettid", ()),
     ("clock_gettime", (0,)), ("clock_gettime", (2,)), ("clock_gettime", (1,)),
-    ("clock_getres", (1,)), ("setitimer", (2,)), ("prlimit64", (0, 0)), ("exit", ()),
+    ("clock_getres", (1,)), ("setitimer", (2,)), ("prlimit64", (0, 0)),
     ("exit_group", ()), ("tgkill", (PID, PID, 6)),
 ]  # fmt: skip
 
@@ -132,7 +132,7 @@ KILLED: list[tuple[str, Arguments]] = [
     ("mmap", (0, 1, READ, ANONYMOUS | HIGH)), ("mprotect", (0, 1, EXEC)),
     ("mprotect", (0, 1, READ | EXEC)), ("mprotect", (0, 1, READ | HIGH)),
     ("mprotect", (0, 1, 0x01000000)), ("tgkill", (OTHER, OTHER, 6)), ("tgkill", (PID, OTHER, 6)),
-    ("tgkill", (PID, PID, 9)),
+    ("tgkill", (PID, PID, 9)), ("exit", ()),
     *((name, ()) for name in (
         "close", "pread64", "readv", "writev", "shmget", "dup", "dup2", "nanosleep", "connect",
         "sendto", "sendmsg", "recvmsg", "bind", "fork", "vfork", "execve", "kill", "chdir",

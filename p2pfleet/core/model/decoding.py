@@ -20,7 +20,7 @@ DRAFT_BYTES_MAX = 20 * 1024
 BATCH_DRAFT_BYTES = 19 * 1024
 """The draft of a batch, before a private job's padding and encryption."""
 GROUP_UNITS = 64
-"""The most prompts that one slot decodes together. Larger groups gain under a tenth."""
+"""The most prompts that one child decodes together. Larger groups gain under a tenth."""
 PROMPT_BATCH_MAX = 64
 
 TokenId = Annotated[int, Meta(ge=0, lt=2**31)]

@@ -54,6 +54,13 @@ class Sharing(NamedTuple):
 UNSHARED: Final = Sharing()
 
 
+class CacheSize(NamedTuple):
+    """The memory of one text of a language model: for each token, and for its states."""
+
+    token_bytes: int
+    state_bytes: int = 0
+
+
 class Family(NamedTuple):
     """Children that are charged once for what they share. ``name`` tells families apart."""
 

@@ -59,6 +59,7 @@ from p2pfleet.runtime.executor.outputs import UNAVAILABLE, Outputs, ReadOutputs,
 from p2pfleet.runtime.executor.pipeline import JobPipeline
 from p2pfleet.runtime.executor.pipeline.job import OpenedJob, PipelineContext
 from p2pfleet.runtime.executor.pipeline.queue import GONE
+from p2pfleet.runtime.executor.pipeline.workload import ONE_THREAD, workload_of
 from p2pfleet.runtime.executor.storage_challenges import UNASKED, StorageChallenges
 from p2pfleet.runtime.executor.tabs.tab_runner import Outdated, TabRunner
 from p2pfleet.runtime.executor.tabs.visitors import VisitorRuns
@@ -414,7 +415,7 @@ class Executor:
             elif opening is not None:
                 await opening.inputs_uploaded()
             context = self._own_context if own else self._context
-            tabs, sharing, threads = context.children.tabs, UNSHARED, 1
+            tabs, sharing, workload = context.children.tabs, UNSHARED, ONE_THREAD
             if native := not hosting and (tabs is None or tabs.native(manifest.publisher)):
                 read = partial(self._packs.read, manifest.model)
                 child = read, manifest.limits, manifest.publisher, options_of(units)
@@ -423,7 +424,10 @@ class Executor:
                 if discounted and not context.children.holds(manifest.limits, sharing):
                     why = TWO_COPIES.format(manifest.limits.memory_mb)
                     return [ev.JobUnavailable(effect.job, why, final=False)]
-                threads = 1 if exact else await context.children.most_threads(*child)
+                if weights and not exact and context.children.slots > 1:
+                    sandbox = context.children.sandbox_of(manifest.publisher)
+                    graph = await trio.to_thread.run_sync(read)
+                    workload = await workload_of(sandbox, graph, manifest.limits, units)
         except (BlobNotFound, P2pfleetError) as error:
             return [ev.JobUnavailable(effect.job, str(error)[:300], final=False)]
         except KeyError:
@@ -442,7 +446,7 @@ class Executor:
                 await self._ciphers(effect.job, manifest) if own else UnitCiphers(manifest, None)
             )
         opened = OpenedJob(effect.job, manifest, inputs, ciphers, context)
-        pipeline = JobPipeline(opened, native, sharing, threads)
+        pipeline = JobPipeline(opened, native, sharing, workload)
         self._pipelines[effect.job] = pipeline
         if own:
             self._checkers[effect.job] = ItemChecker(pipeline, self._packs, self._outputs)

@@ -7,6 +7,7 @@ children only when that pays for loading its model again.
 from __future__ import annotations
 
 import math
+import operator
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager
 from fractions import Fraction
@@ -24,13 +25,16 @@ LEAST_LOAD_S: Final = 0.1
 _FREE: Final = Charge(0)
 
 
-def divide_cores(cores: int, fitting: int, most_threads: int) -> tuple[int, int]:
+def divide_cores(
+    cores: int, fitting: int, most_threads: int, rate: Callable[[int, int], float] = operator.mul
+) -> tuple[int, int]:
     """Return how many children to run, of those ``fitting`` the memory, and the threads of each.
 
-    They use as many cores as equal children can. A tie goes to more children, which are faster.
+    The pair has the highest ``rate``. A tie goes to more children.
     """
     counts = range(min(cores, fitting), 0, -1)
-    return max(((count, min(most_threads, cores // count)) for count in counts), key=math.prod)
+    pairs = ((count, min(most_threads, cores // count)) for count in counts)
+    return max(pairs, key=lambda pair: rate(*pair))
 
 
 class _Waiter:

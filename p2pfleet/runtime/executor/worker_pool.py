@@ -90,11 +90,11 @@ class WarmChildFault(ExecutionFault):
     """A child that had run other units, or shares memory, ran out of memory; a new one may not.
 
     onnxruntime keeps the blocks that it allocated for earlier shapes. Several threads need more
-    memory and CPU time than one, so no limit that they exceed is final either.
+    memory and CPU time than one, and may not start at all, so none of their faults is final either.
     """
 
 
-THREAD_FAULTS: Final = ("memory", "cpu", "wall")
+THREAD_FAULTS: Final = ("memory", "cpu", "wall", "crash")
 
 
 def _is_measured(child: SandboxJob) -> bool:
@@ -131,7 +131,7 @@ class WorkerPool:
         self._memory_bytes = memory_bytes
         self._running: list[Charge] = []
         self._unfit: deque[Family] = deque(maxlen=64)  # their children could not load in a family
-        self._sandbox_of = sandbox_of or (lambda publisher: sandbox)
+        self.sandbox_of = sandbox_of or (lambda publisher: sandbox)
         self._unit_bytes = 2**40
         self.governor = governor
         self._pausing: set[bytes] = set()
@@ -168,7 +168,7 @@ class WorkerPool:
         if (self.slots == 1 and self.holds(limits)) or not options.weights:
             return UNSHARED
         data = await trio.to_thread.run_sync(model)
-        sharing = await self._sandbox_of(publisher).sharing(data, limits, options)
+        sharing = await self.sandbox_of(publisher).sharing(data, limits, options)
         return (
             sharing if self.slots_for(limits, sharing) > 1 or not self.holds(limits) else UNSHARED
         )
@@ -177,15 +177,6 @@ class WorkerPool:
         """Whether one child stays within the limits for a unit and for all."""
         most = min(self._unit_bytes, self._memory_bytes or self._unit_bytes)
         return limits.memory_bytes - sharing.packed_bytes <= most
-
-    async def most_threads(
-        self, model: Callable[[], bytes], limits: Limits, publisher: PeerId, options: RunOptions
-    ) -> int:
-        """Return how many threads a child may have, if the memory holds too few for all slots."""
-        if not options.weights or self.slots_for(limits) == self.slots:
-            return 1
-        data = await trio.to_thread.run_sync(model)
-        return self._sandbox_of(publisher).most_threads(data, options)
 
     def slots_for(self, limits: Limits, sharing: Sharing = UNSHARED) -> int:
         """Return how many children with these limits can run at once."""
@@ -206,19 +197,21 @@ class WorkerPool:
         if lent:
             self._evict()
 
-    def with_spare_memory(self, limits: Limits, sharing: Sharing = UNSHARED) -> Limits:
+    def with_spare_memory(
+        self, limits: Limits, sharing: Sharing = UNSHARED, threads: int = 1
+    ) -> Limits:
         """Return ``limits`` with the memory that a child can have without idling another slot.
 
         Beyond ``SPARE_UNIT_BYTES``, the children together get only ``SPARE_SHARE`` of the total.
+        Children with ``threads`` divide what all children with one thread would have.
         """
         spare = 2**40
         if (total := self._memory_bytes) is not None:
             once, slots = sharing.weights_bytes, self.slots_for(limits, sharing)
-            whole, part = (
-                once + sharing.packed_bytes + (room - once) // slots
-                for room in (total, int(total * SPARE_SHARE))
-            )
-            spare = max(min(whole, SPARE_UNIT_BYTES), part)
+            shared = once + sharing.packed_bytes
+            whole, part = ((room - once) // slots for room in (total, int(total * SPARE_SHARE)))
+            own = max(min(whole, SPARE_UNIT_BYTES - shared), part, limits.memory_bytes - shared)
+            spare = shared + own * slots // min(slots, max(1, self.slots // threads))
         return msgspec.structs.replace(
             limits, memory_bytes=max(limits.memory_bytes, min(spare, self._unit_bytes))
         )
@@ -295,13 +288,11 @@ class WorkerPool:
                 data = await trio.to_thread.run_sync(model)
                 await self._unpaused()
                 # Sharing doubles the time of a load, and a ramp's first child often stays alone.
-                alone = self.slots_for(limits) == 1 or (ramp is not None and ramp.single)
+                alone = self.slots_for(limits) == 1 or 2 * threads > self.slots
+                alone |= ramp is not None and ramp.single
                 family = kin if together else None if new or alone else loaded or job
-                sandbox = self._sandbox_of(publisher)
-                if threads > 1:
-                    child = await sandbox.start_threaded(threads, data, limits, options)
-                else:
-                    child = await sandbox.start_in(family, data, limits, options)
+                sandbox = self.sandbox_of(publisher)
+                child = await sandbox.start_threaded_in(family, threads, data, limits, options)
                 del data
             else:
                 child, threads = idle.child, idle.threads

@@ -17,6 +17,7 @@ from .merging import Merger
 from .reading import answer
 from .serving import serve, serve_remote, survey
 from .terms import MAX_MESSAGE_BYTES, OWN_FD, ChildLimits
+from .threads import start_threads
 
 CHANNEL = 0
 
@@ -60,7 +61,14 @@ def live(terms: ChildLimits, origin: Origin, fds: tuple[int, ...]) -> None:
     merger = Merger(fds[-1], terms.image_bytes, _exchange) if terms.image_bytes else None
     keep_only(channel_fd, origin)
     channel = _SocketChannel(model_bytes, inputs.view, outputs.view)
-    lock_down(terms, origin.server, origin.memory, origin.locks)
+
+    def prepare() -> None:
+        if terms.threads > 1:
+            start_threads(terms.threads)
+        if merger is not None:
+            merger.find_window()
+
+    lock_down(terms, origin.server, origin.memory, origin.locks, prepare=prepare)
     budget = CpuBudget()
 
     @contextmanager

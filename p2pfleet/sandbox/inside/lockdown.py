@@ -12,6 +12,7 @@ import os
 import resource
 import signal
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -105,21 +106,28 @@ class Memory:
 
 
 def lock_down(
-    terms: ChildLimits, server: int, memory: tuple[int, int], locks: Locks, *, filtered: bool = True
+    terms: ChildLimits,
+    server: int,
+    memory: tuple[int, int],
+    locks: Locks,
+    *,
+    filtered: bool = True,
+    prepare: Callable[[], None] = lambda: None,
 ) -> None:
     """Everything a child gives up. Raises :class:`LockDownFailed`.
 
     ``memory``: what the server measured before the fork. ``filtered=False`` leaves out the limits
     and the filter of system calls, so that a self-test can look at the locks behind them; no model
-    ever sees that.
+    ever sees that. ``prepare`` is the last chance to start threads. It runs after the steps that
+    affect only the calling thread and its descendants, and before those that affect all threads.
     """
     try:
         _give_up_rights(server, locks)
         if not filtered:
             return
-        _limit_resources(terms, *memory)
-        # Late, so that a busy machine does not hold up the locks.
         _stand_back(terms)
+        prepare()
+        _limit_resources(terms, *memory)
         _filter(terms)
     except OSError as error:
         raise LockDownFailed(error.strerror or str(error)) from error
@@ -189,7 +197,7 @@ def _limit_resources(terms: ChildLimits, data: int, address_space: int) -> None:
     _limit(resource.RLIMIT_FSIZE, 0)
     _limit(resource.RLIMIT_MEMLOCK, 0)
     _limit(resource.RLIMIT_MSGQUEUE, 0)
-    # No thread and no process: one thread computes. (Root is exempt; the filter is not.)
+    # No further thread and no process. (Root is exempt; the filter is not.)
     _limit(resource.RLIMIT_NPROC, 0)
     # No new descriptor at all, not even in the place of one that was closed, so neither a file nor
     # a socket can be opened.

@@ -39,7 +39,7 @@ _libc = ctypes.CDLL(None)
 
 
 class Merger:
-    """One child's view of the image. Make it after all other mappings and before the lock-down.
+    """One child's view of the image. Make it before the lock-down.
 
     Args:
         exchange: Sends a message to the node and returns its answer.
@@ -52,9 +52,13 @@ class Merger:
         self._exchange, self._offering = exchange, True
         self._unused: dict[int, list[int]] | None = None
         self._merged: set[int] = set()
-        self._window = _next_gap(_WINDOW_IMAGES * capacity)
+        self._capacity, self._window = capacity, (0, 0)
         # A buffer in a mapping of its own has the same offset within a page in every child.
         _libc.mallopt(_M_MMAP_THRESHOLD, 2 * BLOCK)
+
+    def find_window(self) -> None:
+        """Note where loading will allocate. Call it after all other mappings, stacks included."""
+        self._window = _next_gap(_WINDOW_IMAGES * self._capacity)
 
     @contextmanager
     def as_it_packs(self, weights: memoryview) -> Iterator[None]:

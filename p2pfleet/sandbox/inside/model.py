@@ -65,6 +65,15 @@ _NO_OPERATOR = re.compile(
 _QUOTED_CHARS = 600
 """The longest quote from onnxruntime's message. It leaves room for a remedy."""
 
+_global_threads = False
+
+
+def use_global_threads(count: int) -> None:
+    """Start one pool for all later sessions of this process, which then start no threads."""
+    global _global_threads
+    ort.set_global_thread_pool_sizes(count, 1)
+    _global_threads = True
+
 
 def session_options(full_optimization: bool = False, threads: int = 1) -> ort.SessionOptions:
     """The options that every volunteer uses for every model: results depend on them."""
@@ -74,8 +83,11 @@ def session_options(full_optimization: bool = False, threads: int = 1) -> ort.Se
         level.ORT_ENABLE_ALL if full_optimization else level.ORT_ENABLE_EXTENDED
     )
     options.execution_mode = ort.ExecutionMode.ORT_SEQUENTIAL
-    options.intra_op_num_threads = threads
-    options.inter_op_num_threads = 1
+    if _global_threads:
+        options.use_per_session_threads = False
+    else:
+        options.intra_op_num_threads = threads
+        options.inter_op_num_threads = 1
     options.log_severity_level = 3
     for name, value in (SESSION_ENTRIES | (THREADED_ENTRIES if threads > 1 else {})).items():
         options.add_session_config_entry(name, value)

@@ -14,7 +14,7 @@ import errno
 import struct
 from typing import Final, NamedTuple
 
-from .kernel import PR_SET_SECCOMP, prctl
+from .kernel import PR_SET_SECCOMP, call, prctl
 from .merging import MOVE_TO
 from .syscalls import X32_BIT, Machine
 from .terms import BLOCK
@@ -34,6 +34,7 @@ _ARCH_AT: Final = 4
 _ARGUMENTS_AT: Final = 16
 _ALL: Final = 0xFFFFFFFF
 _MODE_FILTER: Final = 2
+_SET_MODE_FILTER, _ALL_THREADS = 1, 1
 
 _READ_WRITE: Final = 0x3
 _PRIVATE_ANONYMOUS: Final = 0x22
@@ -81,12 +82,13 @@ class Guard(NamedTuple):
 
 FREE: Final = (
     "munmap", "brk", "sched_yield", "rt_sigprocmask", "rt_sigaction", "rt_sigreturn",
-    "sigaltstack", "restart_syscall", "getpid", "gettid", "clock_getres", "exit", "exit_group",
+    "sigaltstack", "restart_syscall", "getpid", "gettid", "clock_getres", "exit_group",
 )  # fmt: skip
-"""Allowed whatever the arguments."""
+"""Allowed whatever the arguments. No thread may ``exit`` alone: without its first thread, a
+process no longer shows its memory to the node."""
 
 FAILING: Final[dict[int, tuple[str, ...]]] = {
-    # A pretended success: onnxruntime takes a failure for fatal, and the one thread stays put.
+    # A pretended success: onnxruntime takes a failure for fatal, and the thread stays put.
     0: ("sched_setaffinity",),
     errno.ENOSYS: (
         "clone3", "rseq", "set_robust_list", "getrandom", "sched_getaffinity", "sysinfo", "uname",
@@ -165,7 +167,7 @@ def filter_program(machine: Machine, pid: int, *, merging: bool = False) -> list
 
 
 def install(program: list[Instruction]) -> None:
-    """Put this process under the filter, for good. Raises OSError.
+    """Put every thread of this process under the filter, for good. Raises OSError.
 
     Needs no_new_privs (or a privilege that no child has).
     """
@@ -174,7 +176,8 @@ def install(program: list[Instruction]) -> None:
     head = ctypes.create_string_buffer(
         struct.pack("@HP", len(program), ctypes.addressof(steps)), struct.calcsize("@HP")
     )
-    prctl(PR_SET_SECCOMP, _MODE_FILTER, ctypes.addressof(head))
+    if thread := call("seccomp", _SET_MODE_FILTER, _ALL_THREADS, ctypes.addressof(head)):
+        raise OSError(errno.ESRCH, f"thread {thread} cannot be put under the filter")
 
 
 def available() -> bool:

@@ -19,6 +19,7 @@ from typing import Any, Protocol
 import msgpack
 
 from .admission import Refusal, admit
+from .generation.cache_size import cache_size
 from .generation.decoder import Decoder
 from .generation.remote import load_remote
 from .terms import (
@@ -111,7 +112,7 @@ def serve(
 
 
 def survey(channel: Channel, budget: CpuTimer, terms: ChildLimits) -> None:
-    """Tell the size of the packed copy of the weights, and wait until the node hangs up."""
+    """Tell the sizes of the packed weights and of a text's cache, and wait to be ended."""
     budget.start(terms.load_cpu_ms)
     try:
         packed_bytes = admit(
@@ -120,9 +121,10 @@ def survey(channel: Channel, budget: CpuTimer, terms: ChildLimits) -> None:
             weights_bytes=terms.weights_bytes,
             prepack=terms.prepack,
         ).packed_bytes
+        cache = (0, 0) if terms.decoding is None else cache_size(channel.model)
     except Refusal:  # the child that loads the model reports it
-        packed_bytes = 0
-    _send(channel, ["surveyed", 0, packed_bytes])
+        packed_bytes, cache = 0, (0, 0)
+    _send(channel, ["surveyed", 0, packed_bytes, *(min(size, 2**52) for size in cache)])
     channel.receive()
 
 

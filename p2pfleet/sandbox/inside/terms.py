@@ -102,4 +102,4 @@ class ChildLimits(NamedTuple):
     """If a browser runs the decoder (``generation/remote.py``): the length of a usual prompt."""
 
     threads: int = 1
-    """The threads that compute. Their CPU time counts together. Always 1 in the Linux sandbox."""
+    """The threads that compute. Their CPU time counts together."""

@@ -1,19 +1,24 @@
-"""Test that children get several threads if the memory holds too few children to fill all slots."""
+"""Test that children get several threads where that is faster than more children."""
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 import trio
+from msgspec.structs import replace
 
 from p2pfleet.core.effects import CheckItems, Execute, OpenJob
 from p2pfleet.core.events import InputsKnown, ItemsChecked, JobOpened, UnitExecuted
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.model.job import PLAIN, Exact, RunOptions, WeightBlob
+from p2pfleet.core.model.memory import CacheSize, Sharing
 from p2pfleet.core.wire.batches import encode_batch
 from p2pfleet.ports.sandbox import Execution, ExecutionFault
 from p2pfleet.publisher.submit.generation.trial import SKETCH_TOLERANCE
 from p2pfleet.runtime.executor.governor import Governor
+from p2pfleet.runtime.executor.pipeline import workload
 from p2pfleet.runtime.executor.slots import divide_cores
 from p2pfleet.runtime.executor.worker_pool import WarmChild, WorkerPool
 from tests.jumping_clock import run_jumping
@@ -26,6 +31,7 @@ from tests.support.runtime.screening import answer
 from tests.support.waiting import until
 
 OUTPUT = encode_batch([answer([7])] * 2)
+BRIEF_BYTES = workload.BRIEF_BYTES
 OWN = {"own_cores": 7, "own_memory_bytes": LIMITS.memory_bytes}
 
 
@@ -36,7 +42,7 @@ def faults(monkeypatch):
 
     async def start(sandbox, threads, *job):
         child = await sandbox.start(*job)
-        child.threads = threads
+        child.threads, child.limits = threads, job[1]
         return child
 
     async def execute(child, inputs):
@@ -47,9 +53,19 @@ def faults(monkeypatch):
 
     monkeypatch.setattr(FakeSandbox, "most_threads", lambda *_: 16)
     monkeypatch.setattr(FakeSandbox, "start_threaded", start)
+    monkeypatch.setattr(workload, "SERIAL_BYTES", 0)  # the fake's weights have a single byte
+    monkeypatch.setattr(workload, "BRIEF_BYTES", 0)
     monkeypatch.setattr(FakeChild, "threads", 1, raising=False)
     monkeypatch.setattr(FakeChild, "execute", execute)
     return kinds
+
+
+@pytest.fixture
+def free_text(monkeypatch):
+    async def size(*_):
+        return CacheSize(1)
+
+    monkeypatch.setattr(FakeSandbox, "free_text_cache", size)
 
 
 def pool_of(sandbox, fitting=1):
@@ -86,7 +102,13 @@ def test_cores_are_divided_among_as_many_children_as_use_most_of_them(given, exp
 
 @pytest.mark.parametrize(
     ("fitting", "rule", "slots", "threads"),
-    [(2, SKETCH_TOLERANCE, 1, 7), (7, SKETCH_TOLERANCE, 7, 1), (2, Exact(), 2, 1)],
+    [
+        (1, SKETCH_TOLERANCE, 1, 7),
+        (2, SKETCH_TOLERANCE, 1, 7),
+        (6, SKETCH_TOLERANCE, 6, 1),
+        (7, SKETCH_TOLERANCE, 7, 1),
+        (2, Exact(), 2, 1),
+    ],
 )
 @guarded()
 async def test_threads_fill_the_slots_unless_a_job_is_exact(packs, fitting, rule, slots, threads):
@@ -98,7 +120,7 @@ async def test_threads_fill_the_slots_unless_a_job_is_exact(packs, fitting, rule
     assert threads_of(sandbox) == [threads] == [there.executor._context.metering.threads]
 
 
-@pytest.mark.parametrize("kind", ["cpu", "memory", "wall"])
+@pytest.mark.parametrize("kind", ["cpu", "memory", "wall", "crash"])
 @guarded()
 async def test_a_unit_that_exceeds_a_limit_is_repeated_on_one_thread(packs, faults, kind):
     sandbox = FakeSandbox()
@@ -109,6 +131,88 @@ async def test_a_unit_that_exceeds_a_limit_is_repeated_on_one_thread(packs, faul
         faults.clear()
         await executed(there, 1)
     assert threads_of(sandbox)[-3:] == [7, 1, 7]
+
+
+@guarded()
+async def test_free_text_gets_one_child_with_the_memory_of_all_slots(packs, free_text):
+    sandbox = FakeSandbox()
+    async with bench(packs, workers=pool_of(sandbox, 7)) as there:
+        assert await opened(there) == 1
+        await executed(there, 0)
+    assert threads_of(sandbox) == [7]
+    assert [one.limits.memory_bytes for one in sandbox.started] == [7 * LIMITS.memory_bytes]
+
+
+@guarded()
+async def test_a_publisher_pools_its_cores_only_once_it_generates(packs, free_text):
+    async with bench(packs, own_cores=7, own_memory_bytes=7 * LIMITS.memory_bytes) as there:
+        assert await opened(there, publisher=ME) == 7
+        await executed(there, 0)
+        await executed(there, 1, cores=7)
+        assert threads_of(there.own) == [1, 7]
+
+
+@guarded()
+async def test_a_job_whose_threads_cannot_start_goes_on_in_children_without(
+    packs, free_text, monkeypatch, caplog
+):
+    async def load(child):
+        if child.threads > 1:
+            raise ExecutionFault("crash", "no threads")
+
+    monkeypatch.setattr(FakeChild, "load", load)
+    sandbox = FakeSandbox()
+    async with bench(packs, workers=pool_of(sandbox, 7)) as there:
+        await opened(there)
+        await executed(there, 0)
+        await executed(there, 1)
+        assert there.executor._pipelines[JOB].calls.slots == 7
+    assert threads_of(sandbox).count(7) == 1
+    assert "without threads" in caplog.text
+
+
+MB = 2**20
+QWEN = workload.Workload(16, 2_600 * MB, 10_000, 40, 128, 296 * 294_912)
+SMALL = workload.Workload(2, 99 * MB, 10_000, 40, 128, 296 * 46_080)
+
+
+@pytest.mark.parametrize(
+    ("job", "total_mb", "expected"),
+    [
+        (QWEN, 8_192, (1, 7)),
+        (QWEN, 200_000, (7, 1)),
+        (QWEN._replace(prompts=20), 200_000, (1, 7)),
+        (QWEN._replace(prompts=0), 8_192, (7, 1)),
+        (QWEN._replace(prompt_tokens=500, answer_tokens=2), 8_192, (7, 1)),
+        (SMALL, 8_192, (7, 1)),
+        (SMALL._replace(prompts=1), 8_192, (3, 2)),
+    ],
+)
+def test_threads_are_chosen_only_where_children_would_have_small_groups(
+    job, total_mb, expected, monkeypatch
+):
+    monkeypatch.undo()
+    pool = WorkerPool(None, 7, None, memory_bytes=total_mb * MB)
+    sharing = Sharing(job.weights_bytes, job.weights_bytes)
+    limits = replace(LIMITS, memory_bytes=sum(sharing) + 640 * MB)
+
+    def rate(children, threads):
+        given = pool.with_spare_memory(limits, sharing, threads).memory_bytes
+        assert job.weights_bytes + children * sharing.own_bytes(given) <= total_mb * MB
+        return job.rate(children, threads, sharing.own_bytes(given))
+
+    assert divide_cores(7, 7, job.most_threads, rate) == expected
+
+
+@pytest.mark.parametrize(("prompts", "pooled"), [(1, 0), (24, 24)])
+@guarded()
+async def test_a_job_of_a_few_seconds_is_not_worth_threads(free_text, monkeypatch, prompts, pooled):
+    monkeypatch.setattr(workload, "BRIEF_BYTES", BRIEF_BYTES)
+    blobs = (WeightBlob(bytes(32), 50 * MB),) * 2
+    table = SimpleNamespace(units=[SimpleNamespace(length=160)] * prompts)
+    options = RunOptions(decoding=Decoding(256), weights=blobs)
+    monkeypatch.setattr(workload, "options_of", lambda _: options)
+    assert (await workload.workload_of(FakeSandbox(), b"", LIMITS, table)).prompts == pooled
 
 
 @pytest.mark.parametrize(("cores", "started"), [(1, [1]), (3, [1, 3]), (7, [1, 7])])

@@ -30,8 +30,9 @@ def _import_taken_over(name: str, package: str | None = None) -> ModuleType:
     if name.endswith(".server"):
         serving = _import(f"{name.partition('.')[0]}.serving")
         _load("p2pfleet_escapes", _here / "__init__.py", _here)
-        taken_over = _import("p2pfleet_escapes.taken_over").taken_over
-        module.child.load = taken_over(serving.ModelError)  # type: ignore[attr-defined]
+        attacker = _import("p2pfleet_escapes.taken_over")
+        module.child.load = attacker.taken_over(serving.ModelError)  # type: ignore[attr-defined]
+        module.child.start_threads = attacker.with_own_thread(module.child.start_threads)
     return module
 
 

@@ -152,11 +152,12 @@ class World(NamedTuple):
 
 
 def _child_variable(name: str) -> Any:
-    frame = sys._getframe()
-    while frame is not None:
-        if name in frame.f_locals and frame.f_code.co_name == "live":
-            return frame.f_locals[name]
-        frame = frame.f_back  # type: ignore[assignment]
+    for top in sys._current_frames().values():
+        frame = top
+        while frame is not None:
+            if frame.f_code.co_name == "live" and name in frame.f_locals:
+                return frame.f_locals[name]
+            frame = frame.f_back  # type: ignore[assignment]
     raise AssertionError(f"the child has no {name}")
 
 

@@ -1,7 +1,8 @@
-"""The attempts in real children: ``python -m ...escapes.sandboxed all|none [calls]``.
+"""The attempts in real children: ``python -m ...escapes.sandboxed all|none [calls] [threads]``.
 
 The argument says which namespaces there are to be; ``calls``: no attempts, but every system call
-by its number. Everything is the product's own, from the pool
+by its number; ``threads``: a child has three threads, and the last one makes the attempt.
+Everything is the product's own, from the pool
 down to the lock-down, but for the class that would load the model. The report goes to standard
 output.
 """
@@ -19,7 +20,7 @@ from unittest import mock
 import msgspec
 import trio
 
-from p2pfleet.core.model.job import Limits
+from p2pfleet.core.model.job import PLAIN, Limits
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.sandbox import SandboxConfig, SandboxPool, fork_server, interpreter, open_sandbox
 from p2pfleet.sandbox.job import ChildJob
@@ -37,6 +38,7 @@ _SECONDS = 280
 _NUMBERS = 600
 """Beyond the highest of any kernel so far."""
 
+_THREADS = 3 if "threads" in sys.argv else 1
 _X32 = 0x4000_0000
 
 
@@ -96,7 +98,8 @@ async def _outcome(pool: SandboxPool, model: bytes) -> Outcome:
 
     try:
         with mock.patch.object(fork_server.ForkServer, "exit_of", ask_and_note):
-            job = await pool.load(model, _LIMITS)
+            job = await pool.start_threaded(_THREADS, model, _LIMITS, PLAIN)
+            await job.load()
     except ExecutionFault as fault:
         return _of_fault(fault, exits[-1] if exits else None)
     job.kill()

@@ -74,7 +74,7 @@ def _sibling() -> int:
     return pid
 
 
-def _seclude(*_: Any) -> None:
+def _seclude(*_: Any, **__: Any) -> None:
     """In the place of the lock-down."""
     call("prctl", 1, signal.SIGKILL, 0, 0, 0)
     call("unshare", _NEW_NAMESPACES)

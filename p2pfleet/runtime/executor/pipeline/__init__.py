@@ -14,17 +14,18 @@ from p2pfleet.core.model.memory import Sharing
 from p2pfleet.runtime.executor.pipeline.calls import NativeCalls
 from p2pfleet.runtime.executor.pipeline.job import OpenedJob
 from p2pfleet.runtime.executor.pipeline.queue import UnitQueue
+from p2pfleet.runtime.executor.pipeline.workload import ONE_THREAD, Workload
 
 
 class JobPipeline:
     """A job's queue and its first consumer, which has no slots unless ``native``."""
 
     def __init__(
-        self, job: OpenedJob, native: bool, sharing: Sharing, most_threads: int = 1
+        self, job: OpenedJob, native: bool, sharing: Sharing, workload: Workload = ONE_THREAD
     ) -> None:
         self.job = job
         self.queue = UnitQueue(job)
-        self.calls = NativeCalls(job, self.queue, native, sharing, most_threads)
+        self.calls = NativeCalls(job, self.queue, native, sharing, workload)
         self.queue.consumers.append(self.calls)
 
     def add(self, order: Execute) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncIterator, Container, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
@@ -11,6 +12,7 @@ import trio
 from msgspec.structs import replace
 
 from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.model.job import Limits
 from p2pfleet.core.model.memory import UNSHARED, Sharing
 from p2pfleet.core.wire.batches import Item
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
@@ -18,8 +20,11 @@ from p2pfleet.runtime.executor.batches import duration_ms, run_items, run_units
 from p2pfleet.runtime.executor.pipeline.groups import run_group
 from p2pfleet.runtime.executor.pipeline.job import OpenedJob
 from p2pfleet.runtime.executor.pipeline.queue import AHEAD_BYTES, Step, UnitQueue
+from p2pfleet.runtime.executor.pipeline.workload import ONE_THREAD, Workload
 from p2pfleet.runtime.executor.slots import Ramp, divide_cores
 from p2pfleet.runtime.executor.worker_pool import THREAD_FAULTS, WarmChildFault
+
+log = logging.getLogger(__name__)
 
 USUAL_OUTPUT_BYTES: Final = 64 * 2**20
 """The output limit of most jobs, far above their outputs."""
@@ -46,7 +51,7 @@ class NativeCalls:
     """
 
     def __init__(
-        self, job: OpenedJob, queue: UnitQueue, native: bool, sharing: Sharing, most_threads: int
+        self, job: OpenedJob, queue: UnitQueue, native: bool, sharing: Sharing, workload: Workload
     ) -> None:
         self._job, self._queue, self._pool = job, queue, job.context.children
         own, limits = job.context.own, job.manifest.limits
@@ -55,20 +60,43 @@ class NativeCalls:
         gains = self._pool.slots_for(limits, sharing) > self._pool.slots_for(limits)
         gains |= not self._pool.holds(limits)
         self._sharing = sharing = sharing if gains or not own else UNSHARED
-        self._limits = self._pool.with_spare_memory(limits, sharing) if self._groups else limits
-        buffers = 0 if own else _buffer_bytes(job.inputs.largest, limits.output_bytes)
-        self._charged = replace(self._limits, memory_bytes=self._limits.memory_bytes + buffers)
-        self._fitting = self._pool.slots_for(self._charged, sharing)
-        self._most_threads = most_threads
-        children, self.threads = divide_cores(self._pool.slots, self._fitting, most_threads)
-        self.slots = children if native else 0
-        # One call more than slots, because a publisher with no waiting call loses the next slot.
-        self.width = self.slots + 1
+        self._native, self._workload = native, workload
+        self._buffers = 0 if own else _buffer_bytes(job.inputs.largest, limits.output_bytes)
+        self._fitting = self._pool.slots_for(self._charge(self._limits_of(1)), sharing)
+        # A publisher only checks drafts until it is told to compute a share.
+        self._divide(self._pool.slots, workload._replace(prompts=0) if own else workload)
         self.unit_ms: float | None = None
         self._ramp = Ramp(self._fitting) if own else None
         self._calls = 0
-        self._cores = self._background_calls = 0
+        self._own_cores = self._cores = self._background_calls = 0
         self._turns: dict[trio.Lock, SandboxJob] = {}  # of the running groups
+
+    def _limits_of(self, threads: int, group: bool = False) -> Limits:
+        """Return a child's limits. A group grows with its memory."""
+        limits = self._job.manifest.limits
+        if group or self._groups or threads > 1:
+            return self._pool.with_spare_memory(limits, self._sharing, threads)
+        return limits
+
+    def _charge(self, limits: Limits) -> Limits:
+        return replace(limits, memory_bytes=limits.memory_bytes + self._buffers)
+
+    def _divide(self, cores: int, workload: Workload) -> int:
+        """Choose the fastest children for so many cores, and return how many those cores run."""
+        shared = self._sharing.packed_bytes + self._job.options.weights_bytes
+        if not self._sharing.packed_bytes:
+            shared += self._job.options.weights_bytes  # each child packs a copy of its own
+
+        def rate(children: int, threads: int) -> float:
+            own_bytes = self._limits_of(threads, group=True).memory_bytes - shared
+            return workload.rate(children, threads, own_bytes)
+
+        children, self.threads = divide_cores(cores, self._fitting, workload.most_threads, rate)
+        self._charged = self._charge(self._limits_of(self.threads))
+        self.slots = min(self._fitting, self._pool.slots // self.threads) if self._native else 0
+        # One call more than slots, because a publisher with no waiting call loses the next slot.
+        self.width = self.slots + 1
+        return children
 
     @property
     def usable(self) -> int:
@@ -87,10 +115,8 @@ class NativeCalls:
 
     def share(self, cores: int, left_ms: int) -> None:
         """Run background units on ``cores`` cores, in a job that has ``left_ms`` of work left."""
-        cores = min(cores, self._pool.slots)
-        self._cores, self.threads = divide_cores(cores, self._fitting, self._most_threads)
-        self.slots = min(self._fitting, self._pool.slots // self.threads)
-        self.width = self.slots + 1
+        if (cores := min(cores, self._pool.slots)) != self._own_cores:
+            self._own_cores, self._cores = cores, self._divide(cores, self._workload)
         if self._ramp is not None:
             self._ramp.expect(left_ms / 1000)
 
@@ -122,9 +148,7 @@ class NativeCalls:
     def child(self, new: bool = False, cores: int = 0) -> AbstractAsyncContextManager[SandboxJob]:
         """Lend a child with the job's model; see :meth:`WorkerPool.child`."""
         job, manifest = self._job, self._job.manifest
-        limits, charged = self._limits, self._charged
-        if cores and job.drafts is not None:  # a group grows with its memory
-            limits = charged = self._pool.with_spare_memory(limits, self._sharing)
+        limits = self._limits_of(self.threads, group=cores > 0 and job.drafts is not None)
         return self._pool.child(
             job.id,
             partial(job.context.packs.read, manifest.model),
@@ -135,7 +159,7 @@ class NativeCalls:
             # A private job's inputs must not stay in memory after it has ended.
             shared=manifest.model if job.ciphers is None else None,
             ramp=self._ramp,
-            charged=charged,
+            charged=self._charge(limits),
             cores=cores,
             project=job.context.project,
             sharing=self._sharing,
@@ -155,7 +179,7 @@ class NativeCalls:
                     try:
                         yield self._turns[turn]
                     except ExecutionFault as fault:
-                        if self._most_threads > 1 and fault.kind in THREAD_FAULTS:
+                        if self._workload.most_threads > 1 and fault.kind in THREAD_FAULTS:
                             raise WarmChildFault(fault.kind, fault.reason) from fault
                         raise
                     return
@@ -186,6 +210,8 @@ class NativeCalls:
             else:
                 await self._execute(step, cores)
         except ExecutionFault as fault:
+            if isinstance(fault, WarmChildFault) and self.threads > 1 and not step.executing:
+                self._give_up_threads(fault)
             alone = len(step.units) == 1 and not (step.group and step.executing)
             if alone and not step.scope.cancel_called:
                 if not isinstance(fault, WarmChildFault):
@@ -197,6 +223,14 @@ class NativeCalls:
                 self._background_calls -= 1
             else:
                 self._calls -= 1
+
+    def _give_up_threads(self, fault: ExecutionFault) -> None:
+        """Go on with one thread a child, since every unit would otherwise load the model twice."""
+        job = self._job.id.hex()[:8]
+        log.warning("job %s goes on without threads, and more slowly: %s", job, fault.reason)
+        self._workload = ONE_THREAD
+        children = self._divide(self._own_cores or self._pool.slots, ONE_THREAD)
+        self._cores = children if self._own_cores else 0
 
     async def _group(self, step: Step, cores: int) -> None:
         step.threads = self.threads

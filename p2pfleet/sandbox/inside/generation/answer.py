@@ -65,6 +65,10 @@ class Answer:
             return True
         return any(one[-1] == last and tuple(tokens[-len(one) :]) == one for one in self.stops)
 
+    def token(self, position: int) -> int:
+        """Return a token of the answer. Negative positions count back into the prompt."""
+        return self.tokens[position] if position >= 0 else self.prompt[position]
+
     def rest_of_draft(self) -> list[int]:
         """Return what the draft has after the tokens so far, if it begins with them."""
         done = len(self.tokens)

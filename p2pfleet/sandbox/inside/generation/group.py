@@ -1,8 +1,9 @@
 """Continuous batching: decode many answers together, and replace finished ones by waiting ones.
 
 A call of the model reads all of its weights, which takes longer than multiplying a dozen rows with
-them. So each prompt or draft is read, and then joins the group for one token a call. If the model
-has tree attention, the waiting prompts are read together, and most labels end without joining.
+them. So each prompt or draft is read, and then joins the group for one token a call. A prompt with
+few tokens of its own joins unread, and the group's calls read it. If the model has tree attention,
+the waiting prompts are read together, and most labels end without joining.
 A call has one set of rotary factors, so the rows are either all short texts or all long ones.
 """
 
@@ -21,6 +22,9 @@ from .packer import Packer
 
 STEPS_SHARE = 1 / 4
 """While prompts keep coming, the rows get this much time for each second of reading them."""
+UNREAD_SHARE = 2 / 3
+"""A prompt joins unread with at most so many new tokens for each row of the group. Each token then
+takes a row's share of a call, so with more of them a call of its own is cheaper."""
 
 
 class Group:
@@ -44,7 +48,7 @@ class Group:
         self._engine, self._reader, self._cpu_ms, layout = engine, reader, cpu_ms, engine.layout
         self._packer = packer
         self._cache_tokens = self._owed_us = self.halved_to = 0
-        self._fed: dict[int, int] = {}  # how many tokens of each row's answer its cache holds
+        self._fed: dict[int, int] = {}  # of each row's answer; negative while it is in its prompt
         self._waiting: dict[int, Answer] = {}
         self._rows: list[tuple[int, Answer]] = []
         self._cache: GroupCache | None = None
@@ -81,7 +85,7 @@ class Group:
             shares, owed = self._pack(), STEPS_SHARE
         elif first is not None and not packs and self._has_room(first):
             shares = {number: 1}
-            self._read(number, self._waiting.pop(number))
+            self._admit(number, self._waiting.pop(number))
         else:
             self._requeue_youngest()
             shares, owed = {number: 1 for number, _ in self._rows}, -1
@@ -165,6 +169,27 @@ class Group:
             and self._cache_tokens <= self._packer.room_beside(used)
         )
 
+    def _admit(self, number: int, answer: Answer) -> None:
+        known = self._reader.shares(answer.prompt[:-1])
+        if self._joins_unread(answer, len(answer.prompt) - known):
+            self._join(number, answer, known)
+        else:
+            self._read(number, answer)
+
+    def _joins_unread(self, answer: Answer, new: int) -> bool:
+        """Whether the group's calls should read the last ``new`` tokens of a prompt."""
+        if self._cache is None or answer.tokens or answer.draft or answer.mask is not None:
+            return False
+        fitting = self._cache_tokens // (len(answer.prompt) + answer.limit)
+        rows = min(self._most, fitting, len(self._rows) + 1 + len(self._waiting))
+        # An unknown token would fail the call of all rows.
+        return (
+            new <= UNREAD_SHARE * rows
+            and self._reader.lends_prefix
+            and not self._reader.is_long(answer)
+            and max(answer.prompt) < self._reader.vocabulary
+        )
+
     def _read(self, number: int, answer: Answer, needed: bool = True) -> None:
         try:
             if needed and not self._hand_over(answer):
@@ -179,12 +204,16 @@ class Group:
         if self._packer.is_large(answer):  # the reader adds one token at a time
             self._waiting = {number: answer} | self._waiting
             return
+        self._join(number, answer, self._reader.length)
+
+    def _join(self, number: int, answer: Answer, known: int) -> None:
+        """Add a row whose first ``known`` tokens the reader has."""
         self._rows.append((number, answer))
-        self._long, self._fed[number] = self._reader.long, self._reader.length - len(answer.prompt)
+        self._long, self._fed[number] = self._reader.long, known - len(answer.prompt)
         try:
             length = len(answer.prompt) + answer.limit
             self._cache = self._cache or self._new_cache(length)
-            self._cache.add(self._reader.past, self._reader.length, length)
+            self._cache.add(self._reader.past, known, length)
         except Exception:
             self._restart()
 
@@ -201,7 +230,7 @@ class Group:
     def _step(self) -> None:
         assert self._cache is not None
         try:
-            logits = self._cache.step([answer.tokens[self._fed[n]] for n, answer in self._rows])
+            logits = self._cache.step([answer.token(self._fed[n]) for n, answer in self._rows])
             pairs = [(*each, row) for each, (row,) in zip(self._rows, logits, strict=True)]
         except Exception:
             self._restart()
@@ -209,7 +238,7 @@ class Group:
         for number, answer, row in pairs:
             self._fed[number] += 1
             try:
-                if self._fed[number] == len(answer.tokens):  # otherwise a forced token follows
+                if self._fed[number] == len(answer.tokens):  # otherwise a given token follows
                     answer.extend(row)
                 if answer.complete and not self._packer.takes(answer):
                     answer.conclude(self._reader.read)

@@ -39,6 +39,7 @@ class Reader:
         past: The KV cache and the states of the last text.
         in_place: Whether the model writes into ``past``, which may then be longer than the text.
         long: Whether it was computed with the rotary factors for long texts.
+        vocabulary: The width of the logits; 0 before the first call.
     """
 
     def __init__(self, engine: Engine, few_logits: bool = False) -> None:
@@ -46,7 +47,7 @@ class Reader:
         self._few_logits = few_logits and self._layout.prepared
         self.in_place = self._layout.grouping == SHARED
         self._run: Run = self._run_in_place if self.in_place else engine.run
-        self.long = False
+        self.long, self.vocabulary = False, 0
         self.clear()
 
     def clear(self) -> None:
@@ -63,6 +64,11 @@ class Reader:
     def length(self) -> int:
         """The number of tokens in ``past``."""
         return len(self._text)
+
+    @property
+    def lends_prefix(self) -> bool:
+        """Whether the first positions of ``past`` are the cache of the text's beginning alone."""
+        return self.in_place and self.length > 0 and not (self.long or self._layout.state_bytes)
 
     def adopt(self, text: list[int], past: list[Array]) -> bool:
         """Take over the cache of a short text's beginning, unless it already holds more of it.
@@ -192,6 +198,7 @@ class Reader:
             # Some exports return only the last row, which is enough without a draft.
             if logits.ndim != 3 or logits.shape[1] < count or logits.shape[2] < SKETCH_COLUMNS:
                 raise ModelError("model", f"its logits have the shape {list(logits.shape)}")
+            self.vocabulary = logits.shape[2]
             for index in range(-count, 0):
                 yield logits[0, index].copy()
             del logits

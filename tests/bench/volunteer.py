@@ -1,0 +1,137 @@
+"""Time a default volunteer of a laptop, here and in release 0.6.0, and llama.cpp beside them.
+
+    python -m tests.bench.volunteer smollm3|smollm2 [--works text,schema,choices,embed]
+        [--only ours,0.6.0,llama]
+
+The laptop has 8 cores and 16 GB, so its volunteer has 7 slots and 8 GiB. A real volunteer with that
+memory computes a whole job, and the publisher computes none of it. For ``text``, the release gets
+the 7 slots, whose children take turns on this machine's cores. Threads cannot take turns without
+wasting time, so this checkout gets a slot for each core. In the other works both get those.
+
+Figures are the processor time of the volunteer's node and sandboxes, from before the download of
+the model. llama.cpp has one thread, and its time leaves out loading. The machine must be quiet.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import shutil
+import subprocess
+import sys
+import time
+from operator import eq
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from p2pfleet import Client
+from p2pfleet.config.machine_share import share_of
+from p2pfleet.system import usable_cores
+from p2pfleet.tasks.generate import Generate
+from p2pfleet.tasks.task import prepare_task
+from tests.archives import extract
+from tests.bench import embedders
+from tests.bench.accounting import cpu_s
+from tests.bench.generation import LLAMA, gguf, rival
+from tests.bench.quantised import MODELS, converted, rate
+from tests.bench.sandboxed import work_of
+from tests.compat.releases import RELEASES
+from tests.e2e.small_network import small_network
+from tests.foreground import sitecustomize
+from tests.generation.classes import TOPICS
+from tests.generation.exports import tools
+from tests.support.e2e.releases import CHECKOUT, released_volunteer
+from tests.support.generation.reviews import PROMPT, SCHEMA, reviews
+
+LAPTOP = share_of(8, 16_384)
+TASKS = (
+    "Describe {} in one sentence.",
+    "Suggest a title for a book about {}, and say who should read it.",
+    "Write a poem of four lines about {}.",
+    "Name three short facts about {}.",
+    "Explain {} to a child in one paragraph.",
+    "What do people get wrong about {}?",
+)
+PROMPTS = [task.format(topic) for topic in TOPICS[:8] for task in TASKS]
+LABELS, SENTENCES = 16, 3_000
+TUNING = ({}, {"unified": False}, {"flash": False})
+TERMS = {"quorum": 1, "audit": 0, "own_cores": 0, "resume": False}
+
+
+def compute(client, work, model):
+    """Return the rows of a job, and how many tokens or rows they count as."""
+    if work == "embed":
+        rows = client.embed(f"hf:{embedders.MODEL}", embedders.sentences(SENTENCES), **TERMS)
+        return rows.argmax(1).tolist(), len(rows)
+    form = {"schema": {"schema": SCHEMA}, "choices": {"choices": ["positive", "negative"]}}
+    texts = PROMPTS if work == "text" else [PROMPT.format(one) for one in reviews()[:LABELS]]
+    answers = client.generate(model, texts, think=False, **form.get(work, {}), **TERMS)
+    rows = [list(one.tokens) for one in answers]
+    return rows, sum(map(len, rows)) if work == "text" else len(rows)
+
+
+def on_volunteer(work, model, code, slots, folder):
+    """Return the rows and the figures of a volunteer that runs the package in ``code``."""
+    with small_network(folder) as net:
+        memory = {"memory_mb": LAPTOP.memory_mb, "total_memory_mb": LAPTOP.total_memory_mb}
+        volunteer = released_volunteer(net, code, slots=slots, **memory)
+        pid, began = volunteer.process.pid, time.monotonic()
+        before = sum(cpu_s(pid).values())
+        with Client(data_dir=net.owner.data_dir) as client:
+            rows, count = compute(client, work, model)
+        spent = sum(cpu_s(pid).values()) - before
+        assert volunteer.status()["executed"] >= len(rows), "the volunteer has not computed all"
+        threads = [one.num_threads() for one in volunteer.children()]
+    shutil.rmtree(folder)
+    found = {"rate": count / spent, "count": count, "cpu_s": spent, "threads": threads}
+    return rows, found | {"wall_s": time.monotonic() - began}
+
+
+def with_llama(name, model, scratch):
+    """Return the figures of llama.cpp's best settings, with all prompts in one batch."""
+    work = work_of(prepare_task(Generate(think=False), model, PROMPTS, scratch))
+    given = tools("llama") / "python", "llama", gguf(MODELS[name], "Q4_0"), work
+    runs = [rival(*given, together=len(PROMPTS), **LLAMA | change) for change in TUNING]
+    return {"rate": max(map(rate, runs)), "rates": list(map(rate, runs))}
+
+
+def measure(name, work, only, scratch):
+    model, found, first = converted(name, "int4").resolve(), {}, None
+    cores = min(usable_cores(), LAPTOP.slots)
+    for who in (one for one in only if one != "llama"):
+        slots = LAPTOP.slots if work == "text" and who != "ours" else cores
+        rows, found[who] = on_volunteer(work, model, code_of(who, scratch), slots, scratch / "net")
+        first = first or rows
+        found[who]["equal_rows"] = sum(map(eq, rows, first))
+        lengths = sorted(map(len, rows)) if work == "text" else ""
+        print(work, who, found[who], lengths, file=sys.stderr)
+    if "llama" in only and work == "text":
+        found["llama"] = with_llama(name, model, scratch)
+    return found
+
+
+def code_of(who, scratch):
+    """Return a folder for ``PYTHONPATH``, whose sandboxes run at llama.cpp's priority."""
+    if not (folder := scratch / who).exists():
+        folder.mkdir()
+        if who in RELEASES:
+            archive = ["git", "archive", RELEASES[who]]
+            extract(subprocess.check_output(archive, cwd=CHECKOUT), folder)
+            subprocess.run(
+                [sys.executable, "-m", "compileall", "-q", folder / "p2pfleet"], check=True
+            )
+        shutil.copy(sitecustomize.__file__, folder)
+    return folder
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("name", choices=MODELS)
+    parser.add_argument("--works", default="text,schema,choices,embed")
+    parser.add_argument("--only", default="ours,0.6.0,llama")
+    given = parser.parse_args()
+    os.environ["ORT_DISABLE_TELEMETRY"] = "1"
+    with TemporaryDirectory(prefix="p2pfleet-bench-") as temporary:
+        how = given.only.split(","), Path(temporary)
+        print(json.dumps({one: measure(given.name, one, *how) for one in given.works.split(",")}))
