@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import numpy as np
 import onnx
 import pytest
@@ -10,15 +12,18 @@ import trio
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import Limits, RunOptions, WeightBlob
 from p2pfleet.core.wire.generation import prompt_bundle, with_draft
+from p2pfleet.models.generation.decoder import store_decoder
 from p2pfleet.publisher.submit.generation.trial import SKETCH_TOLERANCE
 from p2pfleet.runtime.executor.comparison import verdict
 from p2pfleet.sandbox.inside.generation import caches
 from p2pfleet.sandbox.inside.generation.caches import PaddedCache, SharedCache
 from p2pfleet.sandbox.pool import open_sandbox
 from p2pfleet.sandbox.unconfined import open_unconfined
+from p2pfleet.system.descriptors import pid_of
 from tests.generation.tiny import LAYOUTS, VOCABULARY, Plain, decoder, prepared
 from tests.support.generation.groups import INPUTS, PROMPTS, Grouped, as_alone, steps
 from tests.support.generation.loop import CONFIG, GREEDY, LIMITS, SAMPLED, Loop
+from tests.weights.conftest import Store
 
 __all__ = ["steps"]
 
@@ -236,3 +241,21 @@ def test_an_audit_between_two_steps_changes_no_answer_of_the_group(layout, monke
 def test_onnxruntime_keeps_no_memory_plan_for_each_length_of_a_call():
     session = Grouped(prepared(decoder("genai"))).model._engine._model.session
     assert not session.get_session_options().enable_mem_pattern
+
+
+def test_sampling_from_a_large_vocabulary_reuses_its_memory(tmp_path):
+    """One array of float64 over this vocabulary has 273 pages, and a token needs a dozen."""
+    (path := tmp_path / "model.onnx").write_bytes(decoder("genai", vocabulary=140_000))
+    model, weights, _ = store_decoder(path, (store := Store()).keep)
+    options = RunOptions(decoding=Decoding(100, temperature_ppm=700_000), weights=weights)
+
+    async def faults():
+        async with open_sandbox(CONFIG, store.__getitem__) as sandbox:
+            child = await sandbox.load(model, Limits(2**29, 60_000, 2**20), options)
+            stat, counts = Path(f"/proc/{pid_of(child._child._pidfd)}/stat"), []
+            for _ in range(2):
+                await child.execute(prompt_bundle([1, 2]))
+                counts.append(int(stat.read_text().split()[9]))
+            return counts[1] - counts[0]
+
+    assert trio.run(faults) < 100 * 27

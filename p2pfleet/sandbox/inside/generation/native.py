@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -15,6 +16,9 @@ from ..work import output_shapes
 from .decoder import Decoder, Graph
 from .engine import Place, Step
 from .layout import Array, Layout
+
+SAMPLING_BYTES = 8 * 2**20
+"""Four arrays of float64 over the largest vocabularies."""
 
 
 def load(model: memoryview, terms: ChildLimits, weights: memoryview | None = None) -> UnitModel:
@@ -30,11 +34,22 @@ def load(model: memoryview, terms: ChildLimits, weights: memoryview | None = Non
     )
     if terms.decoding is None:
         return loaded
+    _keep_freed_memory()
     metadata = loaded.session.get_modelmeta().custom_metadata_map
     optional = [one.name for one in loaded.session.get_overridable_initializers()]
     layout = Layout(loaded.inputs, loaded.outputs, lambda: output_shapes(model), metadata, optional)
     graph = Graph(metadata, loaded.needs, loaded.quantised, loaded.packed_bytes)
     return Decoder(NativeEngine(loaded, layout), graph, terms)
+
+
+def _keep_freed_memory() -> None:
+    """Stop malloc from returning the arrays of each sampled token to the kernel.
+
+    Faulting them in again takes three times as long as sampling. glibc keeps up to twice the
+    largest block that it has freed; a fixed threshold would stop it from adapting to larger ones.
+    """
+    with suppress(MemoryError):
+        np.empty(SAMPLING_BYTES, np.uint8)
 
 
 class NativeEngine:
