@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import numpy as np
 import onnx
 import pytest
@@ -73,6 +71,14 @@ def test_prompts_with_few_tokens_of_their_own_are_read_by_the_groups_calls(
     for output, one in zip(child(inputs), inputs, strict=True):
         assert verdict(output, alone(one), SKETCH_TOLERANCE) == "same"
     assert len(reads) == read
+
+
+def test_a_draft_is_checked_in_one_pass_however_short_its_prompt_is(steps):
+    model = decoder("genai")
+    draft = np.array(Plain(model).greedy([5, 7], 24), "<i4").tobytes()
+    checked = [with_draft(prompt_bundle([5, 7]), draft, 2000)] * 8
+    Grouped(prepared(model))([prompt_bundle([5, 6]), *checked])
+    assert {count for _, count in steps} == {1}
 
 
 def test_an_unknown_token_in_a_short_prompt_does_not_shrink_the_group():
@@ -252,10 +258,10 @@ def test_sampling_from_a_large_vocabulary_reuses_its_memory(tmp_path):
     async def faults():
         async with open_sandbox(CONFIG, store.__getitem__) as sandbox:
             child = await sandbox.load(model, Limits(2**29, 60_000, 2**20), options)
-            stat, counts = Path(f"/proc/{pid_of(child._child._pidfd)}/stat"), []
+            stat, counts = trio.Path(f"/proc/{pid_of(child._child._pidfd)}/stat"), []
             for _ in range(2):
                 await child.execute(prompt_bundle([1, 2]))
-                counts.append(int(stat.read_text().split()[9]))
+                counts.append(int((await stat.read_text()).split()[9]))
             return counts[1] - counts[0]
 
     assert trio.run(faults) < 100 * 27

@@ -70,6 +70,25 @@ def test_short_and_long_rows_take_turns_in_a_group(path, steps):  # noqa: F811
     assert max(rows for _, rows in steps) >= 3
 
 
+@pytest.mark.parametrize(
+    ("rows", "audited"), [(40, SHORT_TOKENS + 2), (SHORT_TOKENS + 2, SHORT_TOKENS)]
+)
+def test_a_row_never_borrows_a_prefix_with_the_other_rotary_factors(path, rows, audited):
+    """An audit between two steps leaves its own text in the reader."""
+    model, inputs = store_decoder(path, None)[0], prompt_bundle(TEXT[:rows], 4)
+    child = Grouped(model, ANSWER).model
+    child.join(0, memoryview(inputs))
+    child.group.advance()
+    child.run(memoryview(prompt_bundle(TEXT[:audited], 1)), 2**20)
+    for number in range(1, 6):
+        child.join(number, memoryview(inputs))
+    while child.group.busy:
+        child.group.advance()
+    first, second = (child.group.finished[number] for number in (0, 1))
+    assert first.tokens == second.tokens
+    np.testing.assert_allclose(first.sketch, second.sketch, atol=1e-3)
+
+
 def test_a_draft_that_fails_beyond_the_limit_spoils_no_short_row(path):
     draft = np.array([*answers()[2][:6], answers()[2][6] ^ 1], "<i4").tobytes()
     outputs = Grouped(store_decoder(path, None)[0], ANSWER)(
