@@ -71,7 +71,7 @@ def test_short_and_long_rows_take_turns_in_a_group(path, steps):  # noqa: F811
 
 
 @pytest.mark.parametrize(
-    ("rows", "audited"), [(40, SHORT_TOKENS + 2), (SHORT_TOKENS + 2, SHORT_TOKENS)]
+    ("rows", "audited"), [(40, SHORT_TOKENS + 2), (SHORT_TOKENS + 1, SHORT_TOKENS)]
 )
 def test_a_row_never_borrows_a_prefix_with_the_other_rotary_factors(path, rows, audited):
     """An audit between two steps leaves its own text in the reader."""
@@ -82,6 +82,8 @@ def test_a_row_never_borrows_a_prefix_with_the_other_rotary_factors(path, rows, 
     child.run(memoryview(prompt_bundle(TEXT[:audited], 1)), 2**20)
     for number in range(1, 6):
         child.join(number, memoryview(inputs))
+    child.group.advance()
+    assert len(child.group._rows) == 2, "neither has to leave and be read again"
     while child.group.busy:
         child.group.advance()
     first, second = (child.group.finished[number] for number in (0, 1))
