@@ -255,7 +255,10 @@ class SandboxPool(Sandbox):
             shared_fds, loading = [], None
             try:
                 if weights:
-                    shared_fds += await self._weights.acquire(weights, terms.packed_bytes > 0, held)
+                    files = terms.packed_bytes > 0
+                    if self._config.weights_on_top and not files:  # a copy takes seconds
+                        files = await self._weights.has_files(weights)
+                    shared_fds += await self._weights.acquire(weights, files, held)
                 if not terms.survey:
                     self._weights.free_idle()  # no child is charged for them any more
                 if terms.image_bytes:

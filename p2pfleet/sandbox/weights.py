@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import mmap
 import os
 from collections.abc import AsyncGenerator, Callable
@@ -35,11 +36,17 @@ class _Held:
     idle_since: float = 0.0
 
 
+def _sha256(fd: int) -> bytes:
+    with open(fd, "rb", buffering=0, closefd=False) as file:
+        return hashlib.file_digest(file, "sha256").digest()
+
+
 class SharedWeights:
     """Keeps each set of weights in use ready to be mapped, and frees it after its children.
 
     That is a verified copy in a memfd, or the blobs' own ``files`` for children that need most of
-    them only once, to pack them: the kernel can reclaim those pages afterwards.
+    them only once, to pack them: the kernel can reclaim those pages afterwards. The owner's own
+    models use the files too, which starts them sooner.
     """
 
     def __init__(self, read: ReadBlob | None = None, locate: LocateBlob | None = None) -> None:
@@ -115,10 +122,14 @@ class SharedWeights:
         return [fd]
 
     async def _verified(self, blobs: Blobs, closing: ExitStack) -> list[int]:
-        async with aclosing(self.contents(blobs)) as contents:
-            async for _ in contents:  # the store checks what it reads, and never rewrites a file
-                pass
-        return await trio.to_thread.run_sync(self._opened, blobs, closing)
+        """Open the files, and hash them without a copy. The store never rewrites a file."""
+        fds = await trio.to_thread.run_sync(self._opened, blobs, closing)
+        for blob, fd in zip(blobs, fds, strict=True):
+            if await trio.to_thread.run_sync(_sha256, fd) != blob.sha256:
+                async with aclosing(self.contents((blob,))) as contents:
+                    await anext(contents)  # the store deletes a damaged blob, and raises
+                raise OSError("a blob of the weights has changed on the disk")
+        return fds
 
     def _opened(self, blobs: Blobs, closing: ExitStack) -> list[int]:
         fds = []

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import msgspec
@@ -12,9 +12,11 @@ import pytest
 import trio
 from onnx import helper, numpy_helper
 
-from p2pfleet.core.model.job import Limits, WeightBlob
+from p2pfleet.adapters.store import FilePacks
+from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.model.job import Limits, RunOptions, WeightBlob
 from p2pfleet.core.model.needs import WEIGHTS
-from p2pfleet.models import weights
+from p2pfleet.models import reading, store_model, weights
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.sandbox import open_sandbox
 from p2pfleet.sandbox import weights as shared
@@ -75,6 +77,29 @@ def test_a_blob_that_is_gone_or_shorter_than_listed_starts_no_child(store, tmp_p
             assert (sandbox.children, memfds()) == (0, [])
 
     trio.run(main)
+
+
+def test_an_own_model_maps_the_stored_files_unless_they_are_damaged(tmp_path, monkeypatch):
+    monkeypatch.setattr(reading, "MAX_FOLDED_BYTES", 0)
+    monkeypatch.setattr(weights, "MAX_WEIGHT_BLOB_BYTES", 8 * MIB)
+    monkeypatch.setattr(shared, "LINGER_S", 0)
+    packs, x = FilePacks(tmp_path / "packs", 2**30), np.ones((1, 2048), np.float32)
+    model, blobs, _ = store_model(chain(tmp_path, 1, 2048), packs.add)
+    own, options = msgspec.structs.replace(CONFIG, weights_on_top=True), RunOptions(weights=blobs)
+
+    async def main():
+        async with open_sandbox(own, packs.read, packs.locate) as sandbox:
+            child = await sandbox.load(model, LIMITS, options)
+            np.testing.assert_array_equal(await run(child, x0=x), chained(x, 1))
+            assert not memfds()
+        (path := packs.locate(blobs[-1].cid)[0]).chmod(0o600)
+        path.write_bytes(b"x" + path.read_bytes()[1:])
+        async with open_sandbox(own, packs.read, packs.locate) as sandbox:
+            with pytest.raises(P2pfleetError, match="damaged and has been deleted"):
+                await sandbox.load(model, LIMITS, options)
+
+    with closing(packs):
+        trio.run(main)
 
 
 def rewritten_by_optimisers():
