@@ -419,7 +419,9 @@ class Executor:
             if native := not hosting and (tabs is None or tabs.native(manifest.publisher)):
                 read = partial(self._packs.read, manifest.model)
                 child = read, manifest.limits, manifest.publisher, options_of(units)
-                sharing = await context.children.sharing(*child)
+                all_fit = context.children.slots_for(manifest.limits) == context.children.slots
+                if not (own and all_fit and context.children.holds(manifest.limits)):
+                    sharing = await context.children.sharing(*child)
                 discounted = not own and held != manifest.limits
                 if discounted and not context.children.holds(manifest.limits, sharing):
                     why = TWO_COPIES.format(manifest.limits.memory_mb)

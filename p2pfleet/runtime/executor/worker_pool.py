@@ -261,6 +261,10 @@ class WorkerPool:
                 child with fewer may serve, so that audits do not load the model again.
         """
         threads = 1 if new else min(threads, self.slots)
+        # An offline node has only estimated the memory of a job with drafts.
+        estimated = self.resident and options.decoding is not None and options.decoding.gap_ppm > 0
+        if new and estimated:
+            limits = charged = self.with_spare_memory(limits, sharing, self.slots)
         charge = Charge((charged or limits).memory_bytes)
         kin = Family(job if shared is None else (publisher, shared, options.weights), sharing)
         must_share = sharing.packed_bytes > 0 and not self.holds(limits)
@@ -321,7 +325,7 @@ class WorkerPool:
                 healthy = fault.kind in ("input", "output")
                 if fault.kind == "memory" and together and loading:
                     self._unfit.append(kin)
-                used = fault.kind == "memory" and (together or not fresh) and not new
+                used = fault.kind == "memory" and (together or estimated or not fresh) and not new
                 if used or (threads > 1 and fault.kind in THREAD_FAULTS):
                     raise WarmChildFault(fault.kind, fault.reason) from fault
                 raise

@@ -4,15 +4,20 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
+from unittest.mock import Mock
 
 import pytest
 import trio
 import trio.testing
+from msgspec.structs import replace
 
+from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import JobId
+from p2pfleet.core.model.job import RunOptions
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.runtime.executor.governor import Governor
-from p2pfleet.runtime.executor.worker_pool import WorkerPool
+from p2pfleet.runtime.executor.worker_pool import WarmChildFault, WorkerPool
 from tests.jumping_clock import run_jumping
 from tests.runtime.fake_sandbox import FOREVER, LIMITS, FakeSandbox
 from tests.sandbox.guarded import guarded
@@ -223,3 +228,24 @@ def test_a_unit_under_a_small_share_is_done_in_its_own_computing_time() -> None:
             assert sandbox.started[0].measured() < 0.2
 
     run_jumping(main)
+
+
+@pytest.mark.parametrize("resident", [True, False])
+def test_an_offline_node_repeats_a_row_with_the_memory_of_all_slots(resident: bool) -> None:
+    sandbox, limits = FakeSandbox(), replace(LIMITS, memory_bytes=2**29)
+    sandbox.start_threaded_in = start = Mock(wraps=sandbox.start_threaded_in)
+    children = WorkerPool(sandbox, 4, Governor(), memory_bytes=2**32, resident=resident)
+    lend = partial(children.child, JOB, bytes, limits, options=RunOptions(decoding=Decoding(9)))
+
+    async def main() -> None:
+        with pytest.raises(ExecutionFault) as first:
+            async with lend():
+                raise ExecutionFault("memory", "")
+        with pytest.raises(ExecutionFault) as second:
+            async with lend(new=True):
+                raise ExecutionFault("memory", "")
+        assert [isinstance(one.value, WarmChildFault) for one in (first, second)] == [resident, 0]
+
+    trio.run(main)
+    given = [call.args[3].memory_bytes for call in start.call_args_list]
+    assert given == [2**29, 2**32 if resident else 2**29]
