@@ -1,6 +1,7 @@
 """A task is published ahead to the host, and volunteers finish it while the laptop sleeps."""
 
 import signal
+from pathlib import Path
 
 import pytest
 
@@ -20,15 +21,19 @@ def test_a_corrected_task_replaces_all_parts_and_ends_during_a_sleep(tmp_path, m
     monkeypatch.chdir(tmp_path)
     with LocalProject(tmp_path) as project:
         (host,) = project.hosts
+        project.callback(lambda: print(host.log(), Path("task.log").read_text()))  # for a failure
         mistaken = start_task(project, "--prefix", tiny.WORDS[5] + " ")
         await_line("all rows are published")
         mistaken.terminate()
         mistaken.wait()
         old = {job["id"] for job in open_parts(host)}
+        assert len(old) == PARTS
         task = start_task(project)
         await_line("all rows are published")
-        wait_until("the old parts have ended", lambda: len(open_parts(host)) == PARTS)
-        assert len(old - {job["id"] for job in open_parts(host)}) == PARTS
+        wait_until(
+            "the host has only the new parts",
+            lambda: [job["id"] in old for job in open_parts(host)] == [False] * PARTS,
+        )
         task.send_signal(signal.SIGSTOP)
         volunteers = [project.volunteer(name) for name in ("ann", "bob")]
 
