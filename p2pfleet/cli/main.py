@@ -346,6 +346,8 @@ def main() -> NoReturn:
     # p2pfleet as a library keeps its own settings.
     gc.set_threshold(10_000, 4, 8)
     system.owns_process = True
+    # Otherwise numpy's idle threads spin for a tenth of a second each when it is imported.
+    os.environ.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")
     escape_unprintable_output()
     ensure_home()
     try:

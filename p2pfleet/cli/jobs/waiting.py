@@ -18,7 +18,7 @@ from p2pfleet.ports.replies.jobs import JOB, JobView, with_retries
 from p2pfleet.publisher.submit.no_volunteer_timeout import NoVolunteerTimeout, is_over, says_alone
 
 POLL_S = 0.25
-EARLY_POLLS = 100
+RATE_EVERY_S = 1.0
 """A job's first polls are five times as frequent, so that a short job's end is seen at once."""
 
 
@@ -58,14 +58,14 @@ async def wait_for_job(
     timeout = NoVolunteerTimeout(timeout_s)
     advice += " To wait without a time limit, add --wait-for-peers."
     with JobProgress(output, noun) as progress:
-        polls, told, warned = 0, local, set[str]()
+        pause_s, told, warned, rate_at = POLL_S / 5, local, set[str](), trio.current_time()
         while True:
             view = await JOB.call(link, job=job)
             state = with_retries(view)
             if watch is not None:
                 await watch(link, job)
-            if rate is not None:
-                progress.rate = await rate()
+            if rate is not None and (trio.current_time() >= rate_at or is_over(state)):
+                progress.rate, rate_at = await rate(), trio.current_time() + RATE_EVERY_S
             if not told and says_alone(state):
                 output.note(state["reason"])
                 told = True
@@ -79,8 +79,8 @@ async def wait_for_job(
                 raise CommandFailed(
                     late.message, late.suggestion, late.code, {"job": state}
                 ) from late
-            polls += 1
-            await trio.sleep(POLL_S / 5 if polls < EARLY_POLLS else POLL_S)
+            await trio.sleep(pause_s)
+            pause_s = min(POLL_S, pause_s * 1.1)  # a short job's end is noticed sooner
 
 
 def warn_of_hosts(output: Output, job: JobView, warned: set[str]) -> None:

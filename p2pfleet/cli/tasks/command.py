@@ -5,6 +5,8 @@ Tasks import numpy, so they are imported only when a command runs.
 
 from __future__ import annotations
 
+import gc
+import sys
 from contextlib import ExitStack
 from dataclasses import Field, fields
 from pathlib import Path
@@ -13,6 +15,7 @@ from typing import TYPE_CHECKING, Any, get_args
 import click
 import msgspec
 
+from p2pfleet import system
 from p2pfleet.cli.convert import yes_option
 from p2pfleet.cli.jobs.submit import JobSource, launch
 from p2pfleet.cli.jobs.terms import EXIT_CODES, PublishingCommand, job_options, table_options
@@ -111,6 +114,14 @@ def task_command(kind: str, default: str, text: str, options: type[TaskOptions])
     return run
 
 
+class _WithoutPandas:
+    """An import hook. pyarrow imports pandas wherever that is installed, which takes 0.3 s."""
+
+    def find_spec(self, name: str, *_: object, **__: object) -> None:
+        if name == "pandas":
+            raise ModuleNotFoundError("a task's command needs no pandas", name=name)
+
+
 def _run(
     output: Output,
     place: DataDir,
@@ -122,6 +133,9 @@ def _run(
     options: dict[str, Any],
 ) -> int:
     """Publish a task with its ``own`` options and the ``options`` of the job."""
+    if system.owns_process:
+        sys.meta_path.insert(0, _WithoutPandas())
+        gc.disable()  # until most imports are done; they leave little garbage
     sheet, header, precision = (options.pop(one, None) for one in ("sheet", "header", "precision"))
     limit, no_collect = options.pop("limit"), options.pop("no_collect")
     inputs = tuple(path.expanduser() for path in inputs)
@@ -155,6 +169,9 @@ def _run(
         from p2pfleet.tasks.task import task_class
 
         task = task_class(kind)(**own)
+        if system.owns_process:
+            gc.freeze()
+            gc.enable()
         make_folder(data_dir)
         folder = held.enter_context(scratch_folder(data_dir))
         read = 0
