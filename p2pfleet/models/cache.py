@@ -1,7 +1,8 @@
-"""Cache what tasks derive from a model's files, while an offline node runs in this process.
+"""Cache what tasks derive from a model's files, while this process computes them locally.
 
 Each kind of value has room for one model, so a new model replaces the last. A value is used again
-only if its files have the same inode, size, modification time and change time.
+only if its files have the same inode, size, modification time and change time. Some
+small values are also stored in the data folder, for later commands of the same build.
 """
 
 from __future__ import annotations
@@ -11,11 +12,15 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
-from p2pfleet.durable_file import os_errors_explained
+import msgspec
+
+from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.durable_file import make_folder, os_errors_explained, replacing
+from p2pfleet.installation.build import build_id
 from p2pfleet.models.reading import model_files, read_file
 from p2pfleet.models.side_files import is_inside, side_file_names
 from p2pfleet.system.files import change_time_ns, opened
@@ -25,6 +30,7 @@ T = TypeVar("T")
 TICK_NS: Final = 20 * 10**6
 COARSE_TICK_NS: Final = 2 * 10**9
 """Two writes within a tick can get one timestamp. The coarse one is for times in whole seconds."""
+STORED_FOLDER: Final = "model-cache"
 
 
 class FileVersion(NamedTuple):
@@ -77,21 +83,34 @@ class ModelFolders:
 
 _lock = threading.Lock()
 _nodes: list[ModelFolders] = []
+_data_dirs: list[Path] = []
 _entries: dict[str, list[_Entry]] = {}
 
 
 @contextmanager
-def caching_models(folders: ModelFolders) -> Iterator[None]:
-    """Turn the cache on during the block. The last block to end empties it."""
-    _nodes.append(folders)
+def caching_in(data_dir: Path) -> Iterator[None]:
+    """Turn the cache on during the block. The last block to end empties the part in memory."""
+    _data_dirs.append(data_dir)
     try:
         yield
     finally:
         with _lock:
+            _data_dirs.remove(data_dir)
+            if not _data_dirs:
+                _entries.clear()
+
+
+@contextmanager
+def caching_models(folders: ModelFolders) -> Iterator[None]:
+    """Turn the cache on for an offline node, which also keeps the models that tasks write."""
+    _nodes.append(folders)
+    try:
+        with caching_in(folders.data_dir):
+            yield
+    finally:
+        with _lock:
             _nodes.remove(folders)
             folders.close()
-            if not _nodes:
-                _entries.clear()
 
 
 def folders_for(task: Path) -> ModelFolders | None:
@@ -107,6 +126,7 @@ def cached(
     *,
     usable: Callable[[T], bool] = lambda value: True,
     room: int = 1,
+    stored: Any = None,
 ) -> T:
     """Return ``compute()``, or its earlier result, which callers must not change. Blocks.
 
@@ -116,20 +136,57 @@ def cached(
         files: All that ``compute`` reads. They are not iterated while the cache is off.
         usable: Whether a value may be kept, and later whether it may be returned.
         room: How many values of this kind one model has.
+        stored: The value's type, if it is to be stored. The ``repr`` of ``key`` must be complete.
     """
-    if not _nodes:
+    if not (data_dirs := _data_dirs[-1:]):
         return compute()
     versions = versions_of(filter(None, files))
     found = [one for one in _entries.get(kind, ()) if (one.key, one.versions) == (key, versions)]
     if found and usable(found[0].value):
         return cast("T", found[0].value)
     settled = all(_settles(one.changed_ns) for _, one in versions if one is not None)
-    value = compute()
+    # Times in whole seconds may be made up, as in a disk image that another one replaces.
+    lasts = stored is not None and all(one.changed_ns % 10**9 for _, one in versions if one)
+    if lasts and settled:
+        file = data_dirs[0] / STORED_FOLDER / kind.replace(" ", "-")
+        value = _stored(file, repr((build_id(), key, versions)), stored, compute, usable, room)
+    else:
+        value = compute()
     new = [_Entry(key, versions, value)] if settled and usable(value) else []
     with _lock:
-        if _nodes:
+        if _data_dirs:
             _entries[kind] = new + _entries.get(kind, [])[: room - 1]
     return value
+
+
+def _stored(
+    file: Path,
+    key: str,
+    kind: Any,
+    compute: Callable[[], T],
+    usable: Callable[[T], bool],
+    room: int,
+) -> T:
+    """Read a value from ``file``, or compute it and add it. A damaged file is only a miss."""
+
+    def digest(encoded: bytes) -> bytes:
+        return hashlib.sha256(key.encode() + encoded).digest()
+
+    entries: list[tuple[bytes, bytes]] = []
+    with suppress(OSError, msgspec.DecodeError):
+        entries = msgspec.msgpack.decode(file.read_bytes(), type=list[tuple[bytes, bytes]])
+    for named, encoded in entries:
+        if named == digest(encoded) and usable(value := msgspec.msgpack.decode(encoded, type=kind)):
+            return cast("T", value)
+    if usable(computed := compute()):
+        encoded = msgspec.msgpack.encode(computed)
+        with suppress(OSError, P2pfleetError):
+            make_folder(file.parent)
+            with replacing(file) as fresh:
+                fresh.write_bytes(
+                    msgspec.msgpack.encode([(digest(encoded), encoded), *entries][:room])
+                )
+    return computed
 
 
 def versions_of(files: Iterable[Path]) -> list[tuple[Path, FileVersion | None]]:
@@ -139,8 +196,11 @@ def versions_of(files: Iterable[Path]) -> list[tuple[Path, FileVersion | None]]:
 
 def side_files_of(path: Path) -> list[str]:
     """Return the side files that an ONNX file names within its folder. Raises as ``read_file``."""
-    names = cached("side files", (), lambda: side_file_names(read_file(path)), [path], room=4)
-    return list(filter(is_inside, names))
+
+    def read() -> list[str]:
+        return list(filter(is_inside, side_file_names(read_file(path))))
+
+    return cached("side files", (), read, [path], room=4, stored=list[str])
 
 
 def onnx_paths(path: Path) -> Iterator[Path]:
@@ -151,7 +211,12 @@ def onnx_paths(path: Path) -> Iterator[Path]:
 
 def cached_model_files(path: Path) -> list[Path]:
     """Return ``model_files(path)``."""
-    return cached("model files", (), lambda: model_files(path), onnx_paths(path))
+
+    def find() -> list[bytes]:
+        return list(map(os.fsencode, model_files(path)))
+
+    found = cached("model files", (), find, onnx_paths(path), stored=list[bytes])
+    return [Path(os.fsdecode(one)) for one in found]
 
 
 def file_sha256(file: Path) -> bytes:

@@ -11,6 +11,7 @@ from typing import Any
 
 from p2pfleet.core.errors import usage_error
 from p2pfleet.models import ModelSource
+from p2pfleet.models.cache import cached
 from p2pfleet.models.layout import RESTORE
 
 ADVICE = RESTORE
@@ -37,6 +38,16 @@ def read_json(source: ModelSource, name: str, kind: type = dict) -> Any:
 def packed_tokenizer(spec: Mapping[str, Any]) -> str:
     """Compress the content of a tokenizer.json for the row index."""
     return base64.b64encode(zlib.compress(json.dumps(spec).encode(), 1)).decode()
+
+
+def unpacked_tokenizer(packed: str) -> Any:
+    """Load a :func:`packed_tokenizer`. Callers share it. Raises the library's plain Exception."""
+    from tokenizers import Tokenizer
+
+    def load() -> Any:
+        return Tokenizer.from_buffer(zlib.decompress(base64.b64decode(packed)))
+
+    return cached("unpacked tokenizer", packed, load)
 
 
 def check_fields(

@@ -70,12 +70,17 @@ class ModelKey:
 
     def __init__(self, path: Path, sha256: bytes = b"") -> None:
         self._files = [path] if sha256 else cached_model_files(path)
-        self._state, found = self._stat(), hashlib.sha256(b"%d " % RULES)
-        for file in self._files:
-            found.update(sha256 or file_sha256(file))
-        if cached("arithmetic", (), lambda: needs_changes(path), [path]):
-            found.update(b"as written")
-        self.digest = found.hexdigest()
+        self._state = self._stat()
+
+        def compute() -> str:
+            found = hashlib.sha256(b"%d " % RULES)
+            for file in self._files:
+                found.update(sha256 or file_sha256(file))
+            found.update(b"as written" if needs_changes(path) else b"")
+            return found.hexdigest()
+
+        stored = None if sha256 else str  # such a file lasts only as long as the command
+        self.digest = cached("model key", sha256, compute, self._files, stored=stored)
 
     def _stat(self) -> list[tuple[int, int, int]]:
         with suppress(OSError):

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 from pathlib import Path
 
 import pytest
+from onnx import load_model, numpy_helper
 
 from p2pfleet import Client, JobWarning
 from tests.e2e.local import p2pfleet
-from tests.generation.tiny_model import TEMPLATE, chat, expected, tokenizer, write_model
+from tests.generation.tiny import decoder
+from tests.generation.tiny_model import END, TEMPLATE, chat, expected, tokenizer, write_model
 from tests.support.cli.machine import printed
 from tests.support.e2e.jobs import JARGON, script
 from tests.support.generation.command import lines, model, net, succeed
@@ -69,6 +72,36 @@ def test_local_shows_tokens_a_second():
     assert "2 of 2 rows done" in done.stderr, "one prompt, with a row for each answer"
     assert not JARGON.search(done.stdout + done.stderr)
     assert [row["completion_tokens"] for row in lines("in-answers.jsonl")] == [4, 4]
+
+
+def test_a_second_local_command_reuses_what_it_knows_of_an_unchanged_model(model, monkeypatch):
+    monkeypatch.setenv("P2PFLEET_LOCAL_DIR", str(cache := Path("cache").absolute()))
+
+    def answers(prompt):
+        Path("in.txt").write_text(prompt)
+        output = f"{len(os.listdir())}.jsonl"
+        succeed("generate", "tiny", "in.txt", "--max-tokens", "6", "--local", "--output", output)
+        return [row["answer"] for row in lines(output)]
+
+    def stored():
+        files = (*cache.rglob("model-cache/*"), *cache.rglob("trials.json"))
+        return {one.name: one.stat().st_mtime_ns for one in files}
+
+    (onnx := model / "model.onnx").write_bytes(decoder("genai", vocabulary=END + 1))
+    answers("A far longer prompt than the one of the later commands")
+    before, first = stored(), answers("Hello")
+    assert {"model-key", "packed-tokenizer", "trials.json"} < before.keys()
+    assert stored() == before
+    assert first == [tokenizer().decode(expected(model, "Hello", 6))]
+
+    graph = load_model(onnx)
+    for tensor in (one for one in graph.graph.initializer if one.dims[-1:] == [END + 1]):
+        tensor.raw_data = (-numpy_helper.to_array(tensor)).tobytes()
+    times, size = (onnx.stat().st_mtime_ns,) * 2, onnx.stat().st_size
+    onnx.write_bytes(graph.SerializeToString())
+    os.utime(onnx, ns=times)
+    assert onnx.stat().st_size == size
+    assert answers("Hello") != first
 
 
 def test_the_example_outvotes_its_liar(model, tmp_path):

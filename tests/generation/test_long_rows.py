@@ -49,7 +49,7 @@ def test_a_large_model_in_standard_operators_returns_only_new_positions(steps): 
     assert as_alone(child(INPUTS, 4), "optimum")
     assert max(rows for _, rows in steps) == 4
     assert Loop(as_large(decoder()))(prompt_bundle(LONG)) == Loop(decoder())(prompt_bundle(LONG))
-    assert memory.in_place_layout(as_large(decoder())).token_bytes == 512
+    assert memory.one_cache(as_large(decoder())).token_bytes == 512
     assert memory.with_one_cache(prepared(decoder()), ()) == prepared(decoder())
     assert as_large(decoder(states="builder")) == prepared(decoder(states="builder"))
 
@@ -86,7 +86,7 @@ def test_free_text_after_a_large_prefix_stays_in_the_tree(calls, steps):  # noqa
 
 
 def test_only_a_large_cache_excludes_the_volunteers_that_copy_it(publisher, monkeypatch):  # noqa: F811
-    layout = memory.in_place_layout(prepared(decoder("genai")))
+    layout = memory.one_cache(prepared(decoder("genai")))
     assert memory.needed_memory(layout, 100, 1000, 2000) == (1000 + 3 * 51_200, ())
     monkeypatch.setattr(memory, "SMALL_CACHE_BYTES", 500 * 512)
     assert memory.needed_memory(layout, 501, 1000, 2000) == (1000, ("in_place",))

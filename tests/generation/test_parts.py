@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from p2pfleet import Client, P2pfleetError
+from p2pfleet.publisher.submit.generation.trial import GenerationTrial
 from p2pfleet.tasks.generate import units
 from tests.e2e.local import p2pfleet, running_testnet
 from tests.generation.tiny_model import write_model
@@ -69,3 +70,18 @@ def test_parts_and_their_retry_give_the_answers_of_one_job(tmp_path, monkeypatch
     lines = [json.loads(line) for line in Path("out.jsonl").read_bytes().splitlines()]
     found = [lines[row]["response"]["body"]["choices"][0]["message"]["content"] for row in REQUESTS]
     assert found == [whole[row] for row in REQUESTS]
+
+
+def test_the_first_part_makes_the_trial_for_all(tmp_path, monkeypatch):
+    runs, run = [], GenerationTrial._run
+    monkeypatch.setattr(GenerationTrial, "_run", lambda *given: (runs.append(1), run(*given))[1])
+    monkeypatch.setattr(units, "FIRST_PART_ANSWERS", 1)
+    prompts = [f"Hi {row}" if row % 256 == 0 else "" for row in range(769)]
+    with (
+        running_testnet(tmp_path / "net", 2) as net,
+        Client(net.network, tmp_path / "data", own_cores=0) as client,
+    ):
+        answers = client.generate(write_model(tmp_path / "tiny"), prompts, max_tokens=20)
+    assert [not one.error for one in answers] == list(map(bool, prompts))
+    assert len(list((tmp_path / "data" / "submitted").glob("*.json"))) > 1
+    assert len(runs) == 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import nullcontext
 from functools import partial
 from unittest.mock import Mock
 
@@ -14,6 +15,7 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.model.job import Exact
+from p2pfleet.core.model.memory import CacheSize
 from p2pfleet.core.model.needs import accepted_needs
 from p2pfleet.core.rules.admission import table_fault
 from p2pfleet.core.rules.consent import unaccepted
@@ -29,6 +31,8 @@ from p2pfleet.publisher.submit.generation.findings import (
 from p2pfleet.publisher.submit.generation.timing import Pace
 from p2pfleet.publisher.submit.generation.trial import SKETCH_TOLERANCE, GenerationTrial
 from p2pfleet.publisher.submit.limits import Usage, fitted
+from p2pfleet.publisher.submit.model.job_model import JobModel
+from p2pfleet.publisher.submit.model.warm_trials import WarmTrials
 from p2pfleet.publisher.submit.prepare import NodeServices, prepare
 from p2pfleet.sandbox.config import ENGINE_SINCE
 from p2pfleet.tables.inputs.bundle_file import SUFFIX, write_bundles
@@ -226,6 +230,59 @@ def test_a_failed_check_is_not_stored(draft, stored):
 def test_a_longer_text_gets_more_memory_than_the_stored_trial_took():
     trial = StoredTrial("", Findings(Pace(1, 1), 100, b"", ""), Usage(900, weights_bytes=500), ())
     assert [trial.usage_for(text).memory_bytes for text in (80, 100, 125)] == [900, 900, 1000]
+
+
+@pytest.fixture
+def offline(publisher, running, monkeypatch):  # noqa: F811
+    """Prepare jobs as an offline node; list each load, and the length of each text that is read."""
+    trials, warm = StoredTrials(publisher.files), WarmTrials(lambda suits: nullcontext())
+    services = NodeServices(publisher.packs, running[0], sha256, warm=warm, trials=trials)
+
+    def for_a_job(request, context, **given):
+        return prepare(services, request, context._replace(estimates=False), **given)
+
+    monkeypatch.setattr(publisher.submitter, "prepare", for_a_job)
+    seen, load, check = [], running[0].load, GenerationTrial._check
+    monkeypatch.setattr(running[0], "load", lambda *given: seen.append("load") or load(*given))
+    monkeypatch.setattr(
+        GenerationTrial, "_check", lambda *given: seen.append(given[1]) or check(*given)
+    )
+    return seen
+
+
+def test_an_offline_node_reads_no_prompt_and_loads_the_model_for_one_trial_only(draft, offline):
+    first, longer = draft(decoder("genai")), draft(decoder("genai"), prompts=[[1] * 900])
+    assert offline == ["load", 12]
+    assert (longer.options, longer.needs) == (first.options, first.needs)
+    assert (longer.options.decoding, longer.manifest.comparison) == (DECODING, SKETCH_TOLERANCE)
+
+
+def test_a_short_trial_allows_for_the_cache_and_measures_a_text_that_may_not_fit(
+    draft, offline, monkeypatch
+):
+    def memory_mb(token_bytes):
+        size = CacheSize(token_bytes)
+        monkeypatch.setattr(JobModel, "one_cache", size)
+        return draft(decoder("genai")).manifest.limits.memory_mb
+
+    assert 70 * 16 < memory_mb(16 * 2**20) <= 2048
+    assert offline == ["load", 12]
+    memory_mb(2**30)
+    assert offline[2:] == [70, "load"]
+
+
+@pytest.mark.parametrize(
+    ("model", "terms"), [(decoder(), {}), (decoder("genai"), {"memory_mb": 700})], ids=[0, 1]
+)
+def test_a_given_limit_and_a_model_that_copies_its_cache_are_measured(draft, offline, model, terms):
+    draft(model, **terms)
+    assert offline == ["load", 70]
+
+
+def test_a_model_that_fails_a_short_trial_gets_a_whole_one_every_time(draft, offline, monkeypatch):
+    monkeypatch.setattr("p2pfleet.publisher.submit.generation.trial._distance", lambda *_: 1.0)
+    assert [draft(decoder("genai")).options.decoding.gap_ppm for _ in range(2)] == [0, 0]
+    assert offline == ["load", 12, 70] * 2
 
 
 def test_separate_weights_do_not_push_a_limit_past_default_volunteers():

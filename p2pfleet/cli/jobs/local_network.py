@@ -36,6 +36,7 @@ from p2pfleet.local.cache import UNSAVED_DAYS, KeptFolder, Purpose, kept_folder,
 from p2pfleet.local.cached_jobs import cancel_others, is_finished, trim
 from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.local.nodes import local_terms, node_limits, set_up_alone, size_here, wants_volunteers
+from p2pfleet.models.cache import caching_in
 from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.ports.control import Link
@@ -175,7 +176,8 @@ def local_run(
                     folder.forget_volunteers()
             else:
                 set_up_alone(network, request.memory_mb)
-                yield LocalRun(place, folder, lambda _: None, True, is_task)
+                with caching_in(place.folder):  # a task reads the model before its node starts
+                    yield LocalRun(place, folder, lambda _: None, True, is_task)
         except (P2pfleetError, KeyboardInterrupt) as caught:
             stop = P2pfleetError("interrupted.", code=ExitCode.INTERRUPTED)
             error = caught if isinstance(caught, P2pfleetError) else stop

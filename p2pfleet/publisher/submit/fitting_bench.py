@@ -18,7 +18,7 @@ from p2pfleet.core.errors import option
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.core.model.memory import Family, stating_packed
 from p2pfleet.jobs.request import VOLUNTEER_CPU_S, VOLUNTEER_MEMORY_MB, SubmitRequest
-from p2pfleet.ports.sandbox import Execution, ExecutionFault, Sandbox, SandboxJob
+from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, Sandbox, SandboxJob
 from p2pfleet.publisher.submit.limits import (
     BY_FAULT,
     CPU,
@@ -103,6 +103,7 @@ class FittingBench(Bench):
         self._running: Limits | None = None
         self._warm: WarmChild | None = None
         self._released = False
+        self._known: ModelSignature | None = None  # while the model is not loaded
         self._earlier_bytes: int | None = None  # what other jobs added to a borrowed child's peak
         self.limits = limits_of(request)
         weights_bytes = options.weights_bytes + model.packed_bytes(options)
@@ -133,6 +134,20 @@ class FittingBench(Bench):
     def holds_weights_once(self) -> bool:
         """Whether the child has loaded the model in the slower way that needs less memory."""
         return self._family is not None
+
+    @property
+    def signature(self) -> ModelSignature:
+        """The model's inputs and outputs."""
+        return self._known or self.child.signature
+
+    def defer(self, signature: ModelSignature) -> None:
+        """Instead of starting, load the model only if a unit is run after all."""
+        self._known = signature
+
+    async def renew(self) -> None:
+        """Replace the child with a fresh one, or start the first."""
+        await (super().renew() if self._known is None else self.start())
+        self._known = None
 
     async def start(self, spare: SpareBench | None = None) -> None:
         """Load the model, or take over the child of ``spare``. Raises :class:`ExecutionFault`."""
@@ -170,12 +185,13 @@ class FittingBench(Bench):
 
     def release(self) -> WarmChild | None:
         """Give up the child if it is alive. The caller must kill it; the bench is used no more."""
-        self._released = self._family is None and self.child.peak_memory() is not None
+        is_own = self._known is None and self._family is None
+        self._released = is_own and self.child.peak_memory() is not None
         return self._warm if self._released else None
 
     def kill(self) -> None:
         """End the child, unless it was released or borrowed; idempotent."""
-        if not self._released and self._earlier_bytes is None:
+        if not self._released and self._earlier_bytes is None and self._known is None:
             super().kill()
 
     def _loaded_with(self) -> tuple[object, ...]:
@@ -292,7 +308,7 @@ class FittingBench(Bench):
         now = one.of(self.limits)
         if one is MEMORY:
             usual = min(VOLUNTEER_MEMORY_MB * MIB, self._ceiling)
-            higher = usual if now < usual else self._ceiling
+            higher = usual if max(now, self.usage.weights_bytes) < usual else self._ceiling
         elif one is OUTPUT:
             higher = self._ceiling // 4  # the trial holds several outputs at once
         else:

@@ -131,7 +131,7 @@ class PreparedJob(msgspec.Struct, frozen=True):
         needs: What the job requires of volunteers.
         max_wrong: The error bound that was asked for.
         layout: Where the user's rows are.
-        sharing: What this machine's children for the job would hold once.
+        sharing: For an estimate, what this machine's children for the job would hold once.
         weighted: It has the default rule of tasks.
         most_threads: The threads that one of those children may have.
         answer_bytes: In generation, the output of an answer that reaches its limit.
@@ -227,6 +227,8 @@ class PublisherContext(NamedTuple):
     """Describes the connected volunteers, or only the chosen ones if the job has any."""
     unit_limits: Limits = DEFAULT_NODE
     upload_mbit: float = ASSUMED_MBIT
+    estimates: bool = False
+    """The job is only drafted, for an estimate of its cost."""
 
 
 async def prepare(
@@ -270,10 +272,10 @@ async def prepare(
         loaded = await _load(job, request, model, audience, stored, cleanup)
         bench, cid = loaded.bench, loaded.cid
         if measures(request):
-            found = await sized(request, bench, bench.child.signature)
+            found = await sized(request, bench, bench.signature)
             request = replace(request, split=found.split)
             notes.append(found.note)
-        reading = partial(InputFiles, request, bench.child.signature, rows)
+        reading = partial(InputFiles, request, bench.signature, rows)
         if unfinished:
             await trio.to_thread.run_sync(_find_same, reading(), request, model, unfinished)
         files = reading()
@@ -326,7 +328,9 @@ async def prepare(
         plan.needs,
         request.max_wrong,
         layout,
-        await sandbox.sharing(model.in_memory, manifest.limits, options_of(table)),
+        await sandbox.sharing(model.in_memory, manifest.limits, options_of(table))
+        if publisher.estimates
+        else UNSHARED,
         request.by_reputation,
         sandbox.most_threads(model.in_memory, options_of(table)),
         0 if request.decoding is None else bench.usage.output_bytes,
@@ -415,6 +419,7 @@ class _Loaded(NamedTuple):
     quantised: bool
     own_class: bytes
     findings: Findings | None
+    short: bool
 
 
 class _Packed(NamedTuple):
@@ -486,13 +491,16 @@ async def _load(
         bench.allow_time(max(RETRY_CPU_MS, stored.retried.manifest.limits.cpu_ms))
     packs, warm = job.node.packs, job.node.warm
     storing = cleanup.enter_context(ThreadPoolExecutor(1)).submit(model.store, packs, job.pin)
+    own_class = job.node.sandbox.report.capability.numeric_class
+    short = warm is not None and stored is None and not job.publisher.estimates
+    short = short and generation.may_be_short(request)
     try:
         earlier = None if warm is None else await warm.resume(bench, model, request, cleanup)
-        if earlier is None:
+        if earlier is None and not (short and await _defer(job, bench, model, own_class)):
             await bench.start(job.node.spare)
         cleanup.callback(bench.kill)
         quantised = await trio.to_thread.run_sync(lambda: model.quantised)
-        floats = any(spec.dtype in FLOATS for spec in bench.child.signature.outputs)
+        floats = any(spec.dtype in FLOATS for spec in bench.signature.outputs)
         # Full optimisation changes the last digits by processor: it needs a tolerance.
         if bench.options.full_optimization and (quantised or not floats):
             bench.options = replace(bench.options, full_optimization=False)
@@ -502,10 +510,21 @@ async def _load(
     finally:
         with trio.CancelScope(shield=True):  # the caller releases the pins afterwards
             await trio.to_thread.run_sync(storing.exception)
-    needs, own_class = bench.child.signature.needs, job.node.sandbox.report.capability.numeric_class
     cid, findings = storing.result(), None if earlier is None else earlier.generation
     cleanup.callback(model.free, packs)
-    return _Loaded(bench, model, cid, needs, quantised, own_class, findings)
+    return _Loaded(bench, model, cid, bench.signature.needs, quantised, own_class, findings, short)
+
+
+async def _defer(job: _Job, bench: FittingBench, model: JobModel, own_class: bytes) -> bool:
+    """Spare ``bench`` the loading of a model that has passed a short trial; return if it has."""
+
+    def find() -> ModelSignature | None:
+        key, trials = generation.trial_key(bench, model.cid, own_class), job.node.trials
+        return known.signature if trials and (known := trials.find_short(key)) else None
+
+    if (signature := await trio.to_thread.run_sync(find)) is not None:
+        bench.defer(signature)
+    return signature is not None
 
 
 async def _try_and_pack(
@@ -520,16 +539,15 @@ async def _try_and_pack(
     """Run some items, choose the batch size, and pack all items."""
     bench = loaded.bench
     # No axes at all is also how onnxruntime shows an undeclared shape.
-    fixed = all(one.shape and None not in one.shape for one in bench.child.signature.outputs)
+    fixed = all(one.shape and None not in one.shape for one in bench.signature.outputs)
     axis = split_axis(request)
-    lead = next(iter(row_inputs(bench.child.signature, axis)), "")
+    lead = next(iter(row_inputs(bench.signature, axis)), "")
     samples, trial = Samples(leading, lead, axis), Trial(bench, request)
     if request.decoding is not None:
-        layout = await trio.to_thread.run_sync(lambda: loaded.model.in_place_layout)
+        cache = await trio.to_thread.run_sync(lambda: loaded.model.one_cache)
         stored = None if job.node.trials is None else (job.node.trials, loaded.cid)
-        trial = generation.GenerationTrial(
-            bench, request, loaded.quantised, loaded.own_class, loaded.findings, layout, stored
-        )
+        known = loaded.quantised, loaded.own_class, loaded.findings
+        trial = generation.GenerationTrial(bench, request, *known, cache, stored, loaded.short)
         samples = trial.prompts
     items = Items(source, samples, bench.most_memory, request)
     cleanup.callback(items.close)
@@ -676,7 +694,7 @@ async def read_signature(
             bench.kill()
         else:
             spare.keep(bench)
-        return bench.child.signature
+        return bench.signature
     finally:
         if packs is not None:
             with trio.CancelScope(shield=True):

@@ -211,7 +211,7 @@ class Submitter:
     async def draft(self, request: SubmitRequest) -> PreparedJob:
         """Read and check a job as :meth:`submit` does, without publishing or pinning it."""
         async with self._staging(request) as (holder, rows):
-            return await self._draft(request, holder, rows, {})
+            return await self._draft(request, holder, rows, {}, estimates=True)
 
     @asynccontextmanager
     async def _staging(self, request: SubmitRequest) -> AsyncIterator[tuple[bytes, StagedRows]]:
@@ -259,6 +259,7 @@ class Submitter:
         notes: Mapping[JobId, JobNote],
         stored: StoredUnits | None = None,
         known_rows: RowLayout | None = None,
+        estimates: bool = False,
     ) -> PreparedJob:
         """Prepare a job whose blobs ``holder`` pins. It may resume a job with one of ``notes``."""
         node = self._driver.node
@@ -276,6 +277,7 @@ class Submitter:
             survey=partial(self._survey, request),
             unit_limits=self._most,
             upload_mbit=rate.upload_mbit or ASSUMED_MBIT,
+            estimates=estimates,
         )
         draft: PreparedJob = await self.prepare(
             request,

@@ -6,10 +6,8 @@ nor the network.
 
 from __future__ import annotations
 
-import base64
 import json
 import re
-import zlib
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cached_property, lru_cache
@@ -20,7 +18,6 @@ import numpy as np
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError, option
 from p2pfleet.extras import require
-from p2pfleet.models.cache import cached
 from p2pfleet.tables.inputs import Array
 from p2pfleet.tables.inputs.row_index import (
     ROW_DOUBT,
@@ -34,6 +31,7 @@ from p2pfleet.tables.inputs.row_index import (
 from p2pfleet.tables.outputs.misfits import MALFORMED
 from p2pfleet.tasks.generate.fields import ANSWER, Field
 from p2pfleet.tasks.generate.formats import AnswerFormat
+from p2pfleet.tasks.model_config import unpacked_tokenizer
 from p2pfleet.tasks.sources import BadItem
 
 FINISH_REASON, COMPLETION_TOKENS = "finish_reason", "completion_tokens"
@@ -149,11 +147,8 @@ class AnswerDecoder:
 
     def __init__(self, about: Mapping[str, Any]) -> None:
         require("tokenizers", "reading generated text")
-        from tokenizers import Tokenizer
-
         try:
-            spec = zlib.decompress(base64.b64decode(about["tokenizer"]))
-            self._tokenizer = cached("answer tokenizer", spec, lambda: Tokenizer.from_buffer(spec))
+            self._tokenizer = unpacked_tokenizer(about["tokenizer"])
         except Exception as error:  # the library raises plain Exception
             raise P2pfleetError(
                 f"the tokenizer that is stored with the job cannot be loaded: {error!s:.200}.",

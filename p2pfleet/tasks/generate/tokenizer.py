@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 import secrets
 from collections.abc import Sequence
-from functools import partial
+from contextlib import suppress
+from functools import cache, partial
 from itertools import compress
-from typing import Any
+from typing import Any, NamedTuple
 
 from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.decoding import END_TOKENS_MAX
@@ -18,13 +19,34 @@ from p2pfleet.models.generation.long_texts import usable_context
 from p2pfleet.tasks.generate.answers import names_pattern
 from p2pfleet.tasks.generate.stops import StopSpeller
 from p2pfleet.tasks.masks import Masks
-from p2pfleet.tasks.model_config import interpreting, packed_tokenizer, read_json
+from p2pfleet.tasks.model_config import (
+    interpreting,
+    packed_tokenizer,
+    read_json,
+    unpacked_tokenizer,
+)
 from p2pfleet.tasks.sources import BadItem
 from p2pfleet.tasks.text.chat_template import Conversation, named_tokens, read_template
 from p2pfleet.tasks.text.config import tokenizer_spec
 from p2pfleet.tasks.text.encoder import load_tokenizer, stated_limit
 
 DEFAULT_CONTEXT = 2048
+
+
+class _Packed(NamedTuple):
+    """A tokenizer for the row index. It ``pads`` if it was saved with padding or truncation."""
+
+    text: str
+    vocabulary: int
+    added: list[dict[str, Any]]
+    pads: bool
+
+    @classmethod
+    def of(cls, spec: dict[str, Any]) -> _Packed:
+        size, added = len(spec["model"].get("vocab", ())), spec["added_tokens"]
+        size += sum(one["id"] >= size for one in added)
+        pads = bool(spec.get("padding") or spec.get("truncation"))
+        return cls(packed_tokenizer(spec), size, added, pads)
 
 
 class PromptEncoder:
@@ -52,17 +74,16 @@ class PromptEncoder:
                 f"{model.name} has no tokenizer.json.",
                 "Put the model's tokenizer.json and configuration files beside the ONNX file.",
             )
+        self._model = model
+        self._spec = cache(partial(tokenizer_spec, model, config, settings, lower=False))
         with interpreting(model, "the tokenizer's configuration"):
-            spec = tokenizer_spec(model, config, settings, lower=False)
-        self._model, self._spec = model, spec
-        self._tokenizer = cached(
-            "prompt tokenizer", spec, lambda: load_tokenizer(model, spec, None)
-        )
+            self.packed, self.vocabulary, added, pads = cached(
+                "packed tokenizer", (config, settings), lambda: _Packed.of(self._spec()),
+                [model.file("tokenizer.json")], stored=_Packed,
+            )  # fmt: skip
+        self._tokenizer = cached("prompt tokenizer", self.packed, partial(self._load, pads))
         self._mark = secrets.token_hex(16)
         self._end_mark = f"{secrets.token_hex(16)} "
-        self.packed = cached("packed tokenizer", spec, lambda: packed_tokenizer(spec))
-        self.vocabulary = len(spec["model"].get("vocab", ()))
-        self.vocabulary += sum(one["id"] >= self.vocabulary for one in spec.get("added_tokens", ()))
         self.template = None if raw else read_template(model, settings)
         if self.template is None and not raw:
             notes.append(f"{model.name} has no chat template, so it continues each text as it is")
@@ -73,13 +94,13 @@ class PromptEncoder:
                 text.get("n_positions"), settings.get("model_max_length"),
             )  # fmt: skip
             context = next(filter(None, map(stated_limit, limits)), None)
-            added = spec.get("added_tokens") or ()
             self._special = {one["content"]: one for one in added if one["special"]}
             self._names = names_pattern(self._special)
             named, configs = named_tokens(model, settings), (generation, built, text)
-            key = configs, named, self.template and self.template.source, spec
+            key = configs, named, self.template and self.template.source, self.packed
             find = partial(self._end_tokens, configs, named.get("eos_token"))
-            self.end_tokens = cached("end tokens", key, find)  # it starts the template's process
+            # Finding them starts the template's process.
+            self.end_tokens = cached("end tokens", key, find, stored=tuple[int, ...])
         if context is None:
             notes.append(f"the model states no context length; using {DEFAULT_CONTEXT:,} tokens")
         if not self.end_tokens:
@@ -89,6 +110,13 @@ class PromptEncoder:
         self.speller = StopSpeller(self._tokenizer)
         self.masks = Masks(self._tokenizer, self.end_tokens)
         self._literal: tuple[Any, dict[int, int]] | None = None
+
+    def _load(self, pads: bool) -> Any:
+        """Share the tokenizer that decodes the answers, if it reads prompts as they are."""
+        with suppress(Exception):  # the other way explains it
+            if not pads and not hasattr(shared := unpacked_tokenizer(self.packed), "compile"):
+                return shared
+        return load_tokenizer(self._model, self._spec(), None)
 
     def _end_tokens(self, configs: Sequence[Any], named: str | None) -> tuple[int, ...]:
         """Return the configuration's end tokens, and those that end a turn of a chat.
@@ -181,7 +209,7 @@ class PromptEncoder:
         if self._literal is None:
             from tokenizers import AddedToken
 
-            tokenizer, ids = load_tokenizer(self._model, self._spec, None), {}
+            tokenizer, ids = load_tokenizer(self._model, self._spec(), None), {}
             tokenizer.encode_special_tokens = True
             tokenizer.add_tokens([
                 AddedToken(self._alias(name), lstrip=bool(token.get("lstrip")),

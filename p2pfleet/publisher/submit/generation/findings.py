@@ -16,6 +16,7 @@ import msgspec
 
 from p2pfleet.adapters.store.json_file import JsonFile
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.ports.sandbox import ModelSignature
 from p2pfleet.publisher.submit.generation.timing import Pace
 from p2pfleet.publisher.submit.limits import Usage
 
@@ -40,12 +41,16 @@ class Findings(NamedTuple):
 
 
 class StoredTrial(msgspec.Struct, frozen=True):
-    """A trial, with the ``key`` of its model, terms and machine, and the needs that it added."""
+    """A trial, with the ``key`` of its model, terms and machine, and the needs that it added.
+
+    Only a short trial has the model's ``signature``. It serves texts of any length.
+    """
 
     key: str
     findings: Findings
     usage: Usage
     needs: tuple[str, ...]
+    signature: ModelSignature | None = None
 
     def covers(self, text: int) -> bool:
         """Whether it can stand in for a trial with a longest text of so many tokens.
@@ -72,7 +77,12 @@ class StoredTrials:
 
     def find(self, key: str, text: int) -> StoredTrial | None:
         """Return the newest trial with this key that covers the text."""
-        return next((one for one in self._load() if one.key == key and one.covers(text)), None)
+        whole = (one for one in self._load() if one.key == key and one.signature is None)
+        return next((one for one in whole if one.covers(text)), None)
+
+    def find_short(self, key: str) -> StoredTrial | None:
+        """Return the newest short trial with this key."""
+        return next((one for one in self._load() if one.key == key and one.signature), None)
 
     def add(self, trial: StoredTrial) -> None:
         """Store a trial, unless the disk refuses."""

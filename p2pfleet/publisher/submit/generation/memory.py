@@ -7,7 +7,7 @@ from contextlib import suppress
 from functools import partial
 
 from p2pfleet.core.model.job import WeightBlob
-from p2pfleet.core.model.memory import COPIED_CACHES, SMALL_CACHE_BYTES
+from p2pfleet.core.model.memory import COPIED_CACHES, SMALL_CACHE_BYTES, CacheSize
 from p2pfleet.core.model.needs import IN_PLACE
 from p2pfleet.models.editor import (
     GRAPH_INPUT,
@@ -70,16 +70,17 @@ def _return_additions(editor: GraphEditor) -> bool:
     return not any(name.startswith(STATES) for name in inputs)
 
 
-def in_place_layout(model: bytes) -> Layout | None:
-    """Return the layout of a decoder that a sandbox has loaded, if it needs only one cache."""
+def one_cache(model: bytes) -> CacheSize | None:
+    """Return the cache's size for a decoder that a sandbox has loaded, if it needs only one."""
     if dict(read_metadata(Wire(model))).get(GROUPING) != SHARED and ADDED.encode() not in model:
         return None
     inputs, outputs = ([Spec(*one) for one in specs] for specs in declared(model))
-    return Layout(inputs, outputs, partial(output_shapes, model))
+    layout = Layout(inputs, outputs, partial(output_shapes, model))
+    return CacheSize(layout.token_bytes, layout.state_bytes)
 
 
 def needed_memory(
-    layout: Layout, tokens: int, alone: int, peak: int
+    size: CacheSize, tokens: int, alone: int, peak: int
 ) -> tuple[int, tuple[str, ...]]:
     """Return the bytes that a unit needs, and the needs that follow from that.
 
@@ -88,7 +89,7 @@ def needed_memory(
         alone: The trial's peak after reading it.
         peak: The peak after it was also copied into a group, which a unit can do without.
     """
-    cache = layout.token_bytes * tokens
+    cache = size.token_bytes * tokens
     if cache > SMALL_CACHE_BYTES:
-        return alone + (len(SAVED_STATES) - 1) * layout.state_bytes, (IN_PLACE,)
+        return alone + (len(SAVED_STATES) - 1) * size.state_bytes, (IN_PLACE,)
     return max(peak, alone + (COPIED_CACHES - 1) * cache), ()

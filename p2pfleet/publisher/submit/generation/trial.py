@@ -2,6 +2,9 @@
 
 It makes one pass over the longest text that the job can reach, generates a few tokens alone and in
 a group, and checks them. It never generates a whole answer, which may take minutes.
+
+An offline node makes a *short* trial if it can: it reads only a few tokens, and computes the memory
+for the longest text. No volunteer depends on that limit, and a row that exceeds it gets more.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from p2pfleet.core.model.comparison import OutputTolerance, Tolerance
 from p2pfleet.core.model.decoding import DRAFT_TOKENS_MAX, Decoding
 from p2pfleet.core.model.ids import Cid, sha256
 from p2pfleet.core.model.job import Exact, RunOptions
+from p2pfleet.core.model.memory import CacheSize
 from p2pfleet.core.model.needs import IN_PLACE, MASKS, UNIT_DECODING
 from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.rules.terms import LEASE_BATCHES, Load
@@ -37,12 +41,17 @@ from p2pfleet.publisher.submit.pinning import same_class
 from p2pfleet.publisher.submit.ringers import Ringers
 from p2pfleet.publisher.submit.submission import audit_ppm, check_bounds, limits_of
 from p2pfleet.publisher.submit.trial import Trial, explained
-from p2pfleet.sandbox.inside.generation.layout import Layout
 from p2pfleet.sandbox.inside.generation.mask_format import CHOICES_MAX
 from p2pfleet.sandbox.inside.generation.sampling import SKETCH_COLUMNS
 from p2pfleet.tables.inputs import arrays_from_bundle
 
 GROUP_TOKENS: Final = 3
+SHORT_TEXT, SHORT_ANSWER, SHORT_STEPS = 12, 3, 2
+"""The tokens of a short trial's text, of its answer alone, and of its answers in a group."""
+STEP_TOKENS: Final = 16
+"""A step alone takes at most about as long as so many tokens of a prompt."""
+READING_BYTES: Final = 128 * 2**20
+"""About so much more memory than a short trial's calls do those take that read a long prompt."""
 GAP_MARGIN: Final = 4
 """A model's own check must be this many times more exact than the gap, for other processors."""
 GROUP_GAIN: Final = 8
@@ -130,6 +139,21 @@ def drafts(request: SubmitRequest) -> bool:
     return request.decoding is not None and request.decoding.gap_ppm > 0 and not request.exact
 
 
+def may_be_short(request: SubmitRequest) -> bool:
+    """Whether a request suits a short trial. A limit that it gives must be tested."""
+    return drafts(request) and (request.memory_mb, request.cpu_s, request.output_mb) == (None,) * 3
+
+
+def trial_key(bench: FittingBench, model: Cid, own_class: bytes) -> str:
+    """Name everything but the text that a trial's findings depend on. Blocks."""
+    request, decoding = bench.request, bench.request.decoding
+    assert decoding is not None
+    limits = request.memory_mb, request.cpu_s, request.output_mb
+    check = request.exact, decoding.gap_ppm, decoding.temperature_ppm, decoding.top_p_ppm
+    machine = build_id(), own_class, bench.holds_weights_once
+    return sha256(repr((model, bench.options.weights, limits, check, machine)).encode()).hex()
+
+
 class GenerationTrial(Trial):
     """The trial of a job with ``decoding``. ``work`` and ``first`` describe a mean prompt.
 
@@ -139,8 +163,9 @@ class GenerationTrial(Trial):
         quantised: Whether the model rounds its activations.
         own_class: This node's numeric class.
         findings: Those of an earlier trial. Only a longer text is then measured.
-        layout: The model's, if it reads prompts into one cache.
+        cache: The size of the model's cache, if it reads prompts into one.
         stored: The trials of earlier commands, and the model's hash.
+        short: Whether a short trial is enough.
 
     Attributes:
         prompts: Must see every input before :meth:`measure`.
@@ -153,18 +178,19 @@ class GenerationTrial(Trial):
         quantised: bool,
         own_class: bytes,
         findings: Findings | None = None,
-        layout: Layout | None = None,
+        cache: CacheSize | None = None,
         stored: tuple[StoredTrials, Cid] | None = None,
+        short: bool = False,
     ) -> None:
         super().__init__(bench, request)
-        self.findings, self._layout, self._stored = findings, layout, stored
+        self.findings, self._cache, self._stored, self._short = findings, cache, stored, short
         assert request.decoding is not None
         self.prompts = Prompts(request.decoding)
         self.comparison = Exact() if request.exact else SKETCH_TOLERANCE
         self.first_us = self.slowest_us = 0
         self._worst_us = 0
         self._decoding = request.decoding
-        self._masked = MASKS in bench.child.signature.needs
+        self._masked = MASKS in bench.signature.needs
         self._quantised = quantised
         self._own_class = own_class
 
@@ -194,11 +220,13 @@ class GenerationTrial(Trial):
     async def measure(self, samples: Samples) -> None:
         """Measure the job, and decide whether its answers are checked or generated again."""
         bench, prompts = self._bench, self.prompts
+        self.work = shared_work = 0  # unknown: only volunteers earn credit by it
         try:
-            self.work = await bench.count(prompt_bundle([0] * (prompts.total // prompts.count)))
-            shared = len(prompts.common) if prompts.count > 1 else 0
-            shared_work = shared and await bench.count(prompt_bundle([0] * shared))
-            self.findings = found = await self._recall_or_run()
+            if not self._short:
+                self.work = await bench.count(prompt_bundle([0] * (prompts.total // prompts.count)))
+                shared = len(prompts.common) if prompts.count > 1 else 0
+                shared_work = shared and await bench.count(prompt_bundle([0] * shared))
+            self.findings = found = await self._short_trial() or await self._recall_or_run()
         except ExecutionFault as fault:
             problem, remedy = explained(fault, bench)
             if fault.kind == "model":
@@ -220,12 +248,38 @@ class GenerationTrial(Trial):
         self._estimate(found.pace)
         self.first = Execution(found.output, self.first_us, self.first_us // 1000)
 
+    async def _short_trial(self) -> Findings | None:
+        """Recall or make a short trial. Return ``None`` if the longest text must be measured."""
+        if not self._short or self._quantised or self._stored is None or self._cache is None:
+            return None
+        (trials, model), bench, prompts = self._stored, self._bench, self.prompts
+        key = await trio.to_thread.run_sync(trial_key, bench, model, self._own_class)
+        if (known := await trio.to_thread.run_sync(trials.find_short, key)) is None:
+            found, _ = await self._check(SHORT_TEXT, SHORT_ANSWER, SHORT_STEPS)
+            if found.uncheckable:
+                return None
+            whole_us, step_us = found.pace.token_us * SHORT_TEXT, found.pace.step_us
+            # In so short a text, most of the time goes to the steps.
+            token_us = max(step_us / STEP_TOKENS, (whole_us - SHORT_STEPS * step_us) / SHORT_TEXT)
+            found = found._replace(pace=found.pace._replace(token_us=token_us))
+            known = StoredTrial(key, _blank(found), bench.usage, (), bench.signature)
+            await trio.to_thread.run_sync(trials.add, known)
+        text = prompts.longest_text
+        alone = known.usage.memory_bytes + READING_BYTES + text * self._cache.token_bytes
+        memory, needs = needed_memory(self._cache, text, alone, alone)
+        if memory > bench.most_memory:
+            return None
+        bench.usage |= replace(known.usage, memory_bytes=memory)
+        prompts.needs += needs
+        return known.findings
+
     async def _recall_or_run(self) -> Findings:
         """Take the findings of a stored trial, or else measure and store them."""
         if self._stored is None or self.findings is not None:
             return await self._run(self.findings)
         (trials, model), bench, prompts = self._stored, self._bench, self.prompts
-        key, text = await trio.to_thread.run_sync(self._key, model), prompts.longest_text
+        key = await trio.to_thread.run_sync(trial_key, bench, model, self._own_class)
+        text = prompts.longest_text
         known = await trio.to_thread.run_sync(trials.find, key, text)
         if known is not None and (usage := known.usage_for(text)).memory_bytes <= bench.most_memory:
             bench.usage |= usage
@@ -234,51 +288,55 @@ class GenerationTrial(Trial):
         own_needs, found = len(prompts.needs), await self._run(None)
         # A failed check may be the fault of one prompt, and would double the cost of later jobs.
         if not (found.uncheckable or bench.exceeded):
-            blank = found._replace(output=_blank(found.output))
-            trial = StoredTrial(key, blank, bench.usage, prompts.needs[own_needs:])
+            trial = StoredTrial(key, _blank(found), bench.usage, prompts.needs[own_needs:])
             await trio.to_thread.run_sync(trials.add, trial)
         return found
 
-    def _key(self, model: Cid) -> str:
-        """Name everything but the text that a trial's findings depend on."""
-        bench, request, decoding = self._bench, self._request, self._decoding
-        limits = request.memory_mb, request.cpu_s, request.output_mb
-        check = request.exact, decoding.gap_ppm, decoding.temperature_ppm, decoding.top_p_ppm
-        machine = build_id(), self._own_class, bench.holds_weights_once
-        return sha256(repr((model, bench.options.weights, limits, check, machine)).encode()).hex()
-
     async def _run(self, earlier: Findings | None) -> Findings:
         """Run what ``earlier`` does not cover. Raises :class:`ExecutionFault`."""
-        bench, prompts = self._bench, self.prompts
-        if earlier is not None and prompts.longest_text <= earlier.longest_text:
+        bench, prompts, text = self._bench, self.prompts, self.prompts.longest_text
+        if earlier is not None and text <= earlier.longest_text:
             return earlier
         # Never longer than the job's own texts, which may fill the model's context.
-        count = min(trial_tokens(bench.options.weights_bytes), max(1, prompts.longest_text // 2))
+        count = min(trial_tokens(bench.options.weights_bytes), max(1, text // 2))
         steps = min(GROUP_TOKENS, count)
-        text = np.resize(prompts.tokens, prompts.longest_text - steps).tolist()
-        short, long = prompt_bundle(prompts.tokens[:count], count), prompt_bundle(text, steps)
-        whole = await bench.measure(long)
-        token_us, read_bytes = whole.cpu_us / prompts.longest_text, bench.usage.memory_bytes
         if earlier is not None:
-            pace = earlier.pace._replace(token_us=token_us)
-            return earlier._replace(pace=pace, longest_text=prompts.longest_text)
+            whole = await bench.measure(self._text(text, steps))
+            pace = earlier.pace._replace(token_us=whole.cpu_us / text)
+            return earlier._replace(pace=pace, longest_text=text)
+        found, read_bytes = await self._check(text, count, steps)
+        if self._cache is not None:
+            memory, needs = needed_memory(self._cache, text, read_bytes, bench.usage.memory_bytes)
+            bench.usage = replace(bench.usage, memory_bytes=memory)
+            is_short = MEMORY.given(self._request) and memory > bench.most_memory
+            prompts.needs += (IN_PLACE,) if is_short else needs
+        return found
+
+    def _text(self, length: int, steps: int) -> bytes:
+        """Return a unit that reaches a text of this ``length`` by generating ``steps`` tokens."""
+        return prompt_bundle(np.resize(self.prompts.tokens, length - steps).tolist(), steps)
+
+    async def _check(self, text: int, count: int, steps: int) -> tuple[Findings, int]:
+        """Read a text, generate ``count`` tokens alone and ``steps`` in a group, and compare them.
+
+        Returns:
+            The findings, and the peak memory after the text alone.
+        """
+        bench, beginning = self._bench, self.prompts.tokens[:count]
+        short, long = prompt_bundle(beginning, count), self._text(text, steps)
+        whole = await bench.measure(long)
+        read_bytes = bench.usage.memory_bytes
         # Run the group while the child still has the long prompt's cache.
-        group = [long, prompt_bundle(prompts.tokens[:count], steps)]
+        group = [long, prompt_bundle(beginning, steps)]
         grouped = await self._together(group) if drafts(self._request) else {}
         generated = await bench.measure(short)
-        pace = Pace(token_us, generated.cpu_us / count, bench.options.weights_bytes)
+        pace = Pace(whole.cpu_us / text, generated.cpu_us / count, bench.options.weights_bytes)
         why = await self._cannot_check(short, generated.outputs)
         alone = whole.outputs, generated.outputs
         apart = max((_distance(alone[at], output) for at, output in grouped.items()), default=0)
         if not why and apart > self._decoding.gap_ppm / 10**6 / GAP_MARGIN:
             why = f"the model fails its own check: in a group, its logits differ by {apart:.2g}"
-        if self._layout is not None:
-            peaks = read_bytes, bench.usage.memory_bytes
-            memory, needs = needed_memory(self._layout, prompts.longest_text, *peaks)
-            bench.usage = replace(bench.usage, memory_bytes=memory)
-            is_short = MEMORY.given(self._request) and memory > bench.most_memory
-            prompts.needs += (IN_PLACE,) if is_short else needs
-        return Findings(pace, prompts.longest_text, generated.outputs, why)
+        return Findings(pace, text, generated.outputs, why), read_bytes
 
     def batch_size(self, load: Load, audience: Audience) -> tuple[int, str]:
         """Return the number of prompts in a unit, and a note or an empty string."""
@@ -363,10 +421,11 @@ class GenerationTrial(Trial):
         return ""
 
 
-def _blank(output: bytes) -> bytes:
-    """Return an output of the same shapes, without the answer."""
-    tensors = decode_bundle(output, len(output))
-    return encode_bundle(tuple(replace(one, data=bytes(len(one.data))) for one in tensors))
+def _blank(found: Findings) -> Findings:
+    """Return the findings with an output of the same shapes, but without the answer."""
+    tensors = decode_bundle(found.output, len(found.output))
+    blank = tuple(replace(one, data=bytes(len(one.data))) for one in tensors)
+    return found._replace(output=encode_bundle(blank))
 
 
 def _distance(first: bytes, second: bytes) -> float:

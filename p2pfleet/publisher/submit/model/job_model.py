@@ -5,9 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property, partial
 from pathlib import Path
+from typing import Any, NamedTuple
 
 from p2pfleet.core.model.ids import Cid, cid_of
 from p2pfleet.core.model.job import RunOptions, WeightBlob
+from p2pfleet.core.model.memory import CacheSize
+from p2pfleet.core.model.notes import Note
 from p2pfleet.core.rules.comparison import TIED_CHOICES
 from p2pfleet.core.wire.weights_range import without_trailer
 from p2pfleet.durable_file import os_errors_explained
@@ -19,9 +22,8 @@ from p2pfleet.models.generation.decoder import FEW_LOGITS_ENTRY, store_decoder, 
 from p2pfleet.models.generation.long_texts import CONFIG_FILES, repaired, short_tokens
 from p2pfleet.models.generation.packing import with_masks
 from p2pfleet.ports.bulk import Packs
-from p2pfleet.publisher.submit.generation.memory import in_place_layout, with_one_cache
+from p2pfleet.publisher.submit.generation.memory import one_cache, with_one_cache
 from p2pfleet.sandbox.config import own_packed_bytes, prepacks
-from p2pfleet.sandbox.inside.generation.layout import Layout
 from p2pfleet.sandbox.quantisation import is_quantised
 
 Pin = Callable[[list[Cid]], None]
@@ -31,6 +33,15 @@ _AS_WRITTEN = (
     "those of ONNX Runtime's default settings. Results of releases up to 0.5.0 are not reused, and "
     "their volunteers may skip the job"
 )
+
+
+class _Repaired(NamedTuple):
+    """A model before it gets a job's masks. See :class:`JobModel`."""
+
+    data: bytes
+    weights: tuple[WeightBlob, ...]
+    notes: list[dict[str, Any]]
+    unrepaired: tuple[Cid, int] | None
 
 
 class JobModel:
@@ -95,7 +106,7 @@ class JobModel:
     @cached_property
     def quantised(self) -> bool:
         """Whether it rounds its activations. Only an admitted model can be examined."""
-        return is_quantised(self.read())
+        return cached("quantised", self.cid, lambda: is_quantised(self.read()), stored=bool)
 
     @cached_property
     def short_tokens(self) -> int | None:
@@ -103,15 +114,19 @@ class JobModel:
         return short_tokens(self.read())
 
     @cached_property
-    def in_place_layout(self) -> Layout | None:
-        """The layout of a decoder with one cache. Only a loaded model can be examined."""
-        return in_place_layout(self.read())
+    def one_cache(self) -> CacheSize | None:
+        """The size of a decoder's cache, if it has one. Only an admitted model can be examined."""
+        return cached(
+            "cache size", self.cid, lambda: one_cache(self.read()), stored=CacheSize | None
+        )
 
     def packed_bytes(self, options: RunOptions) -> int:
         """Return the size of the packed copy that a child makes of its separate weights."""
-        if self.weights and prepacks(options) not in self._packed_bytes:
-            self._packed_bytes[prepacks(options)] = own_packed_bytes(self.read(), options)
-        return self._packed_bytes.get(prepacks(options), 0)
+        packs = prepacks(options)
+        if self.weights and packs not in self._packed_bytes:
+            count = partial(own_packed_bytes, self.read(), options)
+            self._packed_bytes[packs] = cached("packed bytes", (self.cid, packs), count, stored=int)
+        return self._packed_bytes.get(packs, 0)
 
 
 def read_job_model(
@@ -137,16 +152,9 @@ def read_job_model(
         yield from onnx_paths(path)
         yield from map(resolve_model(path).file, CONFIG_FILES if generates else ())
 
-    def read() -> JobModel:
+    def repair() -> _Repaired:
         store = partial(store_decoder, repair=False) if drafts else store_model
-        # Other masks make another model, but with the same weights.
-        data, weights, notes = cached(
-            "weights",
-            (drafts, separate),
-            partial(store, path, partial(keep_blob, packs, pin=pin), separate=separate),
-            onnx_paths(path),
-            usable=lambda found: bool(found[1]) and are_stored(blob.cid for blob in found[1]),
-        )
+        data, weights, notes = store(path, partial(keep_blob, packs, pin=pin), separate=separate)
         if (corrected := as_written(data)) is not data:
             data, notes = corrected, (*notes, _AS_WRITTEN)
         unrepaired = None
@@ -154,6 +162,18 @@ def read_job_model(
             changed, length = repaired(data, path)
             if length is not None:
                 data, unrepaired = changed, (cid_of(data), length)
+        return _Repaired(data, weights, [Note.of(one).as_json() for one in notes], unrepaired)
+
+    def has_weights(found: _Repaired) -> bool:
+        return bool(found.weights) and are_stored(blob.cid for blob in found.weights)
+
+    def read() -> JobModel:
+        # Other masks make another model, but with the same weights.
+        data, weights, told, unrepaired = cached(
+            "weights", (generates, drafts, separate), repair, files(),
+            usable=has_weights, stored=_Repaired,
+        )  # fmt: skip
+        notes = tuple(map(Note.of, told))
         if masks is not None:
             data = with_masks(data, masks)
         elif drafts:
