@@ -3,10 +3,9 @@
     python -m tests.bench.volunteer smollm3|smollm2 [--works text,schema,choices,embed]
         [--only ours,0.6.0,llama]
 
-The laptop has 8 cores and 16 GB, so its volunteer has 7 slots and 8 GiB. A real volunteer with that
-memory computes a whole job, and the publisher computes none of it. For ``text``, the release gets
-the 7 slots, whose children take turns on this machine's cores. Threads cannot take turns without
-wasting time, so this checkout gets a slot for each core. In the other works both get those.
+The laptop has 8 cores and 16 GB, so its volunteer has 7 slots and 8 GiB. A real volunteer with those
+settings computes a whole job, and the publisher computes none of it. On a machine with fewer cores,
+the children take turns, and a child for all slots gets only a thread for each core.
 
 Figures are the processor time of the volunteer's node and sandboxes, from before the download of
 the model. llama.cpp has one thread, and its time leaves out loading. The machine must be quiet.
@@ -25,9 +24,10 @@ from operator import eq
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from msgspec.structs import asdict
+
 from p2pfleet import Client
 from p2pfleet.config.machine_share import share_of
-from p2pfleet.system import usable_cores
 from p2pfleet.tasks.generate import Generate
 from p2pfleet.tasks.task import prepare_task
 from tests.archives import extract
@@ -71,11 +71,10 @@ def compute(client, work, model):
     return rows, sum(map(len, rows)) if work == "text" else len(rows)
 
 
-def on_volunteer(work, model, code, slots, folder):
+def on_volunteer(work, model, code, folder):
     """Return the rows and the figures of a volunteer that runs the package in ``code``."""
     with small_network(folder) as net:
-        memory = {"memory_mb": LAPTOP.memory_mb, "total_memory_mb": LAPTOP.total_memory_mb}
-        volunteer = released_volunteer(net, code, slots=slots, **memory)
+        volunteer = released_volunteer(net, code, **asdict(LAPTOP))
         pid, began = volunteer.process.pid, time.monotonic()
         before = sum(cpu_s(pid).values())
         with Client(data_dir=net.owner.data_dir) as client:
@@ -98,16 +97,16 @@ def with_llama(name, model, scratch):
 
 def measure(name, work, only, scratch):
     model, found, first = converted(name, "int4").resolve(), {}, None
-    cores = min(usable_cores(), LAPTOP.slots)
-    for who in (one for one in only if one != "llama"):
-        slots = LAPTOP.slots if work == "text" and who != "ours" else cores
-        rows, found[who] = on_volunteer(work, model, code_of(who, scratch), slots, scratch / "net")
+    for who in only:
+        if who == "llama":
+            found |= {who: with_llama(name, model, scratch)} if work == "text" else {}
+            print(work, who, found.get(who), file=sys.stderr)
+            continue
+        rows, found[who] = on_volunteer(work, model, code_of(who, scratch), scratch / "net")
         first = first or rows
         found[who]["equal_rows"] = sum(map(eq, rows, first))
         lengths = sorted(map(len, rows)) if work == "text" else ""
         print(work, who, found[who], lengths, file=sys.stderr)
-    if "llama" in only and work == "text":
-        found["llama"] = with_llama(name, model, scratch)
     return found
 
 

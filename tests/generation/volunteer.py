@@ -26,6 +26,7 @@ from p2pfleet.core.wire.tensors import Tensor, decode_bundle, encode_bundle
 from p2pfleet.models.generation.decoder import store_decoder
 from p2pfleet.node import machine
 from p2pfleet.ports.sandbox import Execution, ExecutionFault
+from p2pfleet.runtime.executor import worker_pool
 from p2pfleet.runtime.executor.pipeline import workload
 from p2pfleet.runtime.executor.pipeline.calls import NativeCalls
 from p2pfleet.sandbox import config
@@ -133,6 +134,6 @@ if __name__ == "__main__":
     if (role := sys.argv.pop(1)) == "cheat":
         NativeCalls.child = child
     elif role == "threads":
-        config.THREAD_BYTES = 1
+        config.THREAD_BYTES, worker_pool.usable_cores = 1, lambda: 2
         workload.Workload.rate = lambda self, children, threads, own_bytes: threads
     main()

@@ -33,6 +33,7 @@ from p2pfleet.ports.sandbox import ExecutionFault, Sandbox, SandboxJob
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.slots import NOBODY, Ramp, Slot, Slots
 from p2pfleet.runtime.executor.tab_slots import TabSlots
+from p2pfleet.system import usable_cores
 
 KEEP_WARM_S: Final = 60.0
 SPARE_UNIT_BYTES, SPARE_SHARE = 2**31, 0.6
@@ -296,7 +297,8 @@ class WorkerPool:
                 alone |= ramp is not None and ramp.single
                 family = kin if together else None if new or alone else loaded or job
                 sandbox = self.sandbox_of(publisher)
-                child = await sandbox.start_threaded_in(family, threads, data, limits, options)
+                started = self._within_cores(threads)
+                child = await sandbox.start_threaded_in(family, started, data, limits, options)
                 del data
             else:
                 child, threads = idle.child, idle.threads
@@ -342,6 +344,13 @@ class WorkerPool:
                         self._idle.pop(0).child.kill()
                 else:
                     child.kill()
+
+    def _within_cores(self, slots: int) -> int:
+        """Return the threads for so many slots: fewer if the pool has more slots than cores.
+
+        Threads that share a core would spin while they wait for each other.
+        """
+        return 1 if slots == 1 else max(1, min(slots, slots * usable_cores() // self.slots))
 
     def adopt(self, job: JobId, warm: WarmChild, loaded: Loaded | None) -> None:
         """Keep ``warm`` as an idle child of ``job``, or kill it if it is not needed.

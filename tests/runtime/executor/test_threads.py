@@ -17,6 +17,7 @@ from p2pfleet.core.model.memory import CacheSize, Sharing
 from p2pfleet.core.wire.batches import encode_batch
 from p2pfleet.ports.sandbox import Execution, ExecutionFault
 from p2pfleet.publisher.submit.generation.trial import SKETCH_TOLERANCE
+from p2pfleet.runtime.executor import worker_pool
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.pipeline import workload
 from p2pfleet.runtime.executor.slots import divide_cores
@@ -55,6 +56,7 @@ def faults(monkeypatch):
     monkeypatch.setattr(FakeSandbox, "start_threaded", start)
     monkeypatch.setattr(workload, "SERIAL_BYTES", 0)  # the fake's weights have a single byte
     monkeypatch.setattr(workload, "BRIEF_BYTES", 0)
+    monkeypatch.setattr(worker_pool, "usable_cores", lambda: 8)
     monkeypatch.setattr(FakeChild, "threads", 1, raising=False)
     monkeypatch.setattr(FakeChild, "execute", execute)
     return kinds
@@ -133,13 +135,17 @@ async def test_a_unit_that_exceeds_a_limit_is_repeated_on_one_thread(packs, faul
     assert threads_of(sandbox)[-3:] == [7, 1, 7]
 
 
+@pytest.mark.parametrize(("cores", "threads"), [(8, 7), (4, 4), (1, 1)])
 @guarded()
-async def test_free_text_gets_one_child_with_the_memory_of_all_slots(packs, free_text):
+async def test_free_text_gets_one_child_with_the_memory_of_all_slots(
+    packs, free_text, monkeypatch, cores, threads
+):
+    monkeypatch.setattr(worker_pool, "usable_cores", lambda: cores)
     sandbox = FakeSandbox()
     async with bench(packs, workers=pool_of(sandbox, 7)) as there:
         assert await opened(there) == 1
         await executed(there, 0)
-    assert threads_of(sandbox) == [7]
+    assert threads_of(sandbox) == [threads]
     assert [one.limits.memory_bytes for one in sandbox.started] == [7 * LIMITS.memory_bytes]
 
 
