@@ -3,7 +3,7 @@
     python -m tests.bench.volunteer smollm3|smollm2 [--works text,schema,choices,embed]
         [--only ours,0.6.0,llama]
 
-The laptop has 8 cores and 16 GB, so its volunteer has 7 slots and 8 GiB. A real volunteer with those
+The laptop has 8 cores and 16 GB, so its volunteer has 7 slots and 8 GiB. A volunteer with those
 settings computes a whole job, and the publisher computes none of it. On a machine with fewer cores,
 the children take turns, and a child for all slots gets only a thread for each core.
 

@@ -41,7 +41,7 @@ def faults(monkeypatch):
     """Give the fake threads. A child with several raises the fault in the returned list."""
     kinds = []
 
-    async def start(sandbox, threads, *job):
+    async def start(sandbox, family, threads, *job):
         child = await sandbox.start(*job)
         child.threads, child.limits = threads, job[1]
         return child
@@ -53,7 +53,7 @@ def faults(monkeypatch):
         return Execution(answer([7]), 1, 1)
 
     monkeypatch.setattr(FakeSandbox, "most_threads", lambda *_: 16)
-    monkeypatch.setattr(FakeSandbox, "start_threaded", start)
+    monkeypatch.setattr(FakeSandbox, "start_threaded_in", start)
     monkeypatch.setattr(workload, "SERIAL_BYTES", 0)  # the fake's weights have a single byte
     monkeypatch.setattr(workload, "BRIEF_BYTES", 0)
     monkeypatch.setattr(worker_pool, "usable_cores", lambda: 8)
