@@ -33,10 +33,13 @@ def rank(job: JobId, digest: Digest, peer: PeerId) -> bytes:
     return hashlib.sha256(_RANK + job + digest + peer).digest()
 
 
-def place(job: JobId, digest: Digest, peer: PeerId, others: Iterable[PeerId]) -> int:
-    """Count those of ``others`` that rank before ``peer`` for a blob."""
-    own = rank(job, digest, peer)
-    return sum([rank(job, digest, other) < own for other in others])
+def place(job: JobId, digest: Digest, peer: PeerId, others: Iterable[PeerId], most: int = 0) -> int:
+    """Count those of ``others`` that rank before ``peer`` for a blob; up to ``most``, unless 0."""
+    own, before = rank(job, digest, peer), 0
+    for other in others:
+        if rank(job, digest, other) < own and (before := before + 1) == most:
+            break
+    return before
 
 
 def step_ms(length: int) -> int:

@@ -258,12 +258,14 @@ class ReplicaRepair(msgspec.Struct):
         if digest in table.packs and settlement.manifest.shards > 1:  # only these review it
             concerned = set(table.shards[digest])
             others = {p for p in others if not concerned.isdisjoint(context.serves.get(p, ()))}
-        before = place(settlement.job, digest, table.me, others)
         if digest in table.packs and not holders and _large(settlement):
             # One copy leaves the publisher, and the others are made from it. The next rank takes
             # over only when the publisher's line is no longer busy with other packs.
             missing, since = 1, max(since, self.pacing.progress[1])
             self.short[digest] = since
+        before = place(
+            settlement.job, digest, table.me, others, meant(missing, now - since, length)
+        )
         if now - since >= wait_ms(before, missing, length) and copies.fits(digest, length, context):
             self.todo.append(digest)
 
