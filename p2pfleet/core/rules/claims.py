@@ -22,6 +22,7 @@ CLAIM_UNITS_MAX = 4_096
 RUNS_MIN = 256
 RUN_UNITS_MAX = 128
 GROUP_MS = 120_000
+EARLY_PROMPTS = 8
 LATE_TIMES = 3
 LATE_SLACK_MS = 1_000
 
@@ -116,6 +117,16 @@ def group_claims(mean_ms: float | None, slots: int, lease_ms: int) -> int:
     if mean_ms is None:
         return CLAIM_UNITS_MAX if lease_ms <= GROUP_MS else slots
     return max(slots, int(min(lease_ms, GROUP_MS) / max(mean_ms, 1.0)) * slots)
+
+
+def early_units(mean_ms: float | None, slots: int, batch: int = 0) -> int:
+    """Return up to how many units in progress a volunteer starts further ones without a claim.
+
+    Others do not know of those and may repeat them, so they should end within ``GROUP_MS``.
+    ``EARLY_PROMPTS`` for each slot keep the groups of a slow model large enough.
+    """
+    in_time = 0 if mean_ms is None else int(GROUP_MS / max(mean_ms, 1.0))
+    return slots * max(in_time, -(-EARLY_PROMPTS // (batch or 1)))
 
 
 def plenty(remaining: int, volunteers: int, units: int) -> bool:

@@ -230,9 +230,9 @@ class Volunteer(msgspec.Struct):
             self.assignments.expect(shard, context.expected(shard))
         aside = self.unannounced.keys() | self.starvation.missing
         taken = (held.keys() | aside if aside else held, self.answers.known)
-        rivals = self.selector.pick(
-            settlement, context, self.assignments, taken, room if self.starts_early else claims
-        )
+        ahead = rule.early_units(each_ms, self.slots, self.batch) - len(held)
+        starts = max(claims, min(room, ahead)) if self.starts_early else claims
+        rivals = self.selector.pick(settlement, context, self.assignments, taken, starts)
         # A unit starts early at most once, so that one which fails is claimed and reported.
         early = [
             number

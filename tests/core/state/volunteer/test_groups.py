@@ -33,17 +33,29 @@ def test_a_group_is_a_fair_share_and_its_claims_fit_a_lease():
     assert [group_claims(ms, 2, 60_000) for ms in (5_000, 90_000)] == [24, 2]
 
 
-def test_a_new_volunteer_starts_a_whole_group_and_claims_only_its_allowance():
+def test_a_new_volunteer_starts_a_small_group_and_claims_only_its_allowance():
     bench, _ = opened()
-    assert len(set(executed_units(bench.effects))) == 64
+    assert len(set(executed_units(bench.effects))) == 8
     assert said(bench, ms.Claim) == sorted(executed_units(bench.effects)[:4])
     bench.wait(bench.settlement().manifest.lease_ms)
     assert len(set(said(bench, ms.Claim))) == 4, "renewals name only the claimed units"
 
 
+def running_after_one(wall_ms, **how):
+    bench, job = opened(**how)
+    first = executed_units(bench.effects)[0]
+    execute(bench, job, first, wall_ms)
+    bench.wait(1_000)
+    return len(set(executed_units(bench.effects))) - 1
+
+
+@pytest.mark.parametrize(("wall_ms", "units"), [(500, 64), (6_000, 20), (60_000, 8)])
+def test_early_starts_end_within_two_minutes_or_just_make_a_group(wall_ms, units):
+    assert running_after_one(wall_ms) == units
+
+
 def test_a_slot_holds_a_group_of_batches_and_one_more():
-    bench, _ = opened(options=RunOptions(15, 1_500))
-    assert len(executed_units(bench.effects)) == 6
+    assert running_after_one(5_000, options=RunOptions(15, 1_500)) == 6
 
 
 @pytest.mark.parametrize("terms", [{"chosen": ()}, {"effort": Effort(budget=500)}])
@@ -53,7 +65,7 @@ def test_nothing_starts_early_where_keys_or_a_budget_follow_claims(terms):
 
 
 def test_an_early_answer_waits_for_its_claim_and_then_counts():
-    bench, job = opened(64)
+    bench, job = opened(8)
     first, *_ = started = executed_units(bench.effects)
     for unit in started[4:]:
         execute(bench, job, unit)
