@@ -163,7 +163,9 @@ def start_task(
 
     def build(count: Callable[[int], None], ready: Callable[[PreparedTask], None]) -> PreparedTask:
         units = DETACHED_PART_UNITS if detached else 0
-        cuts = Cuts(may_cut, ready, units, lambda: 0 if keyless else parts.part_items)
+        cuts = Cuts(
+            may_cut, ready, units, lambda: 0 if keyless else parts.part_items, lambda: not keyless
+        )
         into = folder if parts.passes == 1 else folder / f"pass-{parts.passes}"
         with os_errors_explained(into):
             into.mkdir(exist_ok=True)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import MAX_UNITS
-from p2pfleet.core.rules.terms import part_is_full
+from p2pfleet.core.rules.terms import LAST_PART_SIZE, leaves_last_part, part_is_full
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.group import ExpectedRows
 from p2pfleet.jobs.request import MAX_NAME_CHARS
@@ -111,12 +111,14 @@ class Cuts(NamedTuple):
         ready: Receives each part but the last. It may block.
         units: The size of every part; 0 if they grow.
         most: Returns the size at which they stop growing; 0 for the usual one.
+        small_end: Returns whether a task of prompts gets a small last part.
     """
 
     allowed: Callable[[str, int], bool]
     ready: Callable[[PreparedTask], None]
     units: int = 0
     most: Callable[[], int] = int
+    small_end: Callable[[], bool] = bool
 
 
 class Encoder(Protocol):
@@ -284,6 +286,7 @@ class JobBuilder:
         """
         size, most = self._part_length / first_part, self._cuts.most() if self._cuts else 0
         full = part_is_full(self._part, size, self._part_bytes, units := self._part_units, most)
+        full = full or self._leaves_last_part(size, first_part, read, rows)
         if not self._cuts or not (units >= self._cuts.units if self._cuts.units else full):
             return
         if not self._part and not self._cuts.allowed(self._title, self._units):
@@ -302,6 +305,13 @@ class JobBuilder:
         self._cuts.ready(replace(self._prepared(exact), last=False, expected=expected))
         self._part += 1
         self._begin_part()
+
+    def _leaves_last_part(self, size: float, first_part: int, read: Size, rows: int) -> bool:
+        if not (self._cuts and self.decoding and size >= LAST_PART_SIZE and self._cuts.small_end()):
+            return False
+        whole = self._input.size
+        after = rows * whole.weight // read.weight - rows if whole else 0
+        return leaves_last_part(size, after / first_part)
 
     def graph(self) -> Graph:
         """Load the model's graph, to extend it and pass it to :meth:`write_batches`."""

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import closing
+from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from p2pfleet.client.task_request import TaskSource, start_task
 from p2pfleet.convert import Converter
 from p2pfleet.core.rules.terms import PART_BYTES, PART_UNITS, part_is_full
 from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.sim.home.jobs import part_rows
+from p2pfleet.sim.home.setting import WORKLOADS
 from p2pfleet.tables.inputs.bundle_file import read_bundles
 from p2pfleet.tables.inputs.row_index import read_row_index
 from p2pfleet.tasks.builder import Cuts, PreparedTask
@@ -113,6 +117,27 @@ def test_prompts_are_cut_and_keep_their_units(tmp_path, monkeypatch):
     assert {part.decoding for part in parts} == {whole.decoding}
     found = [unit for part in parts for unit in read_bundles(part.inputs)]
     assert found == list(read_bundles(whole.inputs))
+
+
+@pytest.mark.parametrize(
+    ("prompts", "small_end", "sizes"),
+    [
+        (3840, True, [256, 512, 1024, 1536, 512]),
+        (3840, False, [256, 512, 1024, 2048]),
+        (2560, True, [256, 512, 1024, 768]),
+    ],
+)
+def test_a_task_of_prompts_has_a_small_last_part_also_in_the_simulator(
+    tmp_path, monkeypatch, prompts, small_end, sizes
+):
+    monkeypatch.setattr(units, "FIRST_PART_ANSWERS", 256)
+    model, parts = write_model(tmp_path / "model"), []
+    cuts = Cuts(lambda *_: True, parts.append, small_end=lambda: small_end)
+    parts.append(prepare_task(Generate(max_tokens=4), model, ["a"] * prompts, tmp_path, cuts=cuts))
+    assert [part.count for part in parts] == list(accumulate(sizes))
+    if small_end:
+        workload = replace(WORKLOADS["smollm3"], first_part_rows=256)
+        assert [part_rows(workload, n, sum(sizes[n:])) for n in range(len(sizes))] == sizes
 
 
 def test_a_sample_comes_from_all_over_the_input(model, tmp_path):

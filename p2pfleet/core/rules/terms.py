@@ -35,8 +35,8 @@ PROMPT_BATCH_US = 480_000_000
 """The most in a long generation task, if every answer reaches its limit."""
 LEAST_PROMPTS = 4
 """Smaller batches of prompts save too little to exclude volunteers up to release 0.3.0."""
-ENDING_US_A_CORE = 200_000
-"""The last parts of a task have five batches a second, and no longer ones than that needs."""
+ENDING_US_A_CORE = 100_000
+"""The last parts of a task have ten batches a second, and no longer ones than that needs."""
 SHORT_BATCH_US = 500_000
 """Below this, the overhead of further batches costs more than a shorter tail saves."""
 BUSY_UNIT_OVERHEAD_US = 25_000
@@ -59,6 +59,8 @@ MIN_BATCHES = 8
 OPEN_PARTS = 2
 """The unfinished jobs of a long task: volunteers go on with one while the other ends."""
 FIRST_PART_ANSWERS = 4_096
+LAST_PART_SIZE = 2
+"""In multiples of a first part: some minutes of work for hundreds of volunteers."""
 PART_BYTES = 2 * 2**30
 PART_UNITS = 250_000
 HOSTED_PART_UNITS = 16_384
@@ -78,6 +80,15 @@ def part_is_full(number: int, size: float, input_bytes: int, units: int, most: i
     """
     most = min(most or PART_UNITS, PART_UNITS)
     return size >= 2 ** min(number, 64) or input_bytes >= PART_BYTES or units >= most
+
+
+def leaves_last_part(size: float, size_after: float) -> bool:
+    """Whether a part of prompts ends early, so that the rest of the task is a small last part.
+
+    Only a small part can have the short batches with which volunteers end together. Both sizes
+    are in multiples of a first part.
+    """
+    return size >= LAST_PART_SIZE >= size_after > LAST_PART_SIZE / 2
 
 
 class Load(NamedTuple):

@@ -37,7 +37,13 @@ def part_rows(workload: Workload, number: int, left: int, most_items: int = 0) -
             number, rows / first, size, items, most_items
         )
 
-    return bisect_left(range(left), True, key=is_full)
+    full, first = bisect_left(range(left), True, key=is_full), workload.first_part_rows
+    if first is None or workload.check_share is None:
+        return full
+    early = max(terms.LAST_PART_SIZE * first, left - terms.LAST_PART_SIZE * first)
+    return (
+        min(full, early) if terms.leaves_last_part(early / first, (left - early) / first) else full
+    )
 
 
 def _digest(*parts: object) -> Digest:
