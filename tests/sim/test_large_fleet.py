@@ -35,6 +35,17 @@ def test_second_executions_do_not_cap_a_fast_fleet():
     assert trusted(task, replace(GPUS, slots=20, batch=64, shards=1)).run().speed_up > 100
 
 
+def test_a_lone_fast_volunteer_does_not_wait_between_shards():
+    task = replace(PROMPTS, rows=4_096, first_part_rows=None)
+    home = trusted(task, replace(GPUS, volunteers=1, speeds=(100, 100), own_cores=0))
+    counts, begun = [], home.common.begun
+    for at_s in (105, 165):  # by then it helps shards of which it has heard nothing
+        home.kernel.at(1000 * at_s, lambda: counts.append(len(begun)))
+    home.begin()
+    home.kernel.run(166_000)
+    assert (counts[1] - counts[0]) * task.row_us / 1e6 > 0.85 * 60 * 200
+
+
 @pytest.mark.long
 def test_volunteers_redo_the_finished_parts_of_a_liar_that_is_caught_after_the_sleep():
     night = {"host_mb": 40_000, "awake_s": 20, "asleep_s": 1_200, "own_cores": 0, "shards": 2}
@@ -57,7 +68,7 @@ def batch(task_rows, ending_cores=0):
 
 def test_batches_grow_with_the_task_and_shrink_at_its_end():
     assert [batch(rows) for rows in (18_000, 71_000, 10**6, 10**8)] == [1, 6, 23, 31]
-    assert [batch(10**6, cores) for cores in (30, 700, 5_000)] == [1, 9, 23]
+    assert [batch(10**6, cores) for cores in (30, 500, 700, 5_000)] == [1, 1, 4, 23]
     assert HomeJob(PROMPTS, GPUS, 250_000, 2, bytes(16), (), 10**6, 30).units < 25_000
 
 

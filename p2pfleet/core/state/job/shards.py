@@ -69,7 +69,7 @@ class ShardContext(msgspec.Struct, frozen=True):
         free: Whether this node has no claim and no unrevealed answer in a shard.
         idle: Whether the last scan for units found nothing.
         unit_ms: How long a unit takes here.
-        spare_slots: With long units, all slots of a node that cannot fill them; otherwise 0.
+        spare_slots: All slots of a node that should fill them in another shard; otherwise 0.
     """
 
     need: int
@@ -359,6 +359,8 @@ class Shards(msgspec.Struct):
         self.leaving = None
         self._check_report(around)
         believes_reports = not self.misled
+        if self._moves_on(around, now):
+            self.home, self.helped = self.helped, None
         over = self.home is not None and self._over(self.home, around, now)
         self.spare_since = (self.spare_since or now) if over else None
         if self.home is None or over or self._crowded(now):
@@ -427,6 +429,15 @@ class Shards(msgspec.Struct):
     def _over(self, shard: int, around: ShardContext, now: Millis) -> bool:
         """Whether there is nothing left to do in a shard."""
         return around.idle and around.free(shard) and self._done(shard, around, now)
+
+    def _moves_on(self, around: ShardContext, now: Millis) -> bool:
+        """Whether the helped shard becomes the home, because the home is finished.
+
+        This node can then join a further shard, and catch up there while it still has work.
+        """
+        if self.home is None or self.helped is None or self._done(self.helped, around, now):
+            return False
+        return around.free(self.home) and self._done(self.home, around, now)
 
     def _crowded(self, now: Millis) -> bool:
         """Whether there has been no room at home for a while."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Container, Iterable
-from itertools import chain, islice
+from itertools import islice
 
 import msgspec
 
@@ -77,9 +77,10 @@ class UnitSelector(msgspec.Struct):
     eligible_by: tuple[int, bool] = (-1, False)
     keyless: dict[int, bool] = {}
 
-    def prefer(self, terms: Manifest, numbers: Iterable[int]) -> None:
-        """Scan these units from now on."""
-        self.order = rule.preferred(terms.salt, terms.units, terms.shards, numbers, self.me)
+    def prefer(self, terms: Manifest, *groups: Iterable[int]) -> None:
+        """Scan these units from now on, one group after the other."""
+        job = terms.salt, terms.units, terms.shards
+        self.order = [n for numbers in groups for n in rule.preferred(*job, numbers, self.me)]
         self.places = {number: place for place, number in enumerate(self.order)}
         self.cursor = 0
 
@@ -88,7 +89,7 @@ class UnitSelector(msgspec.Struct):
         terms = settlement.manifest
         self.served = dict.fromkeys(served, True)
         parts = (shards.units_of(terms.salt, terms.units, terms.shards, one) for one in served)
-        self.prefer(terms, chain.from_iterable(parts))
+        self.prefer(terms, *parts)
         settlement.all_dirty = True
         for number in [n for n in settlement.begun if settlement.shard(n) not in self.served]:
             del settlement.begun[number]

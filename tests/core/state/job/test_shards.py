@@ -267,6 +267,18 @@ def test_a_starving_shard_is_helped_after_a_moment_and_kept_when_it_has_enough()
     assert desk.look(DWELL_MS * 9) == (desk.order[0], alone)
 
 
+def test_a_helper_whose_home_is_finished_joins_the_next_shard_while_it_still_has_work() -> None:
+    desk = Desk(need=1)
+    desk.look(UNHEARD_MS)
+    home, helped = desk.look(now := UNHEARD_MS + HESITATE_MS)
+    desk.open[home], desk.owing = 0, {home, helped}
+    assert desk.look(now + 1) == (home, helped)
+    desk.owing.remove(home)
+    first, following = desk.look(now + 2)
+    assert first == helped
+    assert following not in (home, helped)
+
+
 def test_of_those_who_are_done_no_more_come_than_are_lacking_and_more_with_time() -> None:
     came = []
     for number in range(200):

@@ -23,7 +23,8 @@ def look(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     """Choose the shards to serve, and tell the members of those that are joined or left."""
     if job.volunteer is None or not job.volunteer.open or job.manifest.shards == 1:
         return []
-    joined, left = choose(job, now)
+    held = sum(len(one.volunteer.held) for one in node.jobs.values() if one.volunteer)
+    joined, left = choose(job, now, has_free_slots=held < job.volunteer.slots)
     if joined or left:
         node.targets_at = now
     here = node.membership.present()
@@ -36,7 +37,7 @@ def look(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     return [*effects, *(advance(node, job, now) if joined or left else [])]
 
 
-def choose(job: Job, now: Millis) -> tuple[list[int], list[int]]:
+def choose(job: Job, now: Millis, has_free_slots: bool = False) -> tuple[list[int], list[int]]:
     """Choose the shards to serve; return those that this node joins, and those it leaves."""
     volunteer, settlement = job.volunteer, job.settlement
     assert volunteer is not None
@@ -46,13 +47,15 @@ def choose(job: Job, now: Millis) -> tuple[list[int], list[int]]:
     owing = volunteer.owing(settlement)
     starved = volunteer.idle and len(volunteer.held) < volunteer.slots
     begun = len(settlement.begun) >= sum(map(settlement.undecided, job.shards.served))
+    # A shard of single prompts has many frames, which only a node without other work fetches.
+    helps = job.manifest.lease_ms > GROUP_MS or (settlement.drafting and has_free_slots)
     near = ShardContext(
         need=settlement.at_first,
         undecided=settlement.undecided,
         free=lambda shard: shard not in owing,
         idle=volunteer.rescan_at is not None,
         unit_ms=UNIT_MS if volunteer.mean_ms is None else round(volunteer.mean_ms),
-        spare_slots=volunteer.slots * (starved and begun and job.manifest.lease_ms > GROUP_MS),
+        spare_slots=volunteer.slots * (starved and begun and helps),
     )
     joined, left = job.shards.look(near, now)
     wanted = [
