@@ -11,6 +11,7 @@ from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.model.permission import Permission
 from p2pfleet.core.rules import claims as rule
 from p2pfleet.core.rules import shards
+from p2pfleet.core.rules.terms import LEASE_BATCHES
 from p2pfleet.core.state.volunteer import backups
 from p2pfleet.core.state.volunteer.assignments import Assignments, ExpectedWorkers, Picks
 from p2pfleet.core.state.voting import budget
@@ -140,7 +141,8 @@ class UnitSelector(msgspec.Struct):
                 if surplus and context.publisher_away:  # one check will make the other votes count
                     continue
                 overtakes = suffices and settlement.leases.claimants(number, now)
-                if surplus or overtakes or number in self.keyless:
+                leaves = suffices and _awaits_newcomer(settlement, number, now)
+                if surplus or overtakes or leaves or number in self.keyless:
                     futile[number] = rivals
                     continue
                 unit = settlement.units.get(number)
@@ -259,3 +261,15 @@ class UnitSelector(msgspec.Struct):
         return not context.could_copy(number) or (
             not context.publisher_away and now - settlement.units[number].latest_vote > BARRED_MS
         )
+
+
+def _awaits_newcomer(settlement: Settlement, number: int, now: Millis) -> bool:
+    """Whether a long batch of prompts has a first answer, which a newcomer may still second.
+
+    A trusted volunteer decides another batch alone meanwhile, and one check serves both newcomers.
+    """
+    unit, lease_ms = settlement.units.get(number), settlement.manifest.lease_ms
+    if not settlement.drafting or lease_ms <= rule.GROUP_MS or unit is None:
+        return False
+    is_recent = not unit.votes or now - unit.latest_vote < lease_ms // LEASE_BATCHES
+    return len(unit.commits) == 1 and is_recent

@@ -201,3 +201,31 @@ def test_a_trusted_volunteer_overtakes_a_newcomer_only_if_it_has_no_other_work(
     checks, units, joins
 ):
     assert joins_claimants((FIRST,), checks, units) == joins
+
+
+@pytest.mark.parametrize(
+    ("checks", "units", "lease_s", "waited_s", "joins"),
+    [
+        (20, 40, 180, 15, False),
+        (20, 40, 180, 31, True),
+        (20, 2, 180, 15, True),
+        (1, 40, 180, 15, True),
+        (20, 40, 120, 15, True),
+    ],
+    ids=["leaves it", "neglected", "no other work", "newcomer", "short batch"],
+)
+def test_a_trusted_volunteer_leaves_the_second_vote_on_a_long_batch_to_newcomers(
+    checks, units, lease_s, waited_s, joins
+):
+    bench, job = working(units=units, stop=TASK_STOP, lease_ms=1000 * lease_s)
+    bench.tell(ev.SnapshotReceived(PAULA, snapshot({bench.node.me: checks})))
+    bench.wait(15_000)
+    volunteer = bench.volunteer()
+    bench.settlement().drafting, volunteer.batch = True, 64
+    unit, first = volunteer.selector.order[-1], Voter(FIRST, job.job)
+    bench.hear(commit := first.commits({unit: GOOD}), first.reveals(commit))
+    bench.wait(1000 * waited_s)
+    for number in [n for n in volunteer.held if n != unit]:
+        execute(bench, job, number, 100_000)
+    bench.wait(1_000)
+    assert (unit in volunteer.held) == joins
