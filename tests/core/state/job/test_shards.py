@@ -33,7 +33,7 @@ from p2pfleet.core.state.job.shards import (
     Shards,
 )
 from p2pfleet.core.wire.messages import Claim, Frame, Release, ShardRow, ShardsSummary
-from tests.core.bench import Bench, executed_units, only
+from tests.core.bench import Bench, executed_units, only, working
 from tests.core.samples import (
     ALICE,
     BOB,
@@ -412,3 +412,26 @@ def test_everything_of_shards_survives_being_written_down() -> None:
     desk.shards.joined(BOB, 1)
     kept = msgspec.msgpack.decode(msgspec.msgpack.encode(desk.shards), type=Shards)
     assert kept == desk.shards
+
+
+@pytest.mark.parametrize(
+    ("drafting", "other_job", "helps"),
+    [(True, False, True), (True, True, False), (False, False, False)],
+)
+def test_a_shard_of_single_prompts_is_helped_by_volunteers_without_other_work(
+    drafting: bool, other_job: bool, helps: bool
+) -> None:
+    bench, job = working(units=200, shards=2, lease_ms=120_000)
+    here = bench.node.jobs[job.job]
+    here.settlement.drafting, home = drafting, here.shards.served[0]
+    if other_job:
+        other = unseal(seal(manifest(units=100, name="other", lease_ms=120_000)))
+        bench.tell(ev.ManifestReceived(PAULA, other))
+        bench.tell(ev.JobOpened(other.job))
+    *decided, last = rule.units_of(here.manifest.salt, 200, 2, home)
+    for unit in decided:
+        here.settlement.restore(unit, "settled", None, "")
+    here.settlement.begun[last] = here.volunteer.selector.refused[last] = True
+    bench.tell(ev.ShardsSummaryReceived(BOB, job.job, (ShardRow(1 - home, 3, 100, 0),)))
+    bench.wait(25_000)
+    assert (1 - home in here.shards.served) == helps
