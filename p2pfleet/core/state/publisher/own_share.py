@@ -56,6 +56,7 @@ class OwnShare(msgspec.Struct):
         rest: Begun units to take, the next one last. They are listed again from ``look_at`` on.
         wake_at: That time, while cores are idle.
         open_at: When the model may be requested again.
+        calm_at: It waits until then, because the publisher was behind with its checks.
     """
 
     cores: int = 0
@@ -72,6 +73,7 @@ class OwnShare(msgspec.Struct):
     look_at: Millis = Millis(0)
     wake_at: Millis | None = None
     open_at: Millis = Millis(0)
+    calm_at: Millis = Millis(0)
 
     def fills_cores(self, settlement: Settlement) -> bool:
         """Whether it has untouched units left."""

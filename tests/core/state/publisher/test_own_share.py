@@ -12,6 +12,7 @@ from p2pfleet.core.rules import claims
 from p2pfleet.core.rules.error_bound import wrong_share_max
 from p2pfleet.core.rules.shards import units_of
 from p2pfleet.core.state.publisher import publisher as downloads
+from p2pfleet.core.state.publisher.judge import Judge
 from p2pfleet.core.wire import messages as ms
 from tests.core.bench import Bench, arrive, executed_units, only, publishing, restarted
 from tests.core.judge_bench import attend, counts_of, kinds, with_ringers
@@ -339,3 +340,15 @@ def test_volunteers_hear_of_own_results_as_audit_entries():
     ]
     assert CAROL in sent.peers
     assert unseal(sent.message.sealed).frame.entries == (ms.Audit(n, GOOD),)
+
+
+@pytest.mark.parametrize("drafting", [False, True])
+def test_a_short_gap_in_the_checks_starts_no_group_of_prompts(monkeypatch, drafting):
+    bench, job, _ = publishing(votes=(), units=40)
+    bench.settlement().drafting = drafting
+    with monkeypatch.context() as patch:
+        patch.setattr(Judge, "is_behind", lambda judge: True)
+        assert executed_units(computes(bench, job)) == []
+    told = bench.wait(25_000) + bench.tell(ev.JobOpened(job, 8))
+    assert bool(executed_units(told)) != drafting
+    assert executed_units(told + bench.wait(10_000) + bench.tell(ev.JobOpened(job, 8)))

@@ -23,6 +23,8 @@ SNAPSHOT_EVERY_MS = 2_000
 SNAPSHOT_MS_A_PEER = 100
 """Keeps snapshots below 400 bytes a second, whatever their size."""
 CATCH_UP_MS = 60_000
+CALM_MS = 30_000
+"""A group of prompts takes cores from the checks for minutes, so a gap in those starts none."""
 ENOUGH_VOLUNTEERS = "volunteers that are connected to its publisher go first"
 
 
@@ -64,7 +66,9 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
         share.waits = bool(share.cores) and any(_goes_first(o, job) for o in awake)
         behind = job.publisher.judge.repeats.behind = _is_behind(node, awake)
         share.waits |= job.publisher.judge.settling.follows in parts.deferred
-        share.waits |= behind or _is_catching_up(node, job, now)
+        if behind and job.settlement.drafting:
+            share.calm_at = Millis(now + CALM_MS)
+        share.waits |= behind or now < share.calm_at or _is_catching_up(node, job, now)
         share.followed = any(_continues(other, job) for other in awake)
         filled = share.fills_cores(job.settlement)
         effects = enforce_bans(node, job, now) + publisher_round(job, around, now)
