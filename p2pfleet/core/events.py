@@ -708,10 +708,12 @@ class JobOpened(_Event, frozen=True, tag="JobOpened"):
     """Model and table are here and match the manifest.
 
     ``slots`` is how many of the job's units fit into the memory at once, if the runtime knows.
+    ``threads`` is how many cores work on each of them.
     """
 
     job: JobId
     slots: int | None = None
+    threads: int = 1
 
 
 class SlotsChanged(_Event, frozen=True, tag="SlotsChanged"):

@@ -109,24 +109,26 @@ def group_units(slots: int, open_units: int, volunteers: int, batch: int = 0) ->
     return min(CLAIM_UNITS_MAX, max(slots, min(each * slots, share)))
 
 
-def group_claims(mean_ms: float | None, slots: int, lease_ms: int) -> int:
+def group_claims(mean_ms: float | None, slots: int, lease_ms: int, extra_threads: int = 0) -> int:
     """Return how many of those units may be claimed: as many as finish within one lease.
 
     They run together, so a volunteer that leaves loses all. ``GROUP_MS`` bounds that.
+    Slots with ``extra_threads`` get at least what as many slots without would, as one larger group.
     """
+    least = slots + extra_threads
     if mean_ms is None:
-        return CLAIM_UNITS_MAX if lease_ms <= GROUP_MS else slots
-    return max(slots, int(min(lease_ms, GROUP_MS) / max(mean_ms, 1.0)) * slots)
+        return CLAIM_UNITS_MAX if lease_ms <= GROUP_MS else least
+    return max(least, int(min(lease_ms, GROUP_MS) / max(mean_ms, 1.0)) * slots)
 
 
-def early_units(mean_ms: float | None, slots: int, batch: int = 0) -> int:
+def early_units(mean_ms: float | None, slots: int, batch: int = 0, extra_threads: int = 0) -> int:
     """Return up to how many units in progress a volunteer starts further ones without a claim.
 
     Others do not know of those and may repeat them, so they should end within ``GROUP_MS``.
-    ``EARLY_PROMPTS`` for each slot keep the groups of a slow model large enough.
+    ``EARLY_PROMPTS`` for each thread keep the groups of a slow model large enough.
     """
     in_time = 0 if mean_ms is None else int(GROUP_MS / max(mean_ms, 1.0))
-    return slots * max(in_time, -(-EARLY_PROMPTS // (batch or 1)))
+    return max(slots * in_time, (slots + extra_threads) * -(-EARLY_PROMPTS // (batch or 1)))
 
 
 def plenty(remaining: int, volunteers: int, units: int) -> bool:

@@ -455,8 +455,9 @@ class Executor:
         packs = await trio.to_thread.run_sync(packs_known, effect.job, manifest, units)
         await self._submit(packs)
         # A volunteer claims a group for each child. A publisher counts and prints cores.
-        slots = pipeline.calls.slots * (pipeline.calls.threads if own else 1)
-        await self._submit(ev.JobOpened(effect.job, slots))
+        slots, threads = pipeline.calls.slots, pipeline.calls.threads
+        counts = (slots * threads,) if own else (slots, threads)
+        await self._submit(ev.JobOpened(effect.job, *counts))
         if tabs is not None and not hosting:
             TabRunner(pipeline, tabs, self._outdated).start()
         return []

@@ -86,7 +86,8 @@ async def opened(there, comparison=SKETCH_TOLERANCE, **how):
     manifest = batched(there.packs, options, *units, lease_ms=40, comparison=comparison, **how)
     there.act(OpenJob(JOB, manifest, ()))
     await there.next(InputsKnown)
-    return (await there.next(JobOpened)).slots
+    there.opened = await there.next(JobOpened)
+    return there.opened.slots
 
 
 async def executed(there, unit, **how):
@@ -143,7 +144,7 @@ async def test_free_text_gets_one_child_with_the_memory_of_all_slots(
     monkeypatch.setattr(worker_pool, "usable_cores", lambda: cores)
     sandbox = FakeSandbox()
     async with bench(packs, workers=pool_of(sandbox, 7)) as there:
-        assert await opened(there) == 1
+        assert (await opened(there), there.opened.threads) == (1, 7)
         await executed(there, 0)
     assert threads_of(sandbox) == [threads]
     assert [one.limits.memory_bytes for one in sandbox.started] == [7 * LIMITS.memory_bytes]

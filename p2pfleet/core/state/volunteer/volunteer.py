@@ -51,6 +51,7 @@ class Volunteer(msgspec.Struct):
         mean_ms: The moving average of an execution's time.
         caught_up: Whether the others have been asked what they claimed before this node joined.
         starts_early: Whether assigned units may start before the allowance lets it claim them.
+        extra_threads: The threads of its slots, besides one for each.
         batch: The items in a unit of the job; 0 if units are not batches.
         unannounced: The outputs of such units, as (digest, length), until they are claimed.
     """
@@ -74,6 +75,7 @@ class Volunteer(msgspec.Struct):
     mean_ms: float | None = None
     caught_up: bool = False
     starts_early: bool = False
+    extra_threads: int = 0
     batch: int = 0
     unannounced: dict[int, tuple[Digest, int]] = {}
 
@@ -230,7 +232,7 @@ class Volunteer(msgspec.Struct):
             self.assignments.expect(shard, context.expected(shard))
         aside = self.unannounced.keys() | self.starvation.missing
         taken = (held.keys() | aside if aside else held, self.answers.known)
-        ahead = rule.early_units(each_ms, self.slots, self.batch) - len(held)
+        ahead = rule.early_units(each_ms, self.slots, self.batch, self.extra_threads) - len(held)
         starts = max(claims, min(room, ahead)) if self.starts_early else claims
         rivals = self.selector.pick(settlement, context, self.assignments, taken, starts)
         # A unit starts early at most once, so that one which fails is claimed and reported.
@@ -291,7 +293,9 @@ class Volunteer(msgspec.Struct):
         room = settlement.room(self.me, now)
         if not settlement.drafting:
             return room
-        most = rule.group_claims(each_ms, self.slots, settlement.manifest.lease_ms)
+        most = rule.group_claims(
+            each_ms, self.slots, settlement.manifest.lease_ms, self.extra_threads
+        )
         return max(0, min(room, most - len(self.held.keys() - self.leases.unclaimed)))
 
     def _claim_started(self, settlement: Settlement, context: ClaimContext) -> list[Entry]:

@@ -13,13 +13,13 @@ from tests.core.bench import Bench, commits, entries, execute, executed_units, o
 from tests.core.samples import BOB, PAULA, Voter, manifest, seal, unseal
 
 
-def opened(units=100, chosen=None, options=PLAIN, **terms):
+def opened(units=100, chosen=None, options=PLAIN, threads=1, **terms):
     bench = Bench()
     bench.meet(PAULA)
     job = unseal(seal(manifest(units=units, **terms)))
     bench.tell(ev.ManifestReceived(PAULA, job))
     bench.tell(ev.InputsKnown(job.job, (), chosen, needs=("drafts", "generation"), options=options))
-    bench.tell(ev.JobOpened(job.job))
+    bench.tell(ev.JobOpened(job.job, threads=threads))
     bench.wait(1_000)
     return bench, job
 
@@ -39,6 +39,13 @@ def test_a_new_volunteer_starts_a_small_group_and_claims_only_its_allowance():
     assert said(bench, ms.Claim) == sorted(executed_units(bench.effects)[:4])
     bench.wait(bench.settlement().manifest.lease_ms)
     assert len(set(said(bench, ms.Claim))) == 4, "renewals name only the claimed units"
+
+
+def test_a_child_with_threads_gets_the_prompts_of_as_many_children():
+    assert len(set(executed_units(opened(threads=7)[0].effects))) == 56
+    private, _ = opened(chosen=(), threads=3, lease_ms=600_000)
+    assert len(said(private, ms.Claim)) == 3
+    assert [group_claims(ms, 1, 600_000, 6) for ms in (None, 5_000, 90_000)] == [7, 24, 7]
 
 
 def running_after_one(wall_ms, **how):

@@ -32,6 +32,7 @@ def on_opened(node: NodeState, event: ev.JobOpened, now: Millis) -> list[Effect]
     job.skipped = job.no_room = ""
     fitting = node.slots if event.slots is None else event.slots
     job.volunteer.slots = neighbours.slots_for(job.manifest, fitting)
+    job.volunteer.extra_threads = job.volunteer.slots * (event.threads - 1)
     effects = job.volunteer.opened_job(job.settlement, now, node.sources(job))
     effects.extend(models.make_room(node, job, now))
     if not job.joined:
