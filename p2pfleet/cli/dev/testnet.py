@@ -16,6 +16,7 @@ from p2pfleet.cli.options import FOLDER, with_output
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import ExitCode, usage_error
 from p2pfleet.core.model.ids import parse_peer
+from p2pfleet.evidence.row_text import counted
 from p2pfleet.local.cluster import ENTRY_POINTS, MAX_NODES, LocalNetwork
 from p2pfleet.local.records import Layout, NodeRecord, layout_of
 from p2pfleet.node.data_dir import DataDir
@@ -96,7 +97,8 @@ def up(output: Output, /, trust: tuple[Path, ...], directory: Path, **given: Any
     where = f"--dir {quote(network.directory)}"
     cars = [node for node in network.nodes if node.car]
     lines = [
-        f"{layout.nodes} nodes are up, {layout.liars} of them lying",
+        f"{counted(layout.nodes, 'node')} {'is' if layout.nodes == 1 else 'are'} up, "
+        f"{layout.liars} of them lying",
         *_numbers("cars", cars),
         *_numbers("liars", [node for node in network.nodes if node.liar]),
         f"network   {network.network_file}",
@@ -160,7 +162,7 @@ def down(output: Output, directory: Path) -> None:
     none = "no node was running" + (
         "" if network.nodes else f": {network.directory} has no testnet"
     )
-    lines = [f"{stopped} nodes stopped" if stopped else none]
+    lines = [f"{counted(stopped, 'node')} stopped" if stopped else none]
     if swept:
         lines.append(f"stopped {swept} processes left by a killed scenario")
     output.result({"directory": str(network.directory), "stopped": stopped, "swept": swept}, lines)
