@@ -56,7 +56,7 @@ TASKS = (
 PROMPTS = [task.format(topic) for topic in TOPICS[:8] for task in TASKS]
 LABELS, SENTENCES = 16, 3_000
 TUNING = ({}, {"flash": False})
-"""A cache for each sequence, in place of a unified one, takes several times as long."""
+"""A cache for each sequence, in place of a unified one, takes over twice as long."""
 TERMS = {"quorum": 1, "audit": 0, "own_cores": 0, "resume": False}
 
 
