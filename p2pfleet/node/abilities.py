@@ -13,8 +13,8 @@ from p2pfleet.core.model.capability import Grade
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.node.project.description import Project
+from p2pfleet.node.project.trust import publishers_of, trust_obstacle, trust_risk
 from p2pfleet.node.tabs.own_browser import browser_obstacle, jobs_bytes
-from p2pfleet.node.trust import publishers_of, trust_obstacle, trust_risk
 from p2pfleet.ports.replies.node import AbilitiesView
 from p2pfleet.ports.replies.sandbox import ProbeView
 from p2pfleet.ports.sandbox import Backend

@@ -32,6 +32,7 @@ from p2pfleet.core.state.volunteer.fair_share import ProjectShares
 from p2pfleet.node.abilities import abilities_view
 from p2pfleet.node.project.description import Project
 from p2pfleet.node.project.folders import name_and_link, set_share, share_of
+from p2pfleet.node.project.trust import trust_obstacle, trusted_in
 from p2pfleet.node.settings import Settings
 from p2pfleet.node.tabs.backend import BROWSER, OWN_BROWSER, stated, without_class
 from p2pfleet.node.tabs.devices import Devices
@@ -39,7 +40,6 @@ from p2pfleet.node.tabs.own_browser import OwnBrowser, jobs_bytes
 from p2pfleet.node.tabs.own_tabs import OwnTabs
 from p2pfleet.node.telemetry_setup import OpenSources, run_home_assistant
 from p2pfleet.node.timeline import Timeline
-from p2pfleet.node.trust import trust_obstacle, trusted_in
 from p2pfleet.node.work_filter import WorkFilter
 from p2pfleet.ports.meter import EnergyMeter
 from p2pfleet.ports.replies.node import AbilitiesView, ProjectNotice, ProjectUse, StateView

@@ -37,6 +37,7 @@ from p2pfleet.node.notices import Notices
 from p2pfleet.node.own_machines import OwnMachines
 from p2pfleet.node.project.figures.service import FiguresService
 from p2pfleet.node.project.owner.impact import ask_impact
+from p2pfleet.node.project.trust import end_trust, give_trust
 from p2pfleet.node.project.web.host_watch import HostWatch
 from p2pfleet.node.project.web.places import places_view
 from p2pfleet.node.project.web.project_keeper import ProjectKeeper
@@ -45,7 +46,6 @@ from p2pfleet.node.rpc import rpc
 from p2pfleet.node.settings import READ_AT_START
 from p2pfleet.node.telemetry_setup import heat_warning
 from p2pfleet.node.timeline import TimelineView
-from p2pfleet.node.trust import end_trust, give_trust
 from p2pfleet.node.work_filter import FilterChange, WorkFilter
 from p2pfleet.ports.replies.energy import DecisionView, LedgerView
 from p2pfleet.ports.replies.node import (

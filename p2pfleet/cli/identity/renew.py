@@ -9,21 +9,16 @@ import click
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.node.identity_setup import make_identity
-from p2pfleet.cli.node.joining import (
-    open_invitation,
-    restart_node,
-    start_by,
-    store_admission,
-    with_known,
-)
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, exit_codes
+from p2pfleet.cli.project.admission import restart_node, start_by
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.core.errors import ExitCode, usage_error
 from p2pfleet.core.model.ids import NetworkId, peer_text
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.node.data_dir import DataDir, folder_option, join_network
 from p2pfleet.node.project.folders import project_folders
+from p2pfleet.node.project.joining.invitation import open_invitation, store_admission, with_known
 from p2pfleet.node.project.transitions import wait_for_folder
 
 if TYPE_CHECKING:

@@ -20,13 +20,6 @@ from p2pfleet.cli.node.init import (
     note_upnp,
     profile_option,
 )
-from p2pfleet.cli.node.joining import (
-    open_invitation,
-    restart_node,
-    start_by,
-    store_admission,
-    with_known,
-)
 from p2pfleet.cli.node.unfinished import awaits_consent, is_unused, resume_setup
 from p2pfleet.cli.options import (
     FILE,
@@ -34,6 +27,7 @@ from p2pfleet.cli.options import (
     owners_folder,
 )
 from p2pfleet.cli.output import Output, duration, exit_codes
+from p2pfleet.cli.project.admission import restart_node, start_by
 from p2pfleet.config.addresses import require_bootstrap
 from p2pfleet.config.network_file import (
     NETWORK_FILE,
@@ -48,6 +42,7 @@ from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.core.model.swarm_key import SWARM_KEY_BYTES
 from p2pfleet.node.data_dir import folder_option, join_network, remembered_network, set_up
 from p2pfleet.node.project.folders import home_of
+from p2pfleet.node.project.joining.invitation import open_invitation, store_admission, with_known
 from p2pfleet.node.project.owner.entry_points import FIRST_PORT, free_port
 from p2pfleet.node.project.owner.invitations import (
     MAX_HOURS,

@@ -45,7 +45,7 @@ def ability_lines(found: AbilitiesView, folder: Path) -> list[str]:
 
 def confirm_trust(output: Output, keys: Collection[PeerId], asks: bool) -> bool:
     """Show the keys and the risk. The answer is yes unless it ``asks``; then no is the default."""
-    from p2pfleet.node.trust import trust_risk, trusted_confinement
+    from p2pfleet.node.project.trust import trust_risk, trusted_confinement
 
     text = (
         "With trust, this machine computes at native speed, and also generates text. "

@@ -80,7 +80,7 @@ def summary_text(config: NodeConfig, trusts: bool = False) -> list[str]:
     ``trusts`` says that the owner is about to trust a project.
     """
     from p2pfleet.node.machine import backend_for, in_tabs
-    from p2pfleet.node.trust import trusted_in
+    from p2pfleet.node.project.trust import trusted_in
 
     trusts |= bool(config.trusted_publishers or trusted_in(project_folders(config.data_dir)))
     kind = "a browser's" if in_tabs(config) else "a"

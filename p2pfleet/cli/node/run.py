@@ -231,7 +231,7 @@ def run_node(
 
 
 def _announce(output: Output, config: NodeConfig, node: RunningNode, first: bool) -> None:
-    from p2pfleet.node.trust import trusted_confinement
+    from p2pfleet.node.project.trust import trusted_confinement
 
     peer = peer_text(node.peer)
     roles = ", ".join(config.roles) + (f", units at once: {config.slots}" if config.slots else "")

@@ -87,7 +87,7 @@ def warn_of_sandbox(
     check = check_sandbox(config)
     if check.problem:
         from p2pfleet.node.project.folders import project_folders
-        from p2pfleet.node.trust import trust_obstacle, trusted_in
+        from p2pfleet.node.project.trust import trust_obstacle, trusted_in
 
         offered = HAS_NAMESPACES and not trust_obstacle(config, native_grade())
         trusts = offered and bool(trusts or trusted_in(project_folders(config.data_dir)))

@@ -16,10 +16,10 @@ from p2pfleet.adapters.control.client import RESTART
 from p2pfleet.cli.jobs.collection import collect_first, no_collect_option
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.node.init import agree_option, finish_setup, note_upnp
-from p2pfleet.cli.node.joining import restart_node
 from p2pfleet.cli.options import FILE, owners_folder, renamed_option
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.cli.project import describe
+from p2pfleet.cli.project.admission import restart_node
 from p2pfleet.cli.project.keep_before import note_kept, parse_date
 from p2pfleet.cli.project.reach import note_spread
 from p2pfleet.cli.project.texts import recovery_advice

@@ -19,7 +19,13 @@ from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.project.description import read_project
 from p2pfleet.node.project.folders import home_of, project_folders
 from p2pfleet.node.project.transitions import tell_node, with_or_without_node
-from p2pfleet.node.trust import end_trust, give_trust, publishers_of, trust_obstacle, trusted_in
+from p2pfleet.node.project.trust import (
+    end_trust,
+    give_trust,
+    publishers_of,
+    trust_obstacle,
+    trusted_in,
+)
 from p2pfleet.ports.replies.node import CONFIGURE
 
 _peers = click.argument("peers", metavar="[PEER]...", nargs=-1)

@@ -1,20 +1,19 @@
-"""The steps of using an invitation, shared by the commands that take one."""
+"""Read an invitation, and store what a machine needs to be admitted with it."""
 
 from __future__ import annotations
 
+import sys
 import time
+from contextlib import nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
-import click
 import msgspec
 
-from p2pfleet.adapters.control.client import ControlClient
-from p2pfleet.cli.output import Output, duration
 from p2pfleet.config.addresses import require_bootstrap
 from p2pfleet.config.network_file import MAX_BOOTSTRAP
 from p2pfleet.config.toml_file import MAX_FILE_BYTES
-from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.durable_file import os_errors_explained, replace_file
@@ -22,6 +21,8 @@ from p2pfleet.node.data_dir import remembered_network
 
 if TYPE_CHECKING:
     from p2pfleet.runtime.crypto.membership import OpenedInvitation
+
+PREFIX: Final = "p2pfleet-invitation-"
 
 
 def open_invitation(invitation: str, expired_too: bool = False) -> OpenedInvitation:
@@ -86,39 +87,14 @@ def store_admission(folder: Path, opened: OpenedInvitation, peer: PeerId) -> Non
         invited_pages(folder).save({peer_text(one): url for one, url in opened.web_pages})
 
 
-def start_by(opened: OpenedInvitation) -> str:
-    """Say by when a node that joined with this invitation must have been admitted."""
-    from p2pfleet.system.clocks import utc_text
-
-    expires_ms = opened.invitation.expires_ms
-    left = duration(max(0.0, expires_ms / 1000 - time.time()))
-    return (
-        f"The node must start and reach a member by {utc_text(expires_ms)} (in {left}), when the "
-        "invitation expires. Once admitted, it stays a member."
-    )
-
-
-def restart_node(output: Output, folder: Path) -> bool:
-    """Make a running node read its identity and admission again; return whether it does."""
-    client = ControlClient(folder)
-    if not client.alive():
-        return False
-    try:
-        restarted = bool(client.call("restart"))
-    except P2pfleetError:  # a node of an older release
-        restarted = False
-    output.note(
-        "The running node restarts." if restarted else "This applies once you restart the node."
-    )
-    return restarted
-
-
 def _text_of(invitation: str) -> str:
     """Return the text itself, or the content of the file of that name."""
-    if invitation.lstrip().startswith("p2pfleet-invitation-"):
+    if invitation.lstrip().startswith(PREFIX):
         return invitation
     try:
-        with click.open_file(invitation, "rb") as stream:
+        with (
+            nullcontext(sys.stdin.buffer) if invitation == "-" else open(invitation, "rb") as stream
+        ):
             data: bytes = stream.read(MAX_FILE_BYTES + 1)
             wide = data.startswith((b"\xff\xfe", b"\xfe\xff"))
             return data.decode("utf-16" if wide else "utf-8-sig", "replace")
