@@ -1,4 +1,8 @@
-"""Access control for every route: the Host and Origin headers, the token, and response headers."""
+"""Access control for every route: the Host and Origin headers, the token, and response headers.
+
+Browsers send a cookie to every port of a host, and so to the servers of other users. The page
+therefore keeps the token in its origin's storage, and adds it to each request itself.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,12 @@ _REMEDY: Final = (
     "Use the address that 'p2pfleet ui' printed. Behind a proxy or under another name, give "
     "'p2pfleet ui' the browser's address with --public-url."
 )
+PAGE_HEADER: Final = "X-P2pfleet-Token"
+"""The page leaves ``Authorization`` to a proxy that asks for a password of its own."""
 _SCRIPT: Final = re.compile(r"/[a-z-]+\.js")
+# A browser adds no header to these requests. The page's files hold no data, and a download's key is
+# a secret that works once.
+_WITHOUT_TOKEN: Final = re.compile(r"/([a-z-]+\.(js|css|svg)|download/[\w-]+)?")
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 _HOST: Final = re.compile(r"[a-z0-9_.-]{1,253}|\[[0-9a-f:.]+\]")
 # A path that starts like a route would be ambiguous, since a proxy may or may not remove it.
@@ -90,7 +99,8 @@ class Access:
         self.token = token
         self.public = public
         self._launch_tokens: deque[str] = deque(maxlen=8)
-        self.cookie = f"p2pfleet-{port}"  # browsers share cookies between the ports of a host
+        # Releases up to 0.6.0 set it, and a page that is open during an upgrade has nothing else.
+        self.old_cookie = f"p2pfleet-{port}"
         self._names = {"localhost", *(name.lower() for name in names)}
         self._any_address = any_address
 
@@ -120,28 +130,32 @@ class Access:
         scheme = "https" if forwarded.strip().lower() == "https" else "http"
         return f"{scheme}://{request.headers.get('host', '')}"
 
-    def set_cookie(self, request: Request) -> str:
-        """Return the Set-Cookie header. Without a Path, it applies below the page's own path."""
-        secure = "; Secure" if self.origin(request).startswith("https:") else ""
-        return f"{self.cookie}={self.token}; HttpOnly; SameSite=Strict{secure}"
-
     def logs_in(self, request: Request) -> bool:
-        """Whether the request opens the page with a valid token in its URL."""
-        given = request.query_params.get("token", "") if request.scope["path"] == "/" else ""
+        """Whether the request opens the page with a valid token, so that the page may have it."""
+        if request.scope["path"] != "/":
+            return False
+        given = request.query_params.get("token", "")
         if any(_equal(given, one) for one in tuple(self._launch_tokens)):
             self._launch_tokens.remove(given)
             return True
-        return _equal(given, self.token)
+        return _equal(given, self.token) or self.authorises(request)
 
     def authorises(self, request: Request) -> bool:
-        """Whether the request has the token as a cookie or as a bearer token."""
+        """Whether the request has the token in a header."""
         scheme, _, bearer = request.headers.get("authorization", "").partition(" ")
-        given = bearer if scheme.lower() == "bearer" else request.cookies.get(self.cookie, "")
-        return _equal(given, self.token)
+        given = (
+            bearer if scheme.lower() == "bearer" else "",
+            request.headers.get(PAGE_HEADER, ""),
+            request.cookies.get(self.old_cookie, ""),
+        )
+        return any(_equal(one, self.token) for one in given)
 
 
 class Guard:
-    """ASGI middleware that passes on only the requests that ``access`` allows."""
+    """ASGI middleware that passes on only the requests that ``access`` allows.
+
+    After a login, the scope's ``token`` is the one to give to the page.
+    """
 
     def __init__(self, app: ASGIApp, access: Access) -> None:
         self._app = app
@@ -163,7 +177,9 @@ class Guard:
         if refusal is None and prefix and scope["path"] == prefix:  # the page's links are relative
             refusal = RedirectResponse(f"{prefix}/?{request.query_params}")
         login = refusal is None and access.logs_in(request)
-        if refusal is None and not login and not access.authorises(request):
+        scope = {**scope, "token": access.token if login else ""}
+        is_open = request.method == "GET" and _WITHOUT_TOKEN.fullmatch(scope["path"])
+        if refusal is None and not (is_open or access.authorises(request)):
             refusal = PlainTextResponse(
                 "This dashboard needs its token. Open the address that 'p2pfleet ui' printed, or "
                 "open p2pfleet from your applications.",
@@ -177,8 +193,9 @@ class Guard:
                 headers.update(HEADERS)
                 if request.method != "GET" and message["status"] >= 400:
                     headers["Connection"] = "close"  # the server ends it if the body is unread
-                if login:
-                    headers.append("Set-Cookie", access.set_cookie(request))
+                if scope["path"] == "/" and access.old_cookie in request.cookies:
+                    # Without a Path, as it was set.
+                    headers.append("Set-Cookie", f"{access.old_cookie}=; Max-Age=0")
             await send(message)
 
         await (refusal or self._app)(scope, receive, send_with_headers)
@@ -190,7 +207,8 @@ class Guard:
         # Scripts hold no data. Behind a proxy that is set up wrongly, they show the refusals.
         if request.method == "GET" and _SCRIPT.fullmatch(request.scope["path"]):
             return None
-        # A page on another port is the same site, so its requests carry the cookie.
+        # A page on another port is the same site, so its requests carry the old cookie. A proxy
+        # may add the token to any request.
         as_json = request.headers.get("content-type", "").startswith("application/json")
         if origin not in (None, self._access.origin(request)) or (
             request.method == "POST" and not as_json

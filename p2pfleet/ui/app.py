@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import html
 import math
 import time
 from collections.abc import Callable
@@ -93,13 +94,19 @@ class Dashboard:
                 Route("/api/launch", self._launch, methods=["POST"]),
                 Route("/download/{key}", self._download),
                 Route("/metrics", self._metrics),
+                Route("/", self._page),
                 Route("/{name:path}", self._static),
             ],
             exception_handlers={P2pfleetError: _refusal},
         )
 
+    async def _page(self, request: Request) -> Response:
+        page, media_type = self._files["index.html"]
+        filled = f'data-token="{html.escape(request.scope["token"])}"'.encode()
+        return Response(page.replace(b'data-token=""', filled), media_type=media_type)
+
     async def _static(self, request: Request) -> Response:
-        found = self._files.get(request.path_params["name"] or "index.html")
+        found = self._files.get(request.path_params["name"])
         if found is None:
             raise HTTPException(404)
         return Response(found[0], media_type=found[1])

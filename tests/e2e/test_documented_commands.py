@@ -14,7 +14,6 @@ import shlex
 import shutil
 import urllib.request
 from contextlib import ExitStack
-from http.cookiejar import CookieJar
 from pathlib import Path
 
 import numpy as np
@@ -82,10 +81,9 @@ def type_in(machine, block, placeholders=None):
 
 
 def shows_dashboard(machine, address):
-    cookies = urllib.request.HTTPCookieProcessor(CookieJar())
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), cookies)
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with machine.host.inside(), opener.open(address, timeout=60) as page:
-        return b"<title>" in page.read()
+        return address.partition("token=")[2].encode() in page.read()
 
 
 @pytest.fixture

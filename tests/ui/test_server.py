@@ -12,15 +12,16 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node.data_dir import DEFAULT_NETWORK, join_network
 from p2pfleet.node.project.folders import make_place
-from p2pfleet.ui.access import Access, PublicUrl
+from p2pfleet.ui.access import PAGE_HEADER, Access, PublicUrl
 from p2pfleet.ui.app import STATIC
 from p2pfleet.ui.fleet import Fleet
 from p2pfleet.ui.metrics import METRICS
 from p2pfleet.ui.pages import status_of
 from p2pfleet.ui.server import TOKEN_VARIABLE, serving
 from tests.cli import fake_node
+from tests.ui.login import token_in
 
-ROUTES = ("/", "/app.js", "/icon.svg", "/api/view", "/metrics", "/download/x", "/missing")
+ROUTES = ("/api/view", "/metrics", "/missing", "/download/x/y", "/api/view.js")
 
 
 @pytest.fixture(scope="module")
@@ -37,27 +38,34 @@ def client(served):
 
 @pytest.fixture
 def owner(served, client):
-    client.get(served.url)
+    client.headers[PAGE_HEADER] = token_in(client.get(served.url))
     return client
 
 
 @pytest.mark.parametrize("route", ROUTES)
-def test_every_route_needs_the_token(client, served, route):
+def test_every_route_with_data_needs_the_token(client, served, route):
     cookie = f"p2pfleet-{client.base_url.port}"
-    for wrong in ({}, {"Authorization": "Bearer x"}, {"Cookie": f"{cookie}=x"}):
+    for wrong in ({}, {"Authorization": "Bearer x"}, {PAGE_HEADER: "x"}, {"Cookie": f"{cookie}=x"}):
         assert client.get(route, params={"token": "é"}, headers=wrong).status_code == 401
     bearer = {"Authorization": f"Bearer {served.url.partition('token=')[2]}"}
     assert client.get(route, headers=bearer).status_code in (200, 404)
 
 
-def test_the_token_becomes_a_same_site_cookie(served, client):
+def test_only_a_login_gives_the_page_the_token_and_never_as_a_cookie(served, client):
     response = client.get(served.url)
 
     assert served.url.startswith("http://127.0.0.1:")
     assert not served.exposed
-    assert {"HttpOnly", "SameSite=Strict"} <= set(response.headers["set-cookie"].split("; "))
+    assert (token_in(response), response.headers.get("set-cookie")) == (served.token, None)
     assert "default-src 'none'" in response.headers["content-security-policy"]
-    assert client.get("/api/view").status_code == 200
+    assert client.get("/api/view").status_code == 401
+    for other in ("/", "/?token=", "/?token=é", f"/app.js?token={served.token}"):
+        assert served.token not in client.get(other).raise_for_status().text
+    assert client.get("/download/unknown").status_code == 404
+
+
+def test_the_page_leaves_a_proxy_its_own_password(owner):
+    assert owner.get("/api/view", auth=("proxy", "password")).status_code == 200
 
 
 def test_without_a_project_the_page_says_how_to_get_one(tmp_path):
@@ -72,10 +80,7 @@ def test_without_a_project_the_page_says_how_to_get_one(tmp_path):
 
 
 def test_the_browsers_token_works_once(served, client):
-    assert client.get(served.launch_url).status_code == 200
-    assert client.get("/").status_code == 200
-    client.cookies.clear()
-    assert client.get(served.launch_url).status_code == 401
+    assert [token_in(client.get(served.launch_url)) for _ in "ab"] == [served.token, ""]
 
 
 @pytest.mark.parametrize(
@@ -93,7 +98,7 @@ def test_a_foreign_host_or_origin_is_refused_even_with_the_token(served, client,
     response = client.get(served.url, headers=headers)
 
     assert response.status_code == 403
-    assert "set-cookie" not in response.headers
+    assert served.token not in response.text
 
 
 def test_a_proxy_on_this_machine_may_add_https(served, client):
@@ -102,8 +107,7 @@ def test_a_proxy_on_this_machine_may_add_https(served, client):
     def login(origin, headers=proxied):
         return client.get(served.url, headers={**headers, "Origin": origin})
 
-    assert "Secure" in login("https://localhost:8443").headers["set-cookie"].split("; ")
-    assert "Secure" not in client.get(served.url).headers["set-cookie"]
+    assert token_in(login("https://localhost:8443")) == served.token
     for origin in ("http://localhost:8443", "https://localhost", "https://localhost:8444"):
         assert login(origin).status_code == 403
     assert login("https://localhost:8443", {"Host": "localhost:8443"}).status_code == 403
@@ -140,7 +144,7 @@ def test_a_public_url_allows_its_host_and_only_its_origin(tmp_path):
         assert client.post("/api/actions/pause", content=b"1").headers["connection"] == "close"
         login = client.get("/fleet", params={"token": token}, follow_redirects=True)
         assert login.url.path == "/fleet/"
-        assert "Secure" in login.headers["set-cookie"]
+        assert token_in(login) == token
 
 
 @pytest.mark.parametrize(
@@ -210,7 +214,7 @@ def test_a_node_of_another_release_is_not_shown_as_having_no_jobs(tmp_path):
         node.answers["ping"] = lambda _: {"peer": fake_node.PEER, "pid": 1}
         node.answers |= {"machines": lambda _: [], "names": lambda _: {}}
         with httpx.Client(base_url=served.url.partition("/?")[0], trust_env=False) as client:
-            client.get(served.url, timeout=60)
+            client.headers[PAGE_HEADER] = served.token
             reply = client.get("/api/view", params={"page": "jobs"}, timeout=60)
     assert "Restart the node" in reply.json()["error"]["advice"]
 

@@ -12,15 +12,17 @@ import pytest
 
 from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.ui import server
+from p2pfleet.ui.access import PAGE_HEADER
 from p2pfleet.ui.fleet import Fleet
 from tests.support.waiting import wait_until
+from tests.ui.login import token_in
 from tests.ui.stand_in_program import OFFER, REQUESTS, calls, dashboard
 
 ROUTE = "/api/actions/upkeep"
 
 
 def logged_in(served):
-    cookies = {f"p2pfleet-{served.port}": served.token}
+    cookies = {f"p2pfleet-{served.port}": served.token}  # as a page of 0.6.0 has it
     return httpx.Client(base_url=served.listening, cookies=cookies, trust_env=False, timeout=60)
 
 
@@ -125,7 +127,7 @@ def test_a_dashboard_in_a_terminal_keeps_its_address_over_an_upgrade(tmp_path):
         stack.callback(ui.terminate)
         url = ui.stdout.readline().strip()
         client = stack.enter_context(httpx.Client(base_url=url.partition("/?")[0], trust_env=False))
-        client.get(url)
+        client.headers[PAGE_HEADER] = token_in(client.get(url))
         client.post(ROUTE, json={"params": {"action": "upgrade"}})
         client.post(ROUTE, json={"params": {"action": "upgrade", **shown(client, "result")}})
 

@@ -15,6 +15,7 @@ from PIL import Image
 
 from tests.e2e.local import affine_model, inputs
 from tests.tasks.tiny import picture_model
+from tests.ui.login import token_in
 from tests.windows import commands, wine
 from tests.windows.commands import PATIENCE_S, Publisher
 
@@ -77,7 +78,7 @@ def test_a_job_from_wildcards_is_reported_and_shown_and_ctrl_c_stops_the_node(ne
         commands.document("verify", home / "a.html", *data)
         with serving("ui", "--no-open", "--port", "0", *data) as page:
             with httpx.Client(trust_env=False, follow_redirects=True, timeout=60) as browser:
-                assert browser.get(page["url"]).status_code == 200
+                browser.headers["Authorization"] = f"Bearer {token_in(browser.get(page['url']))}"
                 jobs = browser.get(httpx.URL(page["url"]).join("api/view?page=jobs"))
             assert job["job"]["id"] in jobs.text
         node.process.send_signal(signal.SIGINT)

@@ -113,7 +113,7 @@ function problemPage(error) {
   return interruptedPage(upkeep, Date.now() - answeredAt) ?? hero("warning", "The dashboard has stopped.", again);
 }
 
-// The token is in a cookie by now, and should not stay in the address bar.
+// The token is stored by now, and should not stay in the address bar.
 history.replaceState(null, "", location.pathname + location.hash);
 window.addEventListener("hashchange", (event) => {
   const page = (url) => new URLSearchParams(new URL(url).hash.slice(1)).get("page");

@@ -13,9 +13,25 @@ export function link(parameters) {
 
 export const refresh = () => window.dispatchEvent(new Event("refresh"));
 
+// Only this origin can read its storage, whereas a cookie would go to every port of the host.
+// The server puts the token into the page after a login. A proxy may have several dashboards on one origin.
+const KEY = `p2pfleet-token ${location.pathname}`;
+const given = document.body.dataset.token;
+if (given) stored((storage) => storage.setItem(KEY, given));
+
+/** Use the origin's storage, unless the browser blocks it. */
+function stored(use) {
+  try {
+    return use(localStorage);
+  } catch {
+    return null;
+  }
+}
+
 /** Fetch JSON. An error has the server's message and advice, and the HTTP status if there was one. */
-export async function request(url, options) {
-  const response = await fetch(url, options);
+export async function request(url, options = {}) {
+  const token = stored((storage) => storage.getItem(KEY)) ?? given;
+  const response = await fetch(url, { ...options, headers: { ...options.headers, "X-P2pfleet-Token": token } });
   if (response.ok) return response.json();
   const type = response.headers.get("content-type") ?? "";
   const json = type.includes("json");

@@ -18,6 +18,7 @@ from p2pfleet.system.desktop import launcher as desktop
 from p2pfleet.system.desktop.entry import entry_program
 from p2pfleet.ui.app import STATIC
 from tests.support.waiting import wait_until
+from tests.ui.login import token_in
 
 ODD = """Zoë's "100%f" $HOME `id` \\n & co"""
 wants_gio = pytest.mark.skipif(not shutil.which("gio"), reason="wants Debian's libglib2.0-bin")
@@ -70,7 +71,8 @@ def test_launches_share_a_server_and_ignore_the_port_of_a_dead_one(home, servers
         with pytest.raises(BlockingIOError):
             other.accept()
     assert len(servers()) == 1
-    assert [httpx.get(url, trust_env=False).status_code for url in urls * 2] == [200, 200, 401, 401]
+    logins = [bool(token_in(httpx.get(url, trust_env=False))) for url in urls * 2]
+    assert logins == [True, True, False, False]
 
 
 @pytest.mark.long

@@ -275,7 +275,7 @@ def test_the_graph_has_room_for_long_names_and_leaves_them_out_of_a_crowd(
     fleet, page, nodes, names
 ):
     page.goto(fleet.url)
-    view = page.evaluate("fetch('api/view?page=network').then((answer) => answer.json())")
+    view = page.evaluate("import('./session.js').then((s) => s.request('api/view?page=network'))")
     peers = [f"peer-{number}" for number in range(nodes)]
     seen = {"address": "", "roles": [], "software": "", "found_by": "dht"}
     car = view["members"][1] | {"kind": "car", "car": {"place": "parked", "charge_pct": 100}}
@@ -325,8 +325,8 @@ def test_the_page_works_behind_nginx_with_https_under_a_path(fleet, page, tmp_pa
         page.goto(f"{url}#page=job&job={job}")
         expect(headline(page)).to_have_text("proxied: done.")
         assert page.url == f"{url.partition('?')[0]}#page=job&job={job}"
-        (cookie,) = page.context.cookies()
-        assert (cookie["secure"], cookie["httpOnly"], cookie["path"]) == (True, True, "/fleet")
+        page.reload()
+        assert page.context.cookies() == []
         with downloaded(page, "Download results", tmp_path).open(encoding="utf-8-sig") as table:
             assert {row["unit"] for row in csv.DictReader(table)} == {"0"}
         page.goto("about:blank")

@@ -71,7 +71,7 @@ def test_another_page_in_the_same_browser_triggers_nothing(browser, tmp_path, mo
         with other.expect_response(url) as answer:
             press(other, "Send")
         assert (answer.value.status, upkeep.operation, calls(tmp_path)) == (403, None, [])
-        own.evaluate(SEND, [url, {"action": "upgrade"}])
+        press(own, "Upgrade…")
         assert wait_until("the own page's request", lambda: calls(tmp_path)) == [
             "upgrade --check --json"
         ]
