@@ -10,9 +10,11 @@ one), and ``old-kernel`` (no system call that is newer than Linux 4.18).
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import json
 import os
+import struct
 import sys
 from pathlib import Path
 
@@ -21,8 +23,13 @@ import trio
 from p2pfleet.core.model.job import Limits
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.sandbox import SandboxConfig, SandboxPool, open_sandbox
-from p2pfleet.sandbox.inside import seccomp
-from p2pfleet.sandbox.inside.kernel import PR_SET_NO_NEW_PRIVS, mount, prctl, unshare
+from p2pfleet.sandbox.inside.kernel import (
+    PR_SET_NO_NEW_PRIVS,
+    PR_SET_SECCOMP,
+    mount,
+    prctl,
+    unshare,
+)
 from p2pfleet.sandbox.inside.seccomp import ALLOW, Instruction, failure
 from p2pfleet.sandbox.inside.syscalls import this_machine
 
@@ -33,7 +40,7 @@ _LOAD, _EQUAL, _AT_LEAST, _RETURN = 0x20, 0x15, 0x35, 0x06
 
 
 def deny(name: str, number: int) -> None:
-    """From now on, for this process and all it starts, the call ``name`` fails with ``number``."""
+    """From now on, for this thread and all it starts, the call ``name`` fails with ``number``."""
     machine = this_machine()
     assert machine is not None
     _refuse([Instruction(_LOAD, 0, 0, 0), _equal(machine.numbers[name])], number)
@@ -85,9 +92,13 @@ def _equal(operand: int) -> Instruction:
 
 
 def _refuse(condition: list[Instruction], number: int) -> None:
+    """Filter only the calling thread. The sandbox's way would take all of pytest's with it."""
     prctl(PR_SET_NO_NEW_PRIVS, 1)
     verdicts = [Instruction(_RETURN, 0, 0, failure(number)), Instruction(_RETURN, 0, 0, ALLOW)]
-    seccomp.install(condition + verdicts)
+    program = [struct.pack("=HBBI", *one) for one in condition + verdicts]
+    steps = ctypes.create_string_buffer(b"".join(program))
+    head = ctypes.create_string_buffer(struct.pack("@HP", len(program), ctypes.addressof(steps)))
+    prctl(PR_SET_SECCOMP, 2, ctypes.addressof(head))
 
 
 async def _outcome(sandbox: SandboxPool) -> str:
