@@ -20,6 +20,7 @@ import shutil
 import subprocess
 import sys
 import time
+from concurrent.futures import ProcessPoolExecutor
 from operator import eq
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -57,17 +58,20 @@ PROMPTS = [task.format(topic) for topic in TOPICS[:8] for task in TASKS]
 LABELS, SENTENCES = 16, 3_000
 TUNING = ({}, {"flash": False})
 """A cache for each sequence, in place of a unified one, takes over twice as long."""
-TERMS = {"quorum": 1, "audit": 0, "own_cores": 0, "resume": False}
+TERMS = {"quorum": 1, "audit": 0, "own_cores": 0}
 
 
 def compute(client, work, model):
     """Return the rows of a job, and how many tokens or rows they count as."""
     if work == "embed":
-        rows = client.embed(f"hf:{embedders.MODEL}", embedders.sentences(SENTENCES), **TERMS)
+        texts = embedders.sentences(SENTENCES)
+        rows = client.embed(f"hf:{embedders.MODEL}", texts, resume=False, **TERMS)
         return rows.argmax(1).tolist(), len(rows)
     form = {"schema": {"schema": SCHEMA}, "choices": {"choices": ["positive", "negative"]}}
     texts = PROMPTS if work == "text" else [PROMPT.format(one) for one in reviews()[:LABELS]]
-    answers = client.generate(model, texts, think=False, **form.get(work, {}), **TERMS)
+    answers = client.generate(
+        model, texts, think=False, resume=False, **form.get(work, {}), **TERMS
+    )
     rows = [list(one.tokens) for one in answers]
     return rows, sum(map(len, rows)) if work == "text" else len(rows)
 
@@ -81,10 +85,13 @@ def on_volunteer(work, model, code, folder):
         with Client(data_dir=net.owner.data_dir) as client:
             rows, count = compute(client, work, model)
         spent = sum(cpu_s(pid).values()) - before
-        assert volunteer.status()["executed"] >= len(rows), "the volunteer has not computed all"
+        units = sum(job["units"] for job in net.owner.client.call("jobs"))
+        executed = volunteer.status()["executed"]
+        assert executed >= units > 0, f"the volunteer has computed {executed} of {units} units"
         threads = [one.num_threads() for one in volunteer.children()]
     shutil.rmtree(folder)
     found = {"rate": count / spent, "count": count, "cpu_s": spent, "threads": threads}
+    found |= {"executed": executed, "units": units}
     return rows, found | {"wall_s": time.monotonic() - began}
 
 
@@ -97,17 +104,24 @@ def with_llama(name, model, scratch):
 
 
 def measure(name, work, only, scratch):
-    model, found, first = converted(name, "int4").resolve(), {}, None
-    for who in only:
-        if who == "llama":
-            found |= {who: with_llama(name, model, scratch)} if work == "text" else {}
-            print(work, who, found.get(who), file=sys.stderr)
-            continue
-        rows, found[who] = on_volunteer(work, model, code_of(who, scratch), scratch / "net")
-        first = first or rows
-        found[who]["equal_rows"] = sum(map(eq, rows, first))
-        lengths = sorted(map(len, rows)) if work == "text" else ""
-        print(work, who, found[who], lengths, file=sys.stderr)
+    """Run the volunteers of ``text`` in turn, since threads need the cores, and the others at once.
+
+    A change in the machine's speed then affects both.
+    """
+    model, found = converted(name, "int4").resolve(), {}
+    reviews()  # downloaded once
+    codes = {who: code_of(who, scratch) for who in only if who != "llama"}
+    with ProcessPoolExecutor(1 if work == "text" else None) as pool:
+        runs = {
+            who: pool.submit(on_volunteer, work, model, code, scratch / f"net-{who}")
+            for who, code in codes.items()
+        }
+    for who, run in runs.items():
+        (rows, figures), (first, _) = run.result(), next(iter(runs.values())).result()
+        found[who] = figures | {"equal_rows": sum(map(eq, rows, first))}
+    if "llama" in only and work == "text":
+        found["llama"] = with_llama(name, model, scratch)
+    print(work, found, file=sys.stderr)
     return found
 
 
