@@ -117,7 +117,7 @@ class Reporter:
             software=f"p2pfleet/{__version__}",
             action="pause" if reason.startswith(PAUSED) else decision.action,
             sentence=(reason or throttled)[:200],
-            resumes_ms=decision.resume_ms,
+            resumes_ms=decision.expected_ms,
             peers=min(len(node.membership.present()), 65_535),
             units=min(units, _MOST),
             credit=min(credit, _MOST),

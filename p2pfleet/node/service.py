@@ -153,7 +153,7 @@ class NodeService:
         project = self.keeper.project
         node, process = self.driver.node, psutil.Process()
         ended = Counter(state for state in self.jobs.ended_states() if state != REMOVED)
-        resume_ms = self.machine.controller.decision.resume_ms
+        resume_ms = self.machine.controller.decision.expected_ms
         policy_ms = self.machine.sources.clock.wall_ms()  # a replay or a testnet's car runs ahead
         heard_s = self.machine.controller.heard_s()
         return {

@@ -222,7 +222,7 @@ class _Hearing:
         self._latest: dict[str, float | bool | None] = {}
         self._links: list[str] = []
         self._is_present: bool | None = None
-        self._was_alive = False
+        self._is_away = self._was_alive = False
 
     def handlers(self) -> dict[str, Handler]:
         """Return the handler of each topic."""
@@ -244,11 +244,13 @@ class _Hearing:
 
     def present(self) -> None:
         """Keep "asleep" as the reason for a pause while the source is expected to be silent."""
-        if self._sleeps(time.monotonic()):
+        is_last_will = self._is_away and not self._profile.beats  # nothing follows it
+        if is_last_will or self._sleeps(time.monotonic()):
             self._listener.say("is_awake", False)
 
     def _sleeps(self, now: float) -> bool:
-        is_asleep = self._latest.get("is_awake") is False
+        is_told_away = self._is_away and bool(self._profile.beats)
+        is_asleep = is_told_away or self._latest.get("is_awake") is False
         return is_asleep and now - self._signed_at < self._profile.sleeps_s
 
     def silence(self, now: float) -> tuple[str, str]:
@@ -293,11 +295,15 @@ class _Hearing:
         self._latest[sensor] = value
         if value is not None:
             self._told.add(sensor)
-        self._listener.say(sensor, value, fresh=not kept)
+        is_outdated = sensor == "is_awake" and self._is_away
+        self._listener.say(sensor, False if is_outdated else value, fresh=not kept)
 
     def _presence(self, presence: Presence, payload: bytes, kept: bool) -> None:
         word = (payloads.scalar(payload, presence.pointer) or "").lower()
         self._is_present = word in presence.words
+        was_away, self._is_away = self._is_away, word in presence.away
+        if was_away != self._is_away:
+            self._say("is_awake", self._latest.get("is_awake"), kept)
 
     def _connectivity(self, presence: Presence, payload: bytes, kept: bool) -> None:
         """Track the car's connections; it is awake while one is open."""
@@ -329,6 +335,8 @@ class _Hearing:
 
     def _alive(self) -> None:
         if self._is_present is False:
+            if self._is_away:  # the source lives, so its word on the car holds
+                self._signed_at = time.monotonic()
             return
         profile = self._profile
         self._signed_at = time.monotonic()

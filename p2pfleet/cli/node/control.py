@@ -24,9 +24,10 @@ from p2pfleet.core.errors import (
     usage_error,
 )
 from p2pfleet.core.model.ids import PeerId, parse_peer, short_peer
+from p2pfleet.core.rules.energy.words import RULES, rule_name
 from p2pfleet.installation.build import described
 from p2pfleet.node.data_dir import DataDir
-from p2pfleet.ports.replies.energy import FINISH, PAUSE, RESUME
+from p2pfleet.ports.replies.energy import FINISH, PAUSE, RESUME, DecisionView
 from p2pfleet.ports.replies.node import MEASURING, MORE_DISK, STATUS, Grants, WorkedJob
 from p2pfleet.ports.replies.peers import BANS, PEERS, PeerView
 from p2pfleet.ports.replies.sandbox import BrowserView, DeviceView, GpuWork, ProbeView, SandboxView
@@ -128,10 +129,11 @@ def status(output: Output, place: DataDir) -> None:
         for one in helped
         for url in one.get("through_pages", [])
     ]
-    if found["paused"] and energy["code"] in ("unheard", "stale") and state != MEASURING:
-        lines.insert(3, "to do     run 'p2pfleet doctor' to see which sensor data is missing")
+    if found["paused"] and state != MEASURING:
+        lines[3:3] = _pause_lines(energy)
     if "state" in found and (setting := found["state"]["setting"]) and MORE_DISK not in state:
-        lines.insert(3, f"{'setting':<10}{setting}; change it with 'p2pfleet ui'")
+        name = rule_name(setting) if setting in RULES else setting
+        lines.insert(3, f"{'setting':<10}{name}; change it with 'p2pfleet ui'")
     if described(found) != described():
         lines.insert(2, f"{'restart':<10}restart the node to use job commands of {described()}")
     lines += [f"{'server':<10}{one['page']}: {one['summary']}" for one in found.get("hosts", [])]
@@ -159,6 +161,19 @@ def status(output: Output, place: DataDir) -> None:
     tasks = own_tasks(place, client_of(place))
     advised = [find_commands(line, "resume", "doctor", "ui") for line in lines]
     output.result(reply | tasks.fields, [*advised, *tasks.lines])
+
+
+def _pause_lines(energy: DecisionView) -> list[str]:
+    """List the remedies for a missing reading, and the other limits that also pause the node."""
+    limits, remedies = energy.get("limits", []), list[str]()
+    if energy["code"] in ("unheard", "stale"):
+        remedies = [hint for source in energy["sources"] for hint in source.hints.values()]
+        remedies.append("run 'p2pfleet doctor' to see which sensor data is missing")
+    shown = energy["sentence"]
+    others = [one["text"] for one in limits[1:] if one["text"] not in shown]
+    return [f"{'to do':<10}{text}" for text in dict.fromkeys(remedies)] + [
+        f"{'also':<10}{text}" for text in dict.fromkeys(others)
+    ]
 
 
 def _status_reply(output: Output, place: DataDir) -> Any:

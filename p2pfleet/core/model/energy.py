@@ -524,3 +524,8 @@ class Decision(msgspec.Struct, frozen=True):
     sure: Sure = ""
     way: Way | None = None
     sentence: str = ""
+
+    @property
+    def expected_ms(self) -> int | None:
+        """``resume_ms``, unless it is only a lower bound."""
+        return None if self.sure == "not before" else self.resume_ms

@@ -29,7 +29,7 @@ CHARGE, PRICE, INK, FAINT = "#222222", "#C2410C", "#222222", "#C9CDD2"
 
 WORDS: Final = {
     "finishing": "finishing", "settling": "settling", "stale": "no recent data",
-    "unheard": "not known", "driving": "driving", "not_parked": "not parked",
+    "unheard": "no data", "driving": "driving", "not_parked": "not parked",
     "asleep": "car asleep", "user_present": "car occupied",
     "updating": "update", "asked": "manual",
     "finished": "finished", "unplugged": "not plugged in", "on_battery": "on battery",

@@ -11,6 +11,7 @@ from p2pfleet.core.model.energy import Tariff, plausible
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.rules.energy.situation import Situation, Verdict
 from p2pfleet.core.rules.energy.supply import value_at
+from p2pfleet.core.rules.energy.words import READINGS
 from p2pfleet.ports.telemetry import SourceState, SourceValue
 
 
@@ -65,9 +66,10 @@ def source_report(
     missing = {name for each in lacking if each.missing for name in each.reason.sensors}
     hints = {name: hint for name, hint in state.hints.items() if name in missing}
     if hints and not state.trouble:
+        names = ", or on ".join(READINGS[name] for name in sorted(hints))
         state = msgspec.structs.replace(
             state,
-            trouble=f"It has no current value for {', '.join(sorted(hints))}.",
+            trouble=f"It has no current data on {names}.",
             advice=" ".join(dict.fromkeys(hints.values())),
         )
     return msgspec.structs.replace(state, hints=hints, values=tuple(values))

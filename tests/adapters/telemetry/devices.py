@@ -142,6 +142,7 @@ class Ovms(Device):
             "v/b/range/est": int(self.soc * 3), "v/b/range/ideal": int(self.soc * 4),
             "v/b/temp": 20, "v/e/cabintemp": 14, "v/e/temp": 9,
             "v/e/parktime": 0 if self.driving else self.seconds,
+            "v/e/drivetime": self.seconds if self.driving else 0,
         }  # fmt: skip
         words = {name: "yes" if flag else "no" for name, flag in flags.items()}
         self.send(words | values, changes=self.seconds % 1200 != 0)

@@ -203,8 +203,8 @@ async def test_a_sleeping_car_pauses_the_node_with_one_steady_reason(garage: Gar
         state = garage.controller.sources[0]
         if is_charger:
             assert "the battery charge" in garage.controller.decision.sentence
-            assert "state_of_charge_pct" in state.trouble
-            assert "min_soc_pct" in state.advice
+            assert "the battery charge" in state.trouble
+            assert "Battery floor" in state.advice
         else:
             assert state.trouble == ""
         garage.device.asleep = False
@@ -254,7 +254,7 @@ async def test_without_retained_fields_a_restarted_node_names_the_setting(garage
     async with garage.node():
         assert await garage.wait(300) == {"unheard"}
         state = garage.controller.sources[0]
-        assert "is_cable_connected" in state.trouble
+        assert "plugged in" in state.trouble
         assert '"retained": true' in state.advice
         garage.device._sent.clear()  # resend_interval_seconds on every field
         await garage.computes()
@@ -291,7 +291,49 @@ async def test_teslamates_heartbeat_does_not_cover_a_car_that_is_offline(garage:
         await garage.computes()
         garage.device.state = "offline"
         await garage.wait(120)
-        assert await garage.wait(600) == {"stale"}
+        assert await garage.wait(600) == {"asleep"}
+        assert garage.controller.decision.action == "pause"
+
+
+@in_garage(TeslaMate)
+async def test_a_tesla_that_is_offline_sleeps_for_as_long_as_teslamate_says_so(
+    garage: Garage,
+) -> None:
+    async with garage.node():
+        await garage.computes()
+        garage.device.state = "offline"
+        assert await garage.wait(3600) == {"asleep"}
+        assert [one["code"] for one in garage.controller.limits()] == ["asleep"]
+        assert garage.controller.sources[0].trouble == ""
+    async with garage.node():
+        assert await garage.wait(3600) == {"asleep"}
+        await garage.wait(30 * 60, silent=True)
+        assert garage.code == "stale"
+        garage.device.state = ""
+        await garage.computes()
+
+
+@in_garage(Ovms)
+async def test_a_module_that_has_left_the_broker_is_out_of_reach(garage: Garage) -> None:
+    async with garage.node():
+        await garage.computes()
+        garage.device.send({"s/v3/connected": "no"})
+        assert await garage.wait(3600, silent=True) == {"asleep"}
+    async with garage.node():
+        assert await garage.wait(600, silent=True) == {"asleep"}
+        await garage.computes()
+
+
+@in_garage(*DEVICES)
+async def test_a_drive_and_a_low_charge_each_give_their_own_reason(garage: Garage) -> None:
+    is_charger = isinstance(garage.device, Evcc | OpenEvse)
+    async with garage.node():
+        await garage.computes()
+        garage.device.driving = True
+        assert await garage.wait(1800) == {"unplugged" if is_charger else "driving"}
+        garage.device.driving, garage.device.soc = False, 40.0
+        await garage.wait(STEP_S + 300 * isinstance(garage.device, OpenEvse))
+        assert await garage.wait(600) == {"battery"}
 
 
 @in_garage(Ovms)

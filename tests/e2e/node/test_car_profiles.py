@@ -90,7 +90,7 @@ def test_a_node_computes_while_the_car_reports_also_after_a_restart(
                 live.communicate()
         text = p2pfleet(*watch, "--once").stdout
         print(text)
-        assert "only_parked: no data on the car" in text
+        assert "no data on the car" in text
         assert "too old" in text
 
         car.node.stop()

@@ -32,6 +32,8 @@ class Presence(msgspec.Struct, frozen=True, kw_only=True):
     After any other word, heartbeats do not count. A yes proves nothing by itself, because a broker
     may take most of an hour to notice a lost client.
 
+    The words in ``away`` say that the car is asleep or out of reach, whatever it sent before.
+
     ``link_pointer`` picks a connection's id, for a car that has several connections. Such a car is
     awake until the last one ends, and whenever it sends data.
     """
@@ -40,6 +42,7 @@ class Presence(msgspec.Struct, frozen=True, kw_only=True):
     words: tuple[str, ...]
     pointer: str = ""
     link_pointer: str = ""
+    away: tuple[str, ...] = ()
 
 
 class Profile(msgspec.Struct, frozen=True, kw_only=True):

@@ -16,10 +16,12 @@ from p2pfleet.adapters.telemetry.profiles import (
     part,
     under,
 )
+from p2pfleet.core.rules.energy.words import rule_name
 
 _ONLY_CHARGING = (
     "evcc reads the car only while it charges, and only if a vehicle is configured. Add a source "
-    "that reads the car, or turn off min_soc_pct and reserve_range_km."
+    f"that reads the car, or turn off {rule_name('min_soc_pct')} and "
+    f"{rule_name('reserve_range_km')}."
 )
 
 

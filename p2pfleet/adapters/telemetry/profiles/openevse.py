@@ -9,6 +9,7 @@ from __future__ import annotations
 from p2pfleet.adapters.telemetry.payloads import Field
 from p2pfleet.adapters.telemetry.profiles import Presence, Profile, base_of, under
 from p2pfleet.adapters.telemetry.topics import check_topic
+from p2pfleet.core.rules.energy.words import rule_name
 
 _OTHER_STATES = ("1", "2", "4", "5", "6", "7", "8", "9", "10", "11", "254", "255")
 
@@ -42,6 +43,6 @@ def profile(base: str, car: str, announce: str) -> Profile:
         restates=True,
         hints={
             "state_of_charge_pct": "OpenEVSE only forwards a charge that it receives by MQTT or "
-            "HTTP. Read that source directly, or turn off min_soc_pct."
+            f"HTTP. Read that source directly, or turn off {rule_name('min_soc_pct')}."
         },
     )

@@ -1,6 +1,6 @@
 """OVMS v3: ``ovms/<user>/<vehicle>/metric/...``; retained plain text, sent per ``updatetime``.
 
-Parking time changes every second, so every update has a live message. The last will
+The parking or driving time changes every second, so every update has a live message. The last will
 ``s/v3/connected`` can be 43 minutes late. ``v.e.awake`` means switched on by the user, and
 ``v.c.pilot`` is off on some cars that charge with direct current, so charging implies both.
 """
@@ -38,13 +38,13 @@ def profile(base: str, car: str, announce: str) -> Profile:
             Field(on("v/e/cabintemp"), "cabin_celsius"),
             Field(on("v/e/temp"), "outside_celsius"),
         ),
-        signs=(on("v/e/parktime"), on("v/b/12v/voltage")),
-        presence=Presence(topic=on("s/v3/connected"), words=("yes",)),
+        signs=(on("v/e/parktime"), on("v/e/drivetime"), on("v/b/12v/voltage")),
+        presence=Presence(topic=on("s/v3/connected"), words=("yes",), away=("no",)),
         merges=("is_awake", "is_cable_connected", "range_km"),
         retains=True,
         sleeps_s=11 * 60,
         hints={
             "": "On the module, run 'config set server.v3 updatetime.idle 60'. If OVMS does not "
-            "read this value from your car, turn off the preference that needs it."
+            "read this value from your car, turn off the setting that needs it."
         },
     )

@@ -2,7 +2,8 @@
 
 ``healthy`` is the heartbeat, sent after every poll and never retained. In the state ``suspended``
 TeslaMate does not poll for 10 to 21 minutes so that the car can sleep, and may miss a departure:
-only "asleep" holds that long. In the state ``offline`` the heartbeat goes on without the car.
+only "asleep" holds that long. In the state ``offline`` the heartbeat goes on without the car. Since
+their firmware of 2024, many cars are ``offline`` whenever they sleep.
 """
 
 from __future__ import annotations
@@ -63,7 +64,9 @@ def profile(base: str, car: str, announce: str) -> Profile:
             Field(on("outside_temp"), "outside_celsius"),
         ),
         beats=(Beat(topic=on("healthy"), words=("true",)),),
-        presence=Presence(topic=on("state"), words=(*_RESTING, "driving")),
+        presence=Presence(
+            topic=on("state"), words=(*_RESTING, "driving"), away=("offline", "unavailable")
+        ),
         merges=("range_km",),
         retains=True,
         sleeps_s=25 * 60,

@@ -2,6 +2,6 @@
 
 ``week`` handles schedules and local time, and ``readings`` filters sensor values. ``limits``,
 ``battery`` and ``supply`` have one function per limit, ``policy`` combines them, and ``messages``
-formats the decision. ``metering`` accounts for the energy used. State between decisions is in
-``core.state.energy``.
+formats the decision with the names in ``words``. ``metering`` accounts for the energy used. State
+between decisions is in ``core.state.energy``.
 """

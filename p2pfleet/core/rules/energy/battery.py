@@ -1,6 +1,7 @@
 """Battery limits: plugged in, minimum charge and reserved range.
 
-Resume times are estimated from the charging power, if it is known.
+Resume times are estimated from the charging power, if it is known. There is none if the charge
+limit or a departure ends the charging first.
 """
 
 from __future__ import annotations
@@ -65,7 +66,9 @@ def floor(situation: Situation) -> Verdict | None:
     reason = Reason("battery", "min_soc_pct", charge, least, back)
     way = Way("reading", ("state_of_charge_pct",), "at least", back)
     capacity_kwh = _capacity_kwh(situation, charge)
-    needed_kwh = None if capacity_kwh is None else (back - charge) / 100 * capacity_kwh
+    if capacity_kwh is None or back > _limit_pct(situation):
+        return Verdict(reason, way)
+    needed_kwh = (back - charge) / 100 * capacity_kwh
     return Verdict(reason, way, _charged_at(situation, needed_kwh), estimated=True)
 
 
@@ -89,6 +92,9 @@ def reach(situation: Situation) -> Verdict | None:
     situation.latch("range")
     reason = Reason("range", "reserve_range_km", range_km, needed_km, back_km)
     way = Way("reading", ("range_km",), "at least", back_km)
+    charge = situation.readings.number("state_of_charge_pct")
+    if charge and back_km > range_km * _limit_pct(situation) / charge:
+        return Verdict(reason, way)
     needed_kwh = (back_km - range_km) * _kwh_per_km(situation, range_km)
     return Verdict(reason, way, _charged_at(situation, needed_kwh), estimated=True)
 
@@ -114,6 +120,12 @@ def _capacity_kwh(situation: Situation, charge_pct: float) -> float | None:
     return situation.preferences.battery_kwh
 
 
+def _limit_pct(situation: Situation) -> float:
+    """Return the charge at which the car stops charging."""
+    limit = situation.readings.number("charge_limit_pct")
+    return 100.0 if limit is None else limit
+
+
 def _charging_kw(situation: Situation) -> float | None:
     """Return the charging power; ``None`` if not charging or unknown."""
     if not situation.readings.flag("is_charging"):
@@ -130,18 +142,20 @@ def _charge_until_departure_km(situation: Situation, range_km: float) -> float:
     charge = readings.number("state_of_charge_pct")
     if left_ms <= 0 or power_kw is None or not charge:
         return 0.0
-    limit = readings.number("charge_limit_pct")
-    room_km = range_km * max(0.0, (100.0 if limit is None else limit) / charge - 1)
+    room_km = range_km * max(0.0, _limit_pct(situation) / charge - 1)
     hours = min(left_ms, ESTIMATE_MAX_MS) / HOUR_MS
     return min(room_km, CHARGE_SHARE * power_kw * hours / _kwh_per_km(situation, range_km))
 
 
-def _charged_at(situation: Situation, needed_kwh: float | None) -> int | None:
+def _charged_at(situation: Situation, needed_kwh: float) -> int | None:
     """Estimate when ``needed_kwh`` will have been charged (UTC)."""
     power_kw = _charging_kw(situation)
-    if needed_kwh is None or power_kw is None:
+    if power_kw is None:
         return None
     hours = needed_kwh / power_kw
     if hours * HOUR_MS > ESTIMATE_MAX_MS:
         return None
-    return situation.clock.utc_ms + round(hours * HOUR_MS)
+    plan, now_ms = situation.plan, situation.clock.utc_ms
+    charged_ms = now_ms + round(hours * HOUR_MS)
+    leaves_first = plan is not None and now_ms < plan.departs_ms < charged_ms
+    return None if leaves_first else charged_ms

@@ -35,6 +35,8 @@ def driven(readings: Readings) -> Way | None:
         return is_so("is_moving", False)
     if readings.number("speed_km_per_h"):
         return Way("reading", ("speed_km_per_h",), "at most", 0.0)
+    if readings.flag("is_ignition_on") and not stands(readings):  # all that OVMS says of a drive
+        return is_so("is_ignition_on", False)
     return None
 
 
@@ -77,6 +79,17 @@ asleep = unless("never_wake_vehicle", "is_awake", True, "asleep")
 """Pause while the car sleeps: keeping it awake costs more than computing."""
 user_present = unless("pause_on_user_present", "is_user_present", False, "user_present")
 updating = unless("pause_on_update", "is_updating", False, "updating")
+
+
+def absence(readings: Readings) -> Verdict | None:
+    """Return a source's own word on why it has no values of the car: it sleeps or has left."""
+    if readings.flag("is_awake") is False:
+        return Verdict(Reason("asleep"), is_so("is_awake", True))
+    if readings.flag("is_cable_connected") is False and not stands(readings):  # a charger's view
+        return Verdict(Reason("unplugged"), is_so("is_cable_connected", True))
+    return None
+
+
 # ---- manual orders --------------------------------------------------------------------------
 
 
@@ -235,8 +248,11 @@ def hours(situation: Situation) -> Verdict | None:
 
 
 def user_active(situation: Situation) -> Verdict | None:
-    """Pause after recent user input, unless ``run_if_user_active`` is set."""
-    preferences, clock = situation.preferences, situation.clock
+    """Pause after recent user input, unless ``run_if_user_active`` is set.
+
+    There is no resume time, because every key that is pressed would postpone it.
+    """
+    preferences = situation.preferences
     if preferences.run_if_user_active:
         return None
     idle_s, wanted_s = situation.readings.number("idle_s"), preferences.idle_before_running_s
@@ -245,8 +261,7 @@ def user_active(situation: Situation) -> Verdict | None:
     if idle_s >= wanted_s:
         return None
     reason = Reason("user_active", "run_if_user_active", idle_s, wanted_s, wanted_s)
-    ends_ms = clock.utc_ms + round((wanted_s - idle_s) * 1000)
-    return Verdict(reason, Way("reading", ("idle_s",), "at least", wanted_s), ends_ms, True)
+    return Verdict(reason, Way("reading", ("idle_s",), "at least", wanted_s))
 
 
 def others_cpu(situation: Situation) -> Verdict | None:

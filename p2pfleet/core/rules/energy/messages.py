@@ -7,6 +7,7 @@ from functools import lru_cache
 from p2pfleet.core.model.energy import Clock, Code, Decision, Reason
 from p2pfleet.core.model.times import WEEKDAYS
 from p2pfleet.core.rules.energy.week import DAY_MS, local_ms, weekday_of
+from p2pfleet.core.rules.energy.words import reading_name, rule_name
 
 SENTENCES: dict[Code, str] = {
     "free": "no limit applies",
@@ -15,8 +16,8 @@ SENTENCES: dict[Code, str] = {
     "stale": "no data on {missing} for {silence}",
     "unheard": "no data on {missing}",
     "driving": "the car is being driven",
-    "not_parked": "the car is not parked",
-    "asleep": "the car is asleep and will not be woken",
+    "not_parked": "the car is switched on or not parked",
+    "asleep": "the car is asleep or out of reach, and will not be woken",
     "user_present": "someone is in the car",
     "updating": "the car is installing an update",
     "asked": "you asked for it",
@@ -59,36 +60,9 @@ WAYS: dict[str, str] = {
 }
 """The text for resume conditions that have no time."""
 
-MISSING: dict[str, str] = {
-    "range_km": "the car's range",
-    "state_of_charge_pct": "the battery charge",
-    "battery_celsius": "the battery temperature",
-    "cabin_celsius": "the cabin temperature",
-    "outside_celsius": "the outside temperature",
-    "grid_power_w": "the home's grid power",
-    "home_battery_power_w": "the home battery's power",
-    "price_per_kwh": "the electricity price",
-    "carbon_g_per_kwh": "the carbon intensity of electricity",
-    "cpu_celsius": "the CPU temperature",
-    "own_energy_kwh": "this node's energy use",
-    "own_traffic_mb": "this node's network traffic",
-    "is_on_battery": "whether the machine is on battery power",
-    "is_on_wifi": "the network type",
-    "is_metered": "whether the network is metered",
-    "idle_s": "whether the machine is in use",
-    "others_cpu_pct": "the CPU use of other programs",
-    "is_awake": "whether the car is awake",
-    "is_user_present": "whether someone is in the car",
-    "is_climate_on": "whether the car's climate control is on",
-    "is_updating": "whether the car is installing an update",
-    "is_sentry_on": "whether the car's sentry mode is on",
-    "is_cable_connected": "whether the car is plugged in",
-}
-"""The name of a single missing sensor. Several alternatives are described as "the car"."""
-
 
 def sentence(decision: Decision, clock: Clock) -> str:
-    """Format a decision. A missing sensor's preference is named, so the owner can turn it off."""
+    """Format a decision. The rule that lacks a sensor is named, so the owner can turn it off."""
     reason = decision.reason
     text = because(reason)
     if decision.action == "pause":
@@ -97,12 +71,12 @@ def sentence(decision: Decision, clock: Clock) -> str:
         told = f"running: {text}"
     else:
         told = f"running with {decision.share_pct} % of the CPU: {text}"
-    if decision.resume_ms is not None:
+    if _has_time(decision):
         told += f", {_when(decision, clock)}"
     elif decision.way is not None and decision.way.kind in WAYS:
         told += f", resumes when {WAYS[decision.way.kind]}"
     if reason.code == "unheard" and reason.preference:
-        told += f"; {reason.preference} needs it"
+        told += f"; the setting {rule_name(reason.preference)} needs it"
     return told
 
 
@@ -115,6 +89,12 @@ def clock_text(utc_ms: int, clock: Clock) -> str:
         return text
     days = local // DAY_MS - local_ms(clock.utc_ms, clock) // DAY_MS
     return f"{WEEKDAYS[weekday_of(local)]} {text}" if days < 7 else f"in {days} days at {text}"
+
+
+def _has_time(decision: Decision) -> bool:
+    """Whether to show the resume time. A lower bound may never come, unless the owner set it."""
+    is_ordered = decision.reason.code in ("asked", "finished")
+    return (decision.resume_ms if is_ordered else decision.expected_ms) is not None
 
 
 def _when(decision: Decision, clock: Clock) -> str:
@@ -146,12 +126,8 @@ def because(reason: Reason) -> str:
 
 
 def _missing(reason: Reason) -> str:
-    if not reason.sensors:
-        return "the length of the next trip"
-    name = reason.sensors[0]
-    if len(reason.sensors) > 1:
-        return "whether the car is parked" if reason.code == "unheard" else "the car"
-    return MISSING[name]
+    is_car_silent = reason.code == "stale" and len(reason.sensors) > 1
+    return "the car" if is_car_silent else reading_name(reason.sensors)
 
 
 def _text(reason: Reason, name: str, value: float | None) -> str:

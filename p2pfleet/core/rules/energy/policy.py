@@ -1,7 +1,7 @@
 """Combine the limits: report the strongest reason, and resume only when all have cleared.
 
-At equal strength, a known reason takes precedence over a missing reading: "the car is asleep" is
-more useful than "no data about the car".
+At equal strength, a known reason takes precedence over a missing reading. At any strength, so does
+a source's word that the car sleeps or has left, because that is why its readings are missing.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import NamedTuple
 import msgspec
 
 from p2pfleet.core.model.energy import (
+    KINDS,
     Clock,
     Code,
     Decision,
@@ -27,6 +28,7 @@ from p2pfleet.core.model.energy import (
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.permission import Permission
 from p2pfleet.core.rules.energy import battery, limits, supply
+from p2pfleet.core.rules.energy.readings import Readings
 from p2pfleet.core.rules.energy.situation import Limit, Situation, Verdict
 from p2pfleet.core.rules.energy.week import next_time
 
@@ -118,11 +120,35 @@ def judge(situation: Situation) -> Judgement:
             if verdict is not None:
                 (missing if verdict.missing else verdicts).append(verdict)
         verdicts += missing
+    verdicts = _explained(verdicts, situation.readings)
     if any(each.reason.code not in SOFT and each.reason.code not in TIMED for each in verdicts):
         return Judgement(tuple(verdicts), FREE, FREE, tuple(situation.latches))
     settled = min(_settled(situation), key=_share, default=FREE)
     sensed = min(_sensed(situation), key=_share, default=FREE)
     return Judgement(tuple(verdicts), settled, sensed, tuple(situation.latches))
+
+
+def _explained(verdicts: list[Verdict], readings: Readings) -> list[Verdict]:
+    """Replace the car's missing readings by its absence, if a source reports that.
+
+    A sensor that has never reported may be missing when the car is back too, so it is kept, last.
+    """
+    lacks = [each for each in verdicts if each.missing and _is_of_car(each.reason)]
+    absence = limits.absence(readings) if lacks else None
+    if absence is None:
+        return verdicts
+    never = [each for each in lacks if not any(map(readings.heard, each.reason.sensors))]
+    others = [each for each in verdicts if each not in lacks]
+    if any(each.reason.code == absence.reason.code for each in others):
+        return others + never
+    if never == lacks:
+        return verdicts
+    others.insert(verdicts.index(lacks[0]), absence)
+    return others + never
+
+
+def _is_of_car(reason: Reason) -> bool:
+    return any(KINDS[name].source == "car" for name in reason.sensors)
 
 
 def _share(throttle: Throttle) -> int:
@@ -174,7 +200,7 @@ def timed(verdict: Verdict) -> bool:
 
 
 def paused(
-    verdicts: Sequence[Verdict], quiet_ms: int | None, dwell_ms: int, clock: Clock
+    verdicts: Sequence[Verdict], quiet_ms: int | None, dwell_ms: int, situation: Situation
 ) -> Decision:
     """Return a pause for the first verdict. It ends after all of them, and after ``quiet_ms``."""
     first = verdicts[0]
@@ -186,20 +212,36 @@ def paused(
             for each in verdicts
             if each.ends_ms is not None
         ]
-        resume_ms = max(ends if quiet_ms is None else [*ends, quiet_ms])
-        if len(ends) < len(verdicts):
-            sure = "not before"
-        else:
-            sure = "about" if any(each.estimated for each in verdicts) else "at"
-        if resume_ms <= clock.utc_ms:  # overdue, so the end is unknown
-            resume_ms, sure = None, ""
+        cleared_ms = max(ends if quiet_ms is None else [*ends, quiet_ms])
+        if cleared_ms > situation.clock.utc_ms:  # else it is overdue, so the end is unknown
+            resume_ms = _allowed_from(cleared_ms, dwell_ms, situation)
+            if resume_ms is None or len(ends) < len(verdicts):
+                resume_ms, sure = resume_ms or cleared_ms, "not before"
+            else:
+                sure = "about" if any(each.estimated for each in verdicts) else "at"
     return Decision("pause", 0, first.reason, False, resume_ms, sure, first.way)
 
 
-def settling(quiet_ms: int, dwell_ms: int) -> Decision:
+def settling(quiet_ms: int, dwell_ms: int, situation: Situation) -> Decision:
     """Return the pause that waits out the dwell time after all limits have cleared."""
     reason = Reason("settling", "dwell_s", limit=dwell_ms / 1000)
-    return Decision("pause", 0, reason, False, quiet_ms, "at", Way("time"))
+    return paused([Verdict(reason, Way("time"), quiet_ms - dwell_ms)], None, dwell_ms, situation)
+
+
+def _allowed_from(at_ms: int, dwell_ms: int, situation: Situation) -> int | None:
+    """Return the first time from ``at_ms`` on that the hours and the tariff allow, if it is known.
+
+    They may allow work now and forbid it by the time that the present reasons have ended.
+    """
+    preferences, tariff = situation.preferences, situation.tariff
+    while True:  # each round passes a period of the tariff
+        opens_ms = next_time(preferences.windows, situation.clock, bool, at_ms)
+        if opens_ms is None or not supply.is_dear(preferences, tariff, opens_ms):
+            return opens_ms
+        cheap_ms = supply.cheap_at(preferences, tariff, opens_ms)
+        if cheap_ms is None:
+            return None
+        at_ms = cheap_ms + dwell_ms
 
 
 def running(throttle: Throttle, finishing: bool) -> Decision:

@@ -8,6 +8,7 @@ from functools import cache
 import msgspec
 
 from p2pfleet.core.model.energy import (
+    LONG_AGO_MS,
     Clock,
     Code,
     Order,
@@ -84,7 +85,8 @@ class Situation(msgspec.Struct):
         if silent_ms is not None and silent_ms < self.preferences.stale_after_s * 1000:
             silent_ms = None
         code: Code = "unheard" if silent_ms is None else "stale"
-        silent_s = None if silent_ms is None else silent_ms / 1000
+        # A retained value is dated long ago, but its real age is unknown.
+        silent_s = None if silent_ms is None or silent_ms >= LONG_AGO_MS else silent_ms / 1000
         reason = Reason(code, preference, silent_s, self.preferences.stale_after_s, sensors=names)
         return Verdict(reason, Way("heard", names), missing=True)
 

@@ -111,6 +111,14 @@ def _prices(
         yield "carbon", "max_carbon_g_per_kwh", "carbon_g_per_kwh", most, tariff.carbon
 
 
+def is_dear(preferences: Preferences, tariff: Tariff, utc_ms: int) -> bool:
+    """Whether the tariff is known to exceed a limit that is in force at ``utc_ms``."""
+    return preferences.power_source in ("cheap", "solar-or-cheap") and any(
+        (value := value_at(stretches, utc_ms, name)) is not None and value > most
+        for _, _, name, most, stretches in _prices(preferences, tariff)
+    )
+
+
 def cheap_at(preferences: Preferences, tariff: Tariff, after_ms: int) -> int | None:
     """Return when the tariff next meets all limits (UTC); ``None`` if unknown or it does now."""
     limits = [

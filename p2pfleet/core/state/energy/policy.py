@@ -92,7 +92,7 @@ class Energy(msgspec.Struct):
         situation = Situation(readings, preferences, clock, past, plan, tariff, order)
         judged = policy.judge(situation)
         self.latched = judged.latched
-        decision = self._decided(judged, preferences, clock, order)
+        decision = self._decided(judged, situation)
         if (decision.action, decision.share_pct) != (self.action, self.share_pct):
             self.action, self.share_pct, self.since = decision.action, decision.share_pct, now
         self._set_deadline(situation, judged.verdicts)
@@ -104,9 +104,8 @@ class Energy(msgspec.Struct):
 
     # ---- debouncing -------------------------------------------------------------------------
 
-    def _decided(
-        self, judged: policy.Judgement, preferences: Preferences, clock: Clock, order: Order
-    ) -> Decision:
+    def _decided(self, judged: policy.Judgement, situation: Situation) -> Decision:
+        preferences, clock = situation.preferences, situation.clock
         now, dwell_ms = clock.now, round(preferences.dwell_s * 1000)
         against = self._lasting(judged.verdicts, now, dwell_ms)
         senses = any(not policy.timed(verdict) for verdict in against)
@@ -116,10 +115,10 @@ class Energy(msgspec.Struct):
         if steady == 0 and len(self.recent) > 1:
             quiet_ms = clock.utc_ms + self.recent[1].at + dwell_ms - now
         if against:
-            return policy.paused(against, quiet_ms, dwell_ms, clock)
+            return policy.paused(against, quiet_ms, dwell_ms, situation)
         if quiet_ms is not None:
-            return policy.settling(quiet_ms, dwell_ms)
-        finishing = limits.ordered(order, clock) == "finish"
+            return policy.settling(quiet_ms, dwell_ms, situation)
+        finishing = limits.ordered(situation.order, clock) == "finish"
         least = min(judged.settled, judged.sensed, key=lambda each: each.share_pct)
         if steady < least.share_pct:
             lifts_ms = clock.utc_ms + self.recent[1].at + dwell_ms - now

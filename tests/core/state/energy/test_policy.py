@@ -40,7 +40,6 @@ from p2pfleet.core.model.energy import (
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.permission import Permission
 from p2pfleet.core.rules.energy.messages import (
-    MISSING,
     SENTENCES,
     clock_text,
     duration,
@@ -50,6 +49,7 @@ from p2pfleet.core.rules.energy.messages import (
 from p2pfleet.core.rules.energy.policy import LEVELS, SOFT, TIMED, open_until, permission
 from p2pfleet.core.rules.energy.situation import Outlook
 from p2pfleet.core.rules.energy.week import midnight, next_time, share_at, timetable
+from p2pfleet.core.rules.energy.words import READINGS
 from p2pfleet.core.state.energy.policy import Energy
 from tests.core.energy_bench import AT_HOME, HOUR_S, MONDAY_MS, PARKED, Machine, bare, car, desktop
 
@@ -296,10 +296,14 @@ def test_whether_a_car_is_parked_is_told_by_what_it_says_of_it(
     assert (bare(said=said, only_parked=True).decide().action == "run") is parked
 
 
-@pytest.mark.parametrize("said", [{"is_cable_connected": False}, {"is_ignition_on": True}])
-def test_what_does_not_tell_that_a_car_stands_lets_nothing_run(said: dict[str, Any]) -> None:
-    decision = bare(said=said, pause_on_drive=True).decide()
-    assert lacks_parking(decision) == ("unheard", "pause_on_drive")
+@pytest.mark.parametrize(
+    ("said", "reason"),
+    [({"is_cable_connected": False}, "unplugged"), ({"is_ignition_on": True}, "driving")],
+)
+def test_what_does_not_tell_that_a_car_stands_lets_nothing_run(
+    said: dict[str, Any], reason: Code
+) -> None:
+    assert pause(bare(said=said, pause_on_drive=True).decide()) == (reason, None)
 
 
 @pytest.mark.parametrize("name", sorted(KINDS))
@@ -535,7 +539,8 @@ def test_what_is_charged_until_the_departure_counts_and_stops_counting_when_char
 
 
 def test_a_range_that_is_charged_tells_when_it_will_be_enough() -> None:
-    machine = car(hour=2)
+    machine = car(hour=2, min_soc_pct=None, resume_soc_pct=None)
+    machine.said["state_of_charge_pct"] = 20.0
     decision = machine.decide(range_km=60.0, is_charging=True, charging_power_w=3_000.0)
     # 30 km at 15 kWh for 100 are 4.5 kWh: an hour and a half.
     assert (pause(decision), decision.reason.back) == (("range", ("about", 3, 31)), 90)
@@ -969,7 +974,7 @@ def test_a_tariff_in_disorder_is_refused() -> None:
 def test_a_machine_waits_until_its_user_has_left() -> None:
     machine = desktop(hour=12, run_if_user_active=False)
     paused = machine.decide(idle_s=30.0)
-    assert (pause(paused), paused.reason.back) == (("user_active", ("about", 12, 3)), 180)
+    assert (pause(paused), paused.reason.back) == (("user_active", None), 180)
     assert machine.settle(idle_s=200.0).action == "run"
     assert machine.decide(1, idle_s=0.0).action == "pause"
 
@@ -1094,7 +1099,7 @@ BATTERY = Reason("battery", "min_soc_pct", 58.0, 60.0, 65.0)
     ("action", "reason", "end", "phrases"),
     [
         ("pause", BATTERY, "about", ("58 %", "resumes at 65 %, about 22:00")),
-        ("pause", BATTERY, "not before", ("65 %, not before 22:00",)),
+        ("pause", BATTERY, "not before", ("resumes at 65 %",)),
         ("pause", Reason("window"), "at", ("resumes at 22:00",)),
         ("throttle", Reason("window_share"), "at", ("with 40 %", "until 22:00")),
         ("pause", Reason("range", "", 220, 230, 240), "", ("range 220", "230 km", "at 240")),
@@ -1103,9 +1108,9 @@ BATTERY = Reason("battery", "min_soc_pct", 58.0, 60.0, 65.0)
         ("pause", Reason("asked"), Way("person"), ("p2pfleet resume",)),
         ("pause", Reason("session_kwh", limit=0.5), Way("session"), ("0.5 kWh", "plugged in")),
         ("pause", Reason("stale", value=120, sensors=PARKING), "", ("the car for 2 min",)),
-        ("pause", Reason("unheard", "only_parked", sensors=PARKING), "", ("is parked", "only_p")),
+        ("pause", Reason("unheard", "only_parked", sensors=PARKING), "", ("is parked", "when p")),
         ("pause", Reason("unheard", sensors=("price_per_kwh",)), "", ("electricity price",)),
-        ("pause", Reason("unheard", "reserve_range_km"), "", ("next trip", "reserve_range_km")),
+        ("pause", Reason("unheard", "reserve_range_km"), "", ("next trip", "Range to keep")),
     ],
 )
 def test_a_sentence_gives_the_values_and_the_end_of_its_decision(
@@ -1132,12 +1137,7 @@ def test_every_code_has_a_sentence(name: Code) -> None:
 
 
 def test_every_sensor_can_be_missed_in_words() -> None:
-    several = {"is_in_park", "is_moving", "speed_km_per_h", "is_ignition_on"}
-    estimates = {"is_charging", "charging_power_w", "charge_limit_pct", "battery_energy_kwh"}
-    assert set(KINDS) - set(MISSING) == several | estimates | {
-        "own_power_w",
-        "cpu_critical_celsius",
-    }
+    assert sorted(READINGS) == sorted(KINDS)
     fields = set(Sensors.__struct_fields__)
     assert fields - set(KINDS) == {"car_alive_at", "house_alive_at"}
 
