@@ -55,7 +55,7 @@ _GROUPS = {
         "node.policy:policy": (
             "Preview the energy policy, which decides when this machine computes."
         ),
-        "node.telemetry:telemetry": "Watch what the car, the home and this machine report.",
+        "node.telemetry:telemetry": "Set up a car, and watch what its sources report.",
         "node.privacy:privacy": (
             "Show what leaves this machine, to whom, why, and how to turn it off."
         ),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import secrets
 import stat
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -13,12 +13,13 @@ from typing import Any, Final
 
 import tomlkit
 from tomlkit.exceptions import TOMLKitError
+from tomlkit.items import Comment, Table, Whitespace
 
 from p2pfleet.config.energy import energy_document
 from p2pfleet.config.node_file import NODE_FILE, NodeConfig, load_config
 from p2pfleet.config.toml_file import ConfigError, read_toml, write_file
 from p2pfleet.config.work import work_document
-from p2pfleet.core.errors import suggest, usage_error
+from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.choice import Choice
 
 _LIMITS: Final = (
@@ -96,15 +97,68 @@ def edited(text: str, changes: Mapping[str, Any], config: NodeConfig) -> str:
                 # Below a dotted key, a [[table]] would capture the top-level keys that follow it.
                 table[key] = rows = tomlkit.array()
                 rows.extend(value)
+            elif section:
+                _put(table, key, value)
             else:
                 table[key] = value
             _follow(table, key, value, config)
         return tomlkit.dumps(document)
     except (TOMLKitError, TypeError, AttributeError) as error:
-        raise usage_error(
-            f"the change cannot be written to node.toml: {str(error)[:200]}.",
-            suggest("Run '{}', or edit the file by hand.", "config check"),
-        ) from error
+        raise _unwritable(error) from error
+
+
+def with_source(text: str, keys: Mapping[str, Any], replaced: Sequence[int]) -> str:
+    """Return ``text`` with one ``[[telemetry]]`` section instead of those at ``replaced``.
+
+    The first of those is changed in place, so its other keys stay. A value of ``None`` removes its
+    key. The comments of the others stay too: tomlkit counts all up to the next section as theirs.
+    """
+    try:
+        document = tomlkit.parse(text)
+        if "telemetry" not in document:
+            given = {key: value for key, value in keys.items() if value is not None}
+            ending = "\r\n" if "\r\n" in text else "\n"
+            added = "\n\n" + tomlkit.dumps({"telemetry": [given]})
+            return text.rstrip("\r\n") + added.replace("\n", ending)
+        sections: Any = document["telemetry"]
+        if not replaced:
+            sections.append({key: value for key, value in keys.items() if value is not None})
+            return tomlkit.dumps(document)
+        kept = sections[replaced[0]]
+        for key, value in keys.items():
+            if value is None:
+                kept.pop(key, None)
+            elif kept.get(key) != value:
+                _put(kept, key, value)
+        for index in sorted(replaced[1:], reverse=True):
+            for _, item in sections.pop(index).value.body:
+                if isinstance(item, Comment):
+                    kept.add(item)
+        return tomlkit.dumps(document)
+    except (TOMLKitError, TypeError, AttributeError) as error:
+        raise _unwritable(error) from error
+
+
+def _put(table: Any, key: str, value: Any) -> None:
+    """Set a key. A new one goes above the comments that end its table.
+
+    Those often show further sections, which would capture the key once the owner uncomments them.
+    """
+    if key in table or not isinstance(table, Table) or isinstance(value, list):
+        table[key] = value
+        return
+    body, comments = table.value.body, []
+    while body and isinstance(body[-1][1], Comment | Whitespace):
+        comments.append(body.pop())
+    table[key] = value
+    body.extend(reversed(comments))
+
+
+def _unwritable(error: Exception) -> P2pfleetError:
+    return usage_error(
+        f"the change cannot be written to node.toml: {str(error)[:200]}.",
+        suggest("Run '{}', or edit the file by hand.", "config check"),
+    )
 
 
 def _follow(table: Any, key: str, value: Any, config: NodeConfig) -> None:

@@ -37,6 +37,7 @@ from p2pfleet.node.assembly.car_link import follow_car
 from p2pfleet.node.assembly.parts import Folder, Parts, open_parts
 from p2pfleet.node.assembly.services import Services, load_services
 from p2pfleet.node.ban_service import BanService
+from p2pfleet.node.car.service import CarService
 from p2pfleet.node.data_dir import pool_of
 from p2pfleet.node.disk_use import open_packs, watch_records
 from p2pfleet.node.jobs.overdue import OverdueJobs
@@ -73,14 +74,14 @@ SAVED_DATA_S = 30.0
 class RunningNode:
     """A node in this process, with the methods that its control socket offers."""
 
-    def __init__(self, node_service: NodeService, bans: BanService) -> None:
+    def __init__(self, node_service: NodeService, bans: BanService, car: CarService) -> None:
         self.job_service = node_service.jobs
         self.machine = node_service.machine
         self.notices = node_service.notices
         self.peer = node_service.driver.node.me
         self.addresses = node_service.network.addresses
         jobs = self.job_service, self.job_service.control
-        services = (node_service, *jobs, bans, node_service.figures, node_service.hosts)
+        services = (node_service, *jobs, bans, car, node_service.figures, node_service.hosts)
         self.methods = rpc_methods(
             services, self.job_service.find_job, self.job_service.config.data_dir
         )
@@ -183,7 +184,7 @@ async def _running(machine: Machine, folder: Folder) -> AsyncIterator[RunningNod
         trio.open_nursery() as nursery,
     ):
         services = await load_services(parts, admission, nursery)
-        running = RunningNode(services.node, services.bans)
+        running = RunningNode(services.node, services.bans, CarService(services.node, nursery))
         try:
             await _start(parts, services, nursery)
             async with serve_control(config.data_dir, running.methods):

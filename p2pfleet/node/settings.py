@@ -58,7 +58,7 @@ class Settings:
     def __init__(self, machine: Configured) -> None:
         self._machine = machine
         self._file = machine.config.file or machine.config.data_dir / NODE_FILE
-        self._changing = trio.Lock()
+        self.changing = trio.Lock()
 
     def view(self, changed: Collection[str] = ()) -> SettingsView:
         """Return the preferences in force, and warnings about those that lack a sensor."""
@@ -94,7 +94,7 @@ class Settings:
             P2pfleetError: The file would be invalid or cannot be written. Nothing has changed.
         """
         machine = self._machine
-        async with self._changing:
+        async with self.changing:
             _check_machine_has(changes)
             found = await trio.to_thread.run_sync(self._save, changes)
             # The other settings, such as the telemetry sources, take effect at the next start.

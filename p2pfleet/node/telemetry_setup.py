@@ -62,6 +62,10 @@ MACHINE_SENSORS = (
 OWN_S, OWN_MIN_S = 10.0, 0.05
 HOME_ASSISTANT_S = 10.0
 DEVICE_FILE = "home-assistant-device"
+NO_CAR_SOURCE = (
+    "No source reports on the car yet, so the node stays paused. Set one up in the dashboard, or "
+    "run 'p2pfleet telemetry setup'."
+)
 
 
 def read_sources(sections: Sections, folder: Path, mistakes: Mistakes) -> tuple[Any, ...]:
@@ -256,11 +260,7 @@ def unheard(config: NodeConfig) -> list[str]:
         told |= tells(source)
     missing = lacking(config.energy, told)
     if not told & CAR_SENSORS and any(set(names) & CAR_SENSORS for _, names in missing):
-        return [
-            "No [[telemetry]] section reports on a car, but the energy policy needs one, so the "
-            "node stays paused. Add a section to node.toml; docs/volunteering/telemetry.md has an "
-            "example for each source."
-        ]
+        return [NO_CAR_SOURCE]
     return [
         f"energy.{preference} needs {' or '.join(names)}, which no [[telemetry]] section "
         "provides, so the node stays paused. Add a source for it, or set the preference to false."

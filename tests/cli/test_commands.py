@@ -51,6 +51,7 @@ def test_the_commands_are_those_that_scripts_rely_on() -> None:
         "network invite", "network join", "network add-bootstrap", "run",
         "network new", "service install", "service start", "service status", "service stop",
         "service uninstall", "upgrade", "uninstall",
+        "telemetry setup",
         "telemetry watch",
         "doctor", "identity show", "identity export", "identity import",
         "status", "ui", "pause", "finish", "resume", "work allow", "work deny",

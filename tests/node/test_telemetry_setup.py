@@ -107,7 +107,7 @@ def test_this_machine_is_asked_without_a_section_if_a_preference_needs_it(
 def test_what_no_source_tells_is_named_with_its_preference(folder: Path) -> None:
     vehicle = '[energy]\nbased_on = "vehicle"\n'
     [bare] = unheard(configured(folder, vehicle))
-    assert "No [[telemetry]] section reports on a car" in bare
+    assert "p2pfleet telemetry setup" in bare
     evcc = unheard(configured(folder, vehicle + TESLA.replace("teslamate", "evcc")))
     assert any("energy.never_wake_vehicle needs is_awake" in one for one in evcc)
     [left] = unheard(configured(folder, vehicle + TESLA))

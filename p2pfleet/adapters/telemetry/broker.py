@@ -14,7 +14,7 @@ import ssl
 import threading
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import msgspec
 import trio
@@ -34,7 +34,10 @@ MAX_PACKET_BYTES = 16 * 1024
 CONNECT_S = 5.0
 ANSWER_S = 10.0
 MAX_EVENTS = 16
+MAX_FOUND = 64
 _REFUSED_FROM = 128
+_BAD_LOGIN = (134, 135)
+"""paho's codes for "bad user name or password" and "not authorized"."""
 
 Short = Annotated[str, Meta(max_length=200)]
 FilePath = Annotated[str, Meta(max_length=4096)]
@@ -80,7 +83,8 @@ class Broker(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     @property
     def where(self) -> str:
         """The broker's address, for people."""
-        return f"{self.host}:{self.port or (8883 if self.tls else 1883)}"
+        host = f"[{self.host}]" if ":" in self.host else self.host
+        return f"{host}:{self.port or (8883 if self.tls else 1883)}"
 
 
 class Message(msgspec.Struct, frozen=True):
@@ -91,16 +95,25 @@ class Message(msgspec.Struct, frozen=True):
 
 
 class Ended(msgspec.Struct, frozen=True):
-    """Why a connection ended, or never began."""
+    """Why a connection ended, or never began. ``cause`` is empty unless set-up can help with it."""
 
     trouble: str
     advice: str
+    cause: Literal["", "login", "certificate"] = ""
+
+
+class Search(msgspec.Struct, frozen=True):
+    """Topic filters that a broker may refuse, and who gets the first message of each match."""
+
+    filters: tuple[str, ...]
+    found: Callable[[str, bytes], None]
 
 
 class BrokerLink:
     """Connects to a broker, listens to some topics, and says what arrives, in trio's thread.
 
-    On the topics in ``events`` a message does not replace the one before it.
+    On the topics in ``events`` a message does not replace the one before it. A ``password`` that is
+    not saved yet takes the place of the broker's ``password_file``.
     """
 
     def __init__(
@@ -110,8 +123,10 @@ class BrokerLink:
         *,
         will: Message | None = None,
         events: tuple[str, ...] = (),
+        search: Search | None = None,
+        password: Secret | None = None,
     ) -> None:
-        self._events = events
+        self._events, self._search, self._password = events, search, password
         self._broker = broker
         self._handlers = handlers
         self._will = will
@@ -129,8 +144,8 @@ class BrokerLink:
         """One connection, from ``connected()`` (once everything is subscribed) until it is lost.
         Raises nothing but what cancels it."""
         try:
-            self.secret = Secret("")
-            if self._broker.password_file:
+            self.secret = self._password or Secret("")
+            if self._broker.password_file and self._password is None:
                 path = self._broker.password_file
                 self.secret = await trio.to_thread.run_sync(
                     read_secret, path, "the broker's password"
@@ -196,12 +211,14 @@ class _Session:
         self._broker = broker = link._broker
         self._handlers = link._handlers
         self._newest: dict[tuple[str, int], tuple[bytes, bool]] = {}
+        self._found: set[str] = set()
         self._slots = itertools.cycle(range(MAX_EVENTS))
         self._lock = threading.Lock()
         self._given_up = threading.Event()
         self._token = trio.lowlevel.current_trio_token()
         self._ready = trio.Event()
         self._over = trio.Event()
+        self._accepted = False
         self._ended = Ended(f"The broker at {broker.where} closed the connection.", _CHECK)
 
     async def run(self, connected: Callable[[], None]) -> Ended:
@@ -216,17 +233,14 @@ class _Session:
             except OSError as error:
                 return _unreached(self._broker, error)
             except ValueError as error:
-                return Ended(f"Cannot connect to the broker: {error}.", _CHECK)
+                return Ended(f"Cannot connect to the broker: {error}.", _REACH)
             client.loop_start()
             with trio.move_on_after(ANSWER_S):
                 await self._ready.wait()
             if self._over.is_set():
                 return self._ended
             if not self._ready.is_set():
-                return Ended(
-                    f"The broker at {self._broker.where} does not answer.",
-                    "Check that host, port and tls are those of an MQTT broker.",
-                )
+                return Ended(f"The broker at {self._broker.where} does not answer.", _NOT_MQTT)
             self._link._client = client
             connected()
             self._flush()
@@ -270,16 +284,19 @@ class _Session:
             self._given_up.set()
 
     def _on_connect(self, client: Any, data: Any, flags: Any, code: Any, extra: Any) -> None:
+        self._accepted = not code.is_failure
+        filters = self._link._search.filters if self._link._search else ()
         if code.is_failure:
             self._tell(
                 self._end,
                 Ended(
                     f"The broker at {self._broker.where} refused the connection: {code}.",
                     "Check user, password_file and what the broker allows.",
+                    "login" if code.value in _BAD_LOGIN else "",
                 ),
             )
-        elif self._handlers:
-            client.subscribe([(topic, 1) for topic in sorted(self._handlers)])
+        elif self._handlers or filters:
+            client.subscribe([(topic, 1) for topic in (*sorted(self._handlers), *filters)])
         else:
             self._tell(self._ready.set)
 
@@ -297,6 +314,10 @@ class _Session:
     def _on_message(self, client: Any, data: Any, message: Any) -> None:
         topic = message.topic
         if topic not in self._handlers:
+            search = self._link._search
+            if search and topic not in self._found and len(self._found) < MAX_FOUND:
+                self._found.add(topic)
+                self._tell(search.found, topic, bytes(message.payload))
             return
         key = topic, next(self._slots) if topic in self._link._events else 0
         with self._lock:
@@ -305,8 +326,11 @@ class _Session:
         self._tell(self._flush, once=True)
 
     def _on_disconnect(self, client: Any, data: Any, flags: Any, code: Any, extra: Any) -> None:
-        trouble = f"The connection to the broker at {self._broker.where} was lost: {code}."
-        self._tell(self._end, Ended(trouble, _CHECK))
+        where = self._broker.where
+        ended = Ended(f"The connection to the broker at {where} was lost: {code}.", _CHECK)
+        if not self._accepted:
+            ended = Ended(f"The server at {where} closed the connection at once.", _NOT_MQTT)
+        self._tell(self._end, ended)
 
     # ---- in trio's thread --------------------------------------------------------------------
 
@@ -329,12 +353,18 @@ class _Session:
                 _log.exception("a message on one of the topics was not understood")
 
 
-_CHECK = "The node retries automatically; check that the broker is running."
+_CHECK = "Check that the broker is running."
+_REACH = (
+    "Check the address, and that the broker is running and accepts connections from this machine. "
+    "A broker in Docker needs its port published."
+)
+_NOT_MQTT = "Check that the port is an MQTT broker's, and whether it needs TLS."
 
 
 def _unreached(broker: Broker, error: OSError) -> Ended:
     if refused := distrust(error, "the broker's operator", "ca_file"):
-        return Ended(f"The broker at {broker.where} is refused: {refused.reason}.", refused.advice)
+        trouble = f"The broker at {broker.where} is refused: {refused.reason}."
+        return Ended(trouble, refused.advice, "certificate")
     if isinstance(error, ssl.SSLError):
         return Ended(
             f"The broker at {broker.where} does not speak TLS as expected.",
@@ -342,5 +372,5 @@ def _unreached(broker: Broker, error: OSError) -> Ended:
         )
     why = error.strerror or str(error) or type(error).__name__
     denied = local_network.may_be_denied(error, broker.host)
-    advice = f"{local_network.ADVICE} {_CHECK}" if denied else _CHECK
+    advice = f"{local_network.ADVICE} {_REACH}" if denied else _REACH
     return Ended(f"The broker at {broker.where} cannot be reached: {why}.", advice)

@@ -32,6 +32,7 @@ from p2pfleet.adapters.telemetry.profiles import (
     ovms,
     teslamate,
 )
+from p2pfleet.adapters.telemetry.secret_files import Secret
 from p2pfleet.adapters.telemetry.topics import check_no_place, check_topic
 from p2pfleet.core.model.energy import KINDS, Source
 from p2pfleet.ports.telemetry import Listener, SourceState
@@ -149,8 +150,8 @@ def profile_of(source: MqttSource) -> Profile:
 class MqttTelemetry:
     """One broker and one profile, as a :class:`Telemetry`."""
 
-    def __init__(self, source: MqttSource) -> None:
-        self._source = source
+    def __init__(self, source: MqttSource, password: Secret | None = None) -> None:
+        self._source, self._password = source, password
         self._profile = profile_of(source)
         self._told: set[str] = set()
         self._connected = False
@@ -183,7 +184,9 @@ class MqttTelemetry:
             hearing = self._hearing = _Hearing(self._profile, listener, self._told)
             presence = self._profile.presence
             events = (presence.topic,) if presence is not None and presence.link_pointer else ()
-            self._link = BrokerLink(self._source, hearing.handlers(), events=events)
+            self._link = BrokerLink(
+                self._source, hearing.handlers(), events=events, password=self._password
+            )
             began = time.monotonic()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._vouch, hearing)

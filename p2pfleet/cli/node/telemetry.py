@@ -1,4 +1,4 @@
-"""The ``telemetry watch`` command: the running node's sources, live."""
+"""The ``telemetry`` commands: set up a car's source, and watch the running node's sources."""
 
 from __future__ import annotations
 
@@ -8,15 +8,16 @@ import shutil
 import sys
 import textwrap
 import time
-from typing import TypedDict
+from pathlib import Path
+from typing import Any, TypedDict
 
 import click
 import msgspec
 
 from p2pfleet.adapters.control.client import RESTART
 from p2pfleet.cli.node.control import client_of
-from p2pfleet.cli.options import located
-from p2pfleet.cli.output import Output, duration, exit_codes, table
+from p2pfleet.cli.options import FILE, located, machines_folder, parse_duration
+from p2pfleet.cli.output import Output, can_ask, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode, usage_error
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.replies.energy import PolicyLimit
@@ -46,7 +47,93 @@ class Snapshot(TypedDict):
 
 @click.group()
 def telemetry() -> None:
-    """Watch what the car, the home and this machine report."""
+    """Set up a car, and watch what its sources report."""
+
+
+@telemetry.command(epilog=exit_codes())
+@click.option(
+    "--source", default="", metavar="NAME",
+    help="teslamate, fleet-telemetry, ovms, evcc or openevse.",
+)  # fmt: skip
+@click.option(
+    "--broker", default="", metavar="ADDRESS",
+    help="Its MQTT broker: HOST, HOST:PORT, or mqtts://HOST for TLS.",
+)  # fmt: skip
+@click.option("--user", default="", metavar="NAME", help="The user at the broker.")
+@click.option(
+    "--password-file", type=FILE, metavar="FILE",
+    help="A file with that user's password, which is copied into the data folder.",
+)  # fmt: skip
+@click.option(
+    "--ca-file", type=click.Path(exists=True, dir_okay=False, path_type=Path), metavar="FILE",
+    help="The authority that signed the broker's certificate. Turns TLS on.",
+)  # fmt: skip
+@click.option("--car", default="", metavar="ID", help="The car, if the broker has several.")
+@click.option("--base", default="", metavar="TOPIC", help="The base topic, if you changed it.")
+@click.option("--only", is_flag=True, help="Also replace a charger's source by a car's, or back.")
+@click.option(
+    "--turn-off", multiple=True, metavar="RULE",
+    help="Turn a rule off, such as max_battery_celsius. Repeatable.",
+)  # fmt: skip
+@click.option(
+    "--turn-on", multiple=True, metavar="RULE",
+    help="Turn a rule on again, with the vehicle profile's limit. Repeatable.",
+)  # fmt: skip
+@click.option(
+    "--wait", default="40s", metavar="DURATION", show_default=True,
+    help="How long to wait for the source's first message.",
+)  # fmt: skip
+@click.option("--no-check", is_flag=True, help="Save without connecting or asking.")
+@machines_folder
+def setup(
+    output: Output,
+    home: Path,
+    password_file: Path | None,
+    ca_file: Path | None,
+    only: bool,
+    turn_off: tuple[str, ...],
+    turn_on: tuple[str, ...],
+    wait: str,
+    no_check: bool,
+    **named: Any,
+) -> None:
+    """Connect a car's source, see what it reports, and save it.
+
+    A terminal asks for what the options leave open, and about each rule whose value the source
+    never sends. Without a terminal, such a rule stays on and the car does not compute, unless
+    --turn-off names it. Run it again to change something. A running node adopts the result.
+    """
+    from p2pfleet.adapters.telemetry.secret_files import read_secret
+    from p2pfleet.cli.node import car_setup
+    from p2pfleet.node.car.answers import Answers
+
+    if both := set(turn_on) & set(turn_off):
+        raise usage_error(f"{min(both)[:40]} cannot be turned both on and off.", "Choose one.")
+    config = car_setup.car_config(home)
+    password = read_secret(str(password_file), "the password").value if password_file else ""
+    given = car_setup.Given(
+        Answers(**named, password=password),
+        str(ca_file.absolute()) if ca_file else "",
+        dict.fromkeys(turn_on, True) | dict.fromkeys(turn_off, False),
+        only,
+        parse_duration(wait) / 1000,
+    )
+    if can_ask(output) and not no_check:
+        if saved := car_setup.ask(output, config, given):
+            output.result(saved, [*car_setup.result_lines(saved), car_setup.apply(home)[1]])
+        return
+    saved, view = car_setup.run_script(config, given, not no_check)
+    applied, said = car_setup.apply(home)
+    undecided = [one for one in view["rules"] if given.rules.get(one["rule"], True)]
+    output.result(
+        {**saved, "values": view["values"], "undecided": undecided, "applied": applied},
+        [
+            *map(car_setup.value_line, view["values"]),
+            *car_setup.result_lines(saved),
+            *(f"To go without that value: --turn-off {one['rule']}" for one in undecided),
+            said,
+        ],
+    )
 
 
 @telemetry.command(epilog=exit_codes(ExitCode.NO_NODE))
@@ -130,7 +217,7 @@ def lines_of(view: Snapshot) -> list[str]:
         if rows:
             lines += [f"  {line}" for line in table(("sensor", "value", "age", "policy"), rows)]
     if not view["sources"]:
-        lines += ["", "No source is configured; see docs/volunteering/telemetry.md."]
+        lines += ["", "No source is configured."]
     return lines
 
 

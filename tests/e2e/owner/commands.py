@@ -25,7 +25,8 @@ HARMLESS = {
     "It sets what this machine computes for others": """
         pause, finish, resume, work allow, work deny, work gpu, work reset, work share,
         work strangers, work subjects, work trust, work untrust, devices pair, devices remove,
-        machines add, machines remove, agreement accept, agreement withdraw, project share
+        machines add, machines remove, agreement accept, agreement withdraw, project share,
+        telemetry setup
     """,
     "It starts or stops a node, as the events between the moves do": """
         run, service install, service start, service stop, service uninstall, upgrade
