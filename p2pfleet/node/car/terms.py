@@ -9,8 +9,9 @@ import msgspec
 
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.model.energy import KINDS, VEHICLE, Preferences
-from p2pfleet.core.rules.energy.messages import MISSING, number
+from p2pfleet.core.rules.energy.messages import number
 from p2pfleet.core.rules.energy.missing_sensors import lacking
+from p2pfleet.core.rules.energy.words import reading_name
 from p2pfleet.node.telemetry_setup import CAR_SENSORS, reportable, tells
 from p2pfleet.ports.replies.car import Terms
 
@@ -93,16 +94,11 @@ def unserved(energy: Preferences, told: Collection[str]) -> dict[str, tuple[str,
     return {rule: found[rule] for rule in CONDITIONS if rule in found}
 
 
-def reading(names: tuple[str, ...]) -> str:
-    """Name the value that a rule lacks. Only the rules on driving can use several sensors."""
-    return MISSING[names[0]] if len(names) == 1 else "whether the car is parked"
-
-
 def never_sent(source: str, names: tuple[str, ...]) -> str:
     """Say that a value cannot come. ``source`` names the car's source."""
     if KINDS[names[0]].source == "machine":
-        return f"This computer has no sensor for {reading(names)}."
-    return f"{source} never reports {reading(names)}."
+        return f"This computer has no sensor for {reading_name(names)}."
+    return f"{source} never reports {reading_name(names)}."
 
 
 def terms(config: NodeConfig, source: str) -> Terms:

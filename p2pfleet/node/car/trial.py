@@ -16,10 +16,11 @@ from p2pfleet.adapters.telemetry.machine import MachineSource, MachineTelemetry
 from p2pfleet.adapters.telemetry.mqtt import MqttSource, MqttTelemetry, profile_of
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import usage_error
+from p2pfleet.core.rules.energy.words import reading_name
 from p2pfleet.node.car import saving
 from p2pfleet.node.car.answers import Connection, described, saved_sources
 from p2pfleet.node.car.heard import Heard, outlook, values_of
-from p2pfleet.node.car.terms import condition, never_sent, reading, terms, unserved
+from p2pfleet.node.car.terms import condition, never_sent, terms, unserved
 from p2pfleet.node.telemetry_setup import reportable, tells
 from p2pfleet.ports.replies.car import FoundCar, OpenRule, Saved, TrialView
 from p2pfleet.system.cpu_time import own_cpu_s
@@ -182,9 +183,9 @@ class Trial:
         awaited = ""
         if profile.retains and self._heard.known().get("is_awake") is True:
             for rule, names in late.items():
-                why[rule] = f"The car is awake, but {self._name} has not reported {reading(names)}."
+                why[rule] = f"The car is awake, but {self._name} has not reported {reading_name(names)}."
         elif late:
-            listed = ", ".join(dict.fromkeys(map(reading, late.values())))
+            listed = ", ".join(dict.fromkeys(map(reading_name, late.values())))
             awaited = (
                 f"Not reported so far: {listed}. That can come when the car wakes or charges, so "
                 "those rules stay on."
