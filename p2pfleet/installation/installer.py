@@ -174,11 +174,24 @@ def _install_and_join(ours: Installation, options: argparse.Namespace) -> int:
     if mask is not None:
         os.umask(mask)
     if options.join is not None:
-        # Release 0.3.0, which may have been kept, has no `python -m p2pfleet`.
-        return hand_over(ours.python, "-I", "-m", "p2pfleet.cli.main", "join", "--", options.join)
+        return _join(ours, options.join, options.profile)
     if is_new:
         say("Try it: p2pfleet demo")
     return 0
+
+
+def _join(ours: Installation, link: str, profile: str | None) -> int:
+    # Release 0.3.0, which may have been kept, has no `python -m p2pfleet`.
+    command = (ours.python, "-I", "-m", "p2pfleet.cli.main")
+    if profile is None:
+        return hand_over(*command, "join", "--", link)
+    # Up to 0.6.0, join keeps the profile that a machine has, and succeeds.
+    if not succeeds(*command, "profile", "--help"):
+        raise Failure(
+            f"The installed p2pfleet is too old to change to the profile {profile}, so the project "
+            "was not joined. Upgrade it, and run this again."
+        )
+    return hand_over(*command, "join", f"--profile={profile}", "--", link)
 
 
 def main() -> int:
@@ -188,6 +201,7 @@ def main() -> int:
     parser.add_argument("--prefix", default=str(default_prefix()), help="default: %(default)s")
     parser.add_argument("--keep-path", action="store_true", help="do not change PATH")
     parser.add_argument("--join", metavar="LINK", help="then join this project")
+    parser.add_argument("--profile", metavar="NAME", help="with --join: vehicle sets up a car")
     packages = parser.add_mutually_exclusive_group()
     packages.add_argument("--download", metavar="DIR", help="only save the packages for --offline")
     packages.add_argument("--offline", metavar="DIR", help="install the packages saved there")
@@ -204,6 +218,8 @@ def main() -> int:
     parser.add_argument("--source", help=argparse.SUPPRESS)
     parser.add_argument("--repair", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
+    if options.profile is not None and options.join is None:
+        parser.error("--profile needs --join. To change it later, run: p2pfleet profile NAME")
     sys.stdout.reconfigure(errors="backslashreplace")  # type: ignore[union-attr]
     try:
         if not options.prefix:

@@ -175,7 +175,8 @@ def test_the_page_carries_the_program_until_the_owner_names_a_source(tmp_path, m
     with served(tmp_path) as client:
         page, content = client.get("/").text, client.get("/birds/p2pfleet.zip").content
         assert "trusting this project" in page
-        assert tuple(commands(page)) == SYSTEMS
+        assert tuple(commands(page)) == (*SYSTEMS, "Car")
+        assert commands(page)["Car"] == commands(page)["Linux"] + ' --profile "vehicle"'
         for command in commands(page).values():
             assert "'https://example.org/birds/p2pfleet.zip'" in command
             assert hashlib.sha256(content).hexdigest() in command

@@ -16,7 +16,9 @@ SYSTEMS: Final = ("Linux", "macOS", "Windows")
 _INERT: Final = re.compile(r"https?://[A-Za-z0-9._~%+@=,:/#\[\]-]+")
 
 
-def install_command(system: str, source: Source, link: str | None, *, origin: bool) -> str:
+def install_command(
+    system: str, source: Source, link: str | None, *, origin: bool, car: bool = False
+) -> str:
     """Return the command for one of ``SYSTEMS``.
 
     Args:
@@ -24,9 +26,10 @@ def install_command(system: str, source: Source, link: str | None, *, origin: bo
         source: What it installs.
         link: The project that it joins afterwards, if any.
         origin: The installation offers ``source`` on its own pages. It upgrades from it anyway.
+        car: It joins ``link`` with the vehicle profile.
     """
     arguments = {"--origin": str(source)} if origin else {"--page": source.url}
-    arguments["--join"] = link or ""
+    arguments |= {"--join": link or "", "--profile": "vehicle" if car and link else ""}
     if not all(_INERT.fullmatch(one) for one in (str(source), link) if one):
         raise ValueError("an address has characters that a shell interprets")
     steps = ["sys.tracebacklimit=0", "d=tempfile.TemporaryDirectory()"]

@@ -85,10 +85,7 @@ def render(
     if isinstance(program, Archive):
         build = described({"version": __version__, "build": program.build})
         program = Source(f"{link.partition('#')[0]}/{ARCHIVE_FILE}", program.sha256)
-    commands = program and {
-        system: install_command(system, program, None if closed else link, origin=not carried)
-        for system in SYSTEMS
-    }
+    commands = program and _commands(program, None if closed else link, origin=not carried)
     unmet = project.required.unmet(release_of(__version__), TAB_ENGINE)
     html = _template().render(
         project=description,
@@ -123,6 +120,14 @@ def render(
         rel=LINK_REL,
     )
     return html.encode()
+
+
+def _commands(program: Source, link: str | None, origin: bool) -> dict[str, str]:
+    """Return the command for each system, and for a car if the command joins a project."""
+    found = {system: install_command(system, program, link, origin=origin) for system in SYSTEMS}
+    if link:
+        found["Car"] = install_command("Linux", program, link, origin=origin, car=True)
+    return found
 
 
 @functools.lru_cache(maxsize=1)
