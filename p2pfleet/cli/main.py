@@ -69,6 +69,7 @@ _GROUPS = {
         "installation.uninstall:uninstall": (
             "Stop the node, and remove the service, the launcher and the program."
         ),
+        "profile:profile": ("Show or change what this machine is, such as a computer or a car."),
         "node.init:init": "Set up a data folder: identity, network and configuration.",
         "node.config_check:config": "Check a node's configuration.",
         "identity.commands:identity": "Show, export, import or renew the node's identity key.",

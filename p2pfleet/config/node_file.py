@@ -120,6 +120,7 @@ class NodeConfig(_PlainKeys, frozen=True):
         slots: Units that run at once, one thread each; 0 unless the node is a volunteer.
         page: The ``page_*`` keys.
         devices: The ``devices_*`` keys, ``gpu`` and ``browser``.
+        based_on: The policy that ``energy`` starts from: "vehicle", "home" or "none".
         departures: The car's scheduled departures, from ``[[energy.departures]]``.
         sources: Telemetry sources, if parsed (see ``p2pfleet.node.telemetry_setup``).
         upnp_told: The owner has seen the notice about UPnP; not settable in a file.
@@ -140,6 +141,7 @@ class NodeConfig(_PlainKeys, frozen=True):
     trusted_publishers: tuple[PeerId, ...] = ()
     upnp_told: bool = False
     energy: Preferences = Preferences()
+    based_on: str = "none"
     departures: tuple[Departure, ...] = ()
     meter: MeterConfig = MeterConfig()
     work: Choice = Choice()
@@ -342,6 +344,7 @@ def load_config(
         slots=(asked or 1) if "volunteer" in chosen else 0,
         trusted_publishers=trusted,
         energy=energy,
+        based_on=section.get("based_on", "none"),
         work=work,
         page=page,
         devices=devices,

@@ -18,6 +18,7 @@ from p2pfleet.core.model.energy import BOUNDS, DEFAULT_HEAT
 from p2pfleet.core.model.labels import SUBJECTS
 from p2pfleet.node.abilities import with_gpu
 from p2pfleet.node.data_dir import pool_of
+from p2pfleet.node.profiles import profile_of
 from p2pfleet.node.telemetry_setup import (
     OpenSources,
     heat_warning,
@@ -76,6 +77,7 @@ class Settings:
         }
         return {
             "file": str(self._file),
+            "profile": profile_of(config),
             "values": values,
             "bounds": {key: bounds[key] for key in values if key in bounds},
             "machine": {"cores": usable_cores(), "memory_mb": memory_mb},

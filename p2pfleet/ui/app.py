@@ -31,6 +31,7 @@ from p2pfleet.ui.downloads import Downloads
 from p2pfleet.ui.fleet import CONTROLS, Fleet
 from p2pfleet.ui.job_page import JobPages
 from p2pfleet.ui.metrics import exposition
+from p2pfleet.ui.profile import ProfileRequest, run_profile
 from p2pfleet.ui.upkeep import Upkeep, UpkeepRequest
 
 STATIC: Final = Path(__file__).with_name("static")
@@ -174,7 +175,7 @@ class Dashboard:
             return {}
         reader, params = self._fleet.member(action.node).reader, action.params
         try:
-            if name in ("configure", "doctor"):
+            if name in ("configure", "doctor", "profile"):
                 reader.forget("doctor")
             if name in NODE_METHODS:
                 return reader.call(name, **params)
@@ -186,6 +187,8 @@ class Dashboard:
                 return members.invite(reader.folder, _parsed(params, members.Invite))
             if name == "remove":
                 return members.remove(reader.folder, _parsed(params, members.Remove))
+            if name == "profile":
+                return run_profile(reader.folder, _parsed(params, ProfileRequest))
             if name == "download":
                 key = self.downloads.prepare(
                     reader, str(params.get("job")), str(params.get("kind"))

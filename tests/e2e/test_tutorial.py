@@ -46,7 +46,7 @@ COPIED = {
     "TOKEN": r"p2pfleet-host-1:\S+",
     "KEY": r"p2pfleet-secret-1:\S+",
 }
-QUESTION = r"(?im)(\[y/n.*\]:|\(it is not shown\):) ?(\w*)$"
+QUESTION = r"(?im)(\[y/n.*\]:|machine\? \[1\]:|\(it is not shown\):) ?(\w*)$"
 # Ids, sizes on disk, digits that depend on the processor, and the extent of random checks.
 VARIES = (
     r"12D3KooW\w+|(?<![\w.])[0-9a-f]{8,64}\b|[\d.]+ MiB|(?<=\b0\.\d\d)\d+"

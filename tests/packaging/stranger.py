@@ -83,6 +83,8 @@ class Terminal:
 
     def join(self, home: Path, *declined: str) -> None:
         """Consent, and start the node whose data folder will be below ``home``."""
+        self.expect("What is this machine?")
+        self.type("\r")
         self.expect("Do you agree")
         assert not list(home.rglob("identity.key"))
         self.type("y\r")

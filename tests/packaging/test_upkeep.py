@@ -45,7 +45,9 @@ def install(pc: Booted, command: str) -> None:
         def finished() -> bool:
             nonlocal answered
             assert window.process.poll() is None
-            for question in re.findall(r"(?i).*\[y/n.*\]:", window.text)[answered:]:
+            for question in re.findall(r"(?i).*\[y/n.*\]:|this machine\? \[", window.text)[
+                answered:
+            ]:
                 window.type("y\r" if "Do you agree" in question else "\r")
                 answered += 1
             return "You can close this terminal" in window.text

@@ -95,6 +95,8 @@ def test_start_upgrade_and_uninstall_from_the_start_menu(tmp_path: Path) -> None
 
         shell = [str(wine.WINE), "cmd", "/c", "typed.cmd"]
         with terminal(subprocess.Popen, shell, env=environment, cwd=tmp_path) as typed:
+            typed.expect("What is this machine?")
+            typed.type("\r")
             for question, answer in (("Do you agree", "y"), ("sandbox?", ""), ("you log in?", "")):
                 typed.expect(question)
                 typed.type(f"{answer}\r")

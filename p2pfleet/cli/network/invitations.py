@@ -20,7 +20,8 @@ from p2pfleet.cli.node.init import (
     note_upnp,
     profile_option,
 )
-from p2pfleet.cli.node.unfinished import awaits_consent, is_unused, resume_setup
+from p2pfleet.cli.node.profiles.choice import require_profile
+from p2pfleet.cli.node.profiles.unfinished import awaits_consent, is_unused, resume_setup
 from p2pfleet.cli.options import (
     FILE,
     in_folder,
@@ -125,7 +126,7 @@ def new(
         profile = resume_setup(output, folder, profile, settings)
     else:
         set_up(folder, profile, network, settings)
-    finish_setup(output, folder, profile, agree)
+    finish_setup(output, folder, agree)
     invitation = _invite(output, network, folder, "", hours, uses, target)
     note_upnp(output, settings)
     where = folder_option(folder)
@@ -241,6 +242,8 @@ def join(
 
     opened = open_invitation(invitation)
     require_bootstrap(bootstrap)
+    if not awaits_consent(folder):
+        require_profile(home_of(folder), profile)
     addresses = tuple(dict.fromkeys((*opened.network.bootstrap, *bootstrap)))
     network = with_known(msgspec.structs.replace(opened.network, bootstrap=addresses), folder)
     parameters = network.parameters
@@ -252,7 +255,7 @@ def join(
         profile = resume_setup(output, folder, profile)
     elif not (home_of(folder) / NODE_FILE).exists():
         set_up(folder, profile, network)
-    sandbox = finish_setup(output, home_of(folder), profile, agree)
+    sandbox = finish_setup(output, home_of(folder), agree)
     output.note(start_by(opened))
     go_on = next_command(profile, home_of(folder))
     if restart_node(output, folder):

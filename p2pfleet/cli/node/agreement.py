@@ -17,6 +17,7 @@ import msgspec
 
 from p2pfleet.adapters.control.client import NotReady
 from p2pfleet.adapters.telemetry.sensors.heat import cpu_heat
+from p2pfleet.cli.node import car_terms
 from p2pfleet.cli.node.consent_screen import confirm, row
 from p2pfleet.cli.node.sandbox_check import SandboxField, check_sandbox, warn_of_sandbox
 from p2pfleet.cli.node.workers import mention_workers, selected_pools
@@ -29,6 +30,7 @@ from p2pfleet.core.model.network import plain_name
 from p2pfleet.core.rules.energy.limits import below_critical
 from p2pfleet.core.rules.energy.metering import cpu_w
 from p2pfleet.node.data_dir import DataDir, folder_option, make_folder, pool_of
+from p2pfleet.node.profiles import VEHICLE
 from p2pfleet.node.project.folders import PROJECTS, project_folders
 from p2pfleet.node.project.transitions import tell_node, with_or_without_node
 from p2pfleet.ports.replies.node import STATUS
@@ -42,7 +44,10 @@ if TYPE_CHECKING:
     from p2pfleet.ports.sandbox import Backend
 
 VERSION: Final = 1
-"""Increase when the terms change in substance: every volunteer is then asked again."""
+"""Increase when a node may do more than before: every volunteer then stops until it agrees again.
+
+Describing limits that have always applied, as the terms for a car do, is no such change.
+"""
 IP_NOTE: Final = "Other peers see this machine's IP address."
 UPNP_NOTE: Final = (
     "The node may ask your router to forward two ports for each project while it runs (UPnP); "
@@ -79,6 +84,12 @@ def summary_text(config: NodeConfig, trusts: bool = False) -> list[str]:
 
     ``trusts`` says that the owner is about to trust a project.
     """
+    rows = summary_rows(config, trusts)
+    return [line for label, text in rows.items() for line in row(label, text)]
+
+
+def summary_rows(config: NodeConfig, trusts: bool = False) -> dict[str, str]:
+    """Return the terms of :func:`summary_text` by their labels."""
     from p2pfleet.node.machine import backend_for, in_tabs
     from p2pfleet.node.project.trust import trusted_in
 
@@ -96,13 +107,16 @@ def summary_text(config: NodeConfig, trusts: bool = False) -> list[str]:
     watts = cpu_w(config.meter, os.cpu_count() or 1) * config.slots + config.meter.awake_w
     when = "plus the GPU's" if config.devices.gpu else "while computing"
     notes = (_ROUTER if config.upnp else "") + (_NAMED if config.worker else "")
+    power = {
+        "Power": f"About {watts:.0f} W extra {when}. "
+        + ("No heat limit." if heat is None else f"Pauses at {heat:g} °C.")
+    }
     rows = {
         "Runs": runs,
         "Uses": f"Up to {config.slots} of the {usable_cores()} cores at the lowest priority, "
         f"{config.units_memory_mb + config.browser_mb:,} of {usable_memory().total // 2**20:,} "
         f"MiB of memory for models, and {config.disk_mb:,} MiB of disk.",
-        "Power": f"About {watts:.0f} W extra {when}. "
-        + ("No heat limit." if heat is None else f"Pauses at {heat:g} °C."),
+        **(car_terms.short_terms(config, watts) if config.based_on == VEHICLE else power),
         "Network": f"Peers and a project's web server see your IP address. {notes}"
         + (f"At most {daily:,.10g} MB a day." if daily else "No daily traffic limit."),
         "To stop": "'p2pfleet pause' pauses. 'p2pfleet leave' or 'p2pfleet agreement withdraw' "
@@ -111,11 +125,20 @@ def summary_text(config: NodeConfig, trusts: bool = False) -> list[str]:
     if config.worker:
         rows["Uses"] += " It adapts at every start."
         rows["To stop"] = "'p2pfleet pause' pauses all workers, and 'p2pfleet leave' ends them."
-    return [line for label, text in rows.items() for line in row(label, text)]
+    return rows
 
 
 def agreement_text(config: NodeConfig) -> list[str]:
     """Return the agreement's lines, with this machine's figures."""
+    rows = agreement_rows(config)
+    return [
+        *_heading(config),
+        *(line for label, text in rows.items() for line in row(label, text, indent=14)),
+    ]
+
+
+def agreement_rows(config: NodeConfig) -> dict[str, str]:
+    """Return the terms of :func:`agreement_text` by their labels."""
     from p2pfleet.node.machine import backend_for
 
     backend = backend_for(config)
@@ -132,6 +155,7 @@ def agreement_text(config: NodeConfig) -> list[str]:
         "use, come on top.",
         "Heat": _heat_text(config),
         "Power": _power_text(config) + (awake if config.energy.keep_awake else ""),
+        **(car_terms.all_terms(config) if config.based_on == VEHICLE else {}),
         "Disk": f"Up to {config.disk_mb} MiB in {folder}, apart from jobs that you publish.",
         "Network": _traffic_text(config),
         "Ports": UPNP_NOTE if config.upnp else "The node does not ask your router to forward any.",
@@ -152,10 +176,7 @@ def agreement_text(config: NodeConfig) -> list[str]:
         rows["Privacy"] = _NAMED + rows["Privacy"]
         rows["To change"] = f"Edit {quote(pool / NODE_FILE)}, which has the limits of each worker."
         rows["To withdraw"] = f"p2pfleet leave{folder_option(pool)}   ends all workers"
-    return [
-        *_heading(config),
-        *(line for label, text in rows.items() for line in row(label, text, indent=14)),
-    ]
+    return rows
 
 
 def _heading(config: NodeConfig) -> list[str]:
@@ -307,6 +328,36 @@ def ask(output: Output, config: NodeConfig) -> bool:
         choose_browser(config.data_dir)
     record_consent(output, chosen, "terminal")
     return True
+
+
+def consent_to_change(output: Output, config: NodeConfig, agree: bool) -> None:
+    """Get consent to the terms of another profile, whose configuration is not saved yet.
+
+    An earlier yes was to other terms, so it does not count. ``agree`` is the option ``--agree``.
+
+    Raises:
+        P2pfleetError: The answer is no, or there is no terminal for a question.
+    """
+    if not config.slots or config.network.parameters.testnet:
+        return
+    if can_ask(output) and not agree:
+        if not ask(output, config):
+            raise P2pfleetError("you did not agree.", "Nothing was changed.")
+        return
+    _show(output, config, asks=False)
+    if not agree:
+        raise usage_error(
+            "there is no terminal to ask for your consent.",
+            "Nothing was changed. To consent to the above, repeat the command with --agree.",
+        )
+    if _file(config.data_dir).load().version and not has_agreed(config):
+        raise usage_error(
+            "the agreement was withdrawn or has changed, and --agree does not renew it.",
+            suggest(
+                "Nothing was changed. Repeat this on a terminal, or run: {}", "agreement accept"
+            ),
+        )
+    record_consent(output, config, "--agree")
 
 
 def _show(output: Output, config: NodeConfig, asks: bool) -> NodeConfig:

@@ -9,13 +9,14 @@ import click
 
 from p2pfleet.cli.node.agreement import offer_agreement
 from p2pfleet.cli.node.identity_setup import make_identity
+from p2pfleet.cli.node.profiles.choice import finish_car, require_profile
+from p2pfleet.cli.node.profiles.unfinished import awaits_consent, resume_setup
 from p2pfleet.cli.node.sandbox_check import SandboxField
-from p2pfleet.cli.node.unfinished import awaits_consent, resume_setup
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.network_file import load_network
 from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE
-from p2pfleet.core.errors import ExitCode, suggest
+from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.data_dir import (
     DEFAULT_NETWORK,
@@ -67,6 +68,7 @@ def init(output: Output, place: DataDir, profile: str, agree: bool) -> None:
         join_network(folder, network)
         profile = resume_setup(output, folder, profile)
     else:
+        require_profile(folder, profile)
         set_up(folder, profile, network)  # refuses
     peer = peer_text(peer_of(make_identity(output, folder, network)))
     go_on = next_command(profile, folder)
@@ -87,7 +89,7 @@ def init(output: Output, place: DataDir, profile: str, agree: bool) -> None:
             "pass one with --bootstrap. Without one, only nodes that know this node's address can "
             "find it."
         )
-    sandbox = finish_setup(output, folder, profile, agree)
+    sandbox = finish_setup(output, folder, agree)
     output.result(
         {
             "peer": peer,
@@ -111,14 +113,11 @@ def _only_joined(folder: Path) -> bool:
     return joined and file.read_bytes() == profile_text(folder, "volunteer").encode()
 
 
-def finish_setup(output: Output, folder: Path, profile: str, agree: bool) -> SandboxField:
-    """Say what the profile still needs, and return the result of ``offer_agreement``."""
-    if profile == "vehicle":
-        output.note(
-            f"First uncomment a [[telemetry]] section in {folder / NODE_FILE}: without data from "
-            + suggest("the car, the node stays paused. '{}' lists what is missing.", "config check")
-        )
-    return offer_agreement(output, folder, agree)
+def finish_setup(output: Output, folder: Path, agree: bool) -> SandboxField:
+    """Return the result of ``offer_agreement``, and say what a car still needs."""
+    sandbox = offer_agreement(output, folder, agree)
+    finish_car(output, folder, asks=False)
+    return sandbox
 
 
 def note_upnp(output: Output, settings: dict[str, Any]) -> None:

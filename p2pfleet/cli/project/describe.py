@@ -13,6 +13,7 @@ import click
 
 from p2pfleet.cli.jobs.collection import collect_first, no_collect_option
 from p2pfleet.cli.node.init import agree_option, finish_setup, note_upnp
+from p2pfleet.cli.node.profiles.choice import require_profile
 from p2pfleet.cli.options import (
     BY_DEFAULT,
     FILE,
@@ -195,6 +196,7 @@ def new(
         )
     others = [description.peer_of(one) for one in added]
     description.check_unused(folder)
+    require_profile(folder, profile)
     check_place(recovery_file, folder)
     settings: dict[str, Any] = visitors_setting(visitors, closed)
     if wanted:
@@ -226,7 +228,7 @@ def new(
         fields["addresses"] = hosting.listed(found, closed)
     project = sign_project(folder, parameters, signer, time.time_ns() // 10**6, **fields)
 
-    finish_setup(output, folder, profile, agree)
+    finish_setup(output, folder, agree)
     if not made:
         note_upnp(output, settings)
         note_reach(output, folder, project)

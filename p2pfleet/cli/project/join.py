@@ -8,12 +8,11 @@ from dataclasses import replace
 from pathlib import Path
 
 import click
-from click.core import ParameterSource
 
 from p2pfleet.cli.desktop.background import add_launcher, offer_service, start_service
-from p2pfleet.cli.node.agreement import How, may_start, record_consent
+from p2pfleet.cli.node.agreement import How, may_start, offer_agreement, record_consent
 from p2pfleet.cli.node.identity_setup import make_identity
-from p2pfleet.cli.node.init import finish_setup
+from p2pfleet.cli.node.profiles.choice import ask_profile, finish_car
 from p2pfleet.cli.node.run import lifetime_options, run
 from p2pfleet.cli.node.sandbox_check import native_grade
 from p2pfleet.cli.node.service import service_of
@@ -69,9 +68,10 @@ INVITATION_VARIABLE = "P2PFLEET_INVITATION"
     help="Also compute on the GPU; models then reach its driver (in node.toml: gpu).",
 )  # fmt: skip
 @click.option(
-    "--profile", type=click.Choice((*PROFILES, WORKER)), default="volunteer", show_default=True,
-    help="The kind of node to set up. A worker is unattended, uses all that it is allotted, and "
-    "can share its home folder with other workers.",
+    "--profile", type=click.Choice((*PROFILES, WORKER)),
+    help="The kind of node; vehicle is for a car (default: the present one; for a new machine, ask "
+    "on a terminal, otherwise volunteer). A worker is unattended, uses all that it is allotted, "
+    "and can share its home folder with other workers.",
 )  # fmt: skip
 @click.option(
     "--start/--no-start", default=None,
@@ -87,7 +87,7 @@ def join(
     agree: bool,
     name: str | None,
     share: int | None,
-    profile: str,
+    profile: str | None,
     start: bool | None,
     details: bool = False,
     browser: bool = False,
@@ -119,10 +119,9 @@ def join(
     if worker:
         home = _take_workers_folder(output, home, offer, answers)
     offer = checked_offer(home, offer, output.note)
+    if profile is None and answers.interactive and not (home / NODE_FILE).exists():
+        profile = ask_profile(output)
     plan = replace(plan_join(home, offer, profile), name=name, share=share)
-    given = context.get_parameter_source("profile") is ParameterSource.COMMANDLINE
-    if given and not worker and (home / NODE_FILE).exists():
-        output.note(f"--profile does not apply: {home / NODE_FILE} exists and is kept.")
     plan = with_options(output, plan, answers)
     if worker and start:
         check_can_compute(plan.config, bool(plan.trusted))
@@ -170,7 +169,7 @@ def _agree_and_apply(output: Output, plan: JoinPlan, answers: Answers, worker: b
     from p2pfleet.node.settings import gpu_warnings
 
     home, network, volunteers = plan.home, plan.offer.network, plan.config.slots > 0
-    needs_consent = not (plan.member and may_start(plan.base))
+    needs_consent = bool(plan.change) or not (plan.member and may_start(plan.base))
     plan = get_consent(output, plan, answers, needs_consent)
     joined = apply_join(
         plan, native_grade, lambda folder: make_identity(output, folder, network), output.note
@@ -179,11 +178,12 @@ def _agree_and_apply(output: Output, plan: JoinPlan, answers: Answers, worker: b
     if needs_consent and volunteers and not (answers.agree and network.parameters.testnet):
         how: How = "--agree" if answers.agree else "terminal"
         record_consent(output, load_config(None, data_dir=home), how)
-    finish_setup(output, home, plan.profile, answers.agree)
+    offer_agreement(output, home, answers.agree)
     note_obstacles(output, plan)
-    running = update_node(home, joined)
+    running = update_node(plan, joined)
     for warning in gpu_warnings(running and answers.gpu and "gpu" in plan.settings):
         output.note(warning)
+    finish_car(output, home, answers.interactive, is_new=needs_consent)
     service = service_of(home) if volunteers and not worker else None
     return Outcome(plan, joined, worker, running, service)
 

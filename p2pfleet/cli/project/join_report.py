@@ -9,12 +9,13 @@ from pathlib import Path
 from p2pfleet import __version__
 from p2pfleet.cli.node.abilities import ability_lines
 from p2pfleet.cli.node.init import next_command
+from p2pfleet.cli.node.profiles.choice import change_lines
 from p2pfleet.cli.node.sandbox_check import check_sandbox
 from p2pfleet.cli.node.service import Service, start_command
 from p2pfleet.cli.output import Output
 from p2pfleet.cli.project.admission import start_by
 from p2pfleet.cli.project.join_consent import abilities_of
-from p2pfleet.config.node_file import NODE_FILE
+from p2pfleet.core.errors import suggest
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.rules.required import is_newer
 from p2pfleet.node.data_dir import folder_option
@@ -66,10 +67,7 @@ def note_obstacles(output: Output, plan: JoinPlan) -> None:
     """Say what may keep the machine from computing for the project."""
     offer = plan.offer
     if not plan.config.slots:
-        output.note(
-            f"This machine runs no units. To volunteer it, set roles and slots in "
-            f"{plan.home / NODE_FILE}."
-        )
+        output.note(suggest("This machine runs no units. To volunteer it: {}", "profile volunteer"))
     if offer.project is not None and offer.out_of_reach:
         listed = offer.project.network.bootstrap
         where = "no public IPv4 address or name" if listed else "no address"
@@ -91,6 +89,7 @@ def print_result(output: Output, outcome: Outcome, hints: list[str]) -> None:
             "peer": peer,
             "project": None if offer.project is None else offer.project.view(),
             "network": {"name": offer.network.parameters.name, "id": offer.network.id.hex()},
+            "profile": plan.profile,
             "data_dir": str(plan.home),
             "folder": str(folder),
             "share": share_of(folder),
@@ -101,6 +100,7 @@ def print_result(output: Output, outcome: Outcome, hints: list[str]) -> None:
         },
         [
             f"joined    {offer.name}{' (already)' if plan.member else ''}",
+            *(change_lines(plan.change) if plan.change else []),
             *(_volunteer_lines(outcome, able) if able else []),
             f"peer id   {peer}",
             f"folder    {folder}",

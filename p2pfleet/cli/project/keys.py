@@ -16,6 +16,7 @@ from p2pfleet.adapters.control.client import RESTART
 from p2pfleet.cli.jobs.collection import collect_first, no_collect_option
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.node.init import agree_option, finish_setup, note_upnp
+from p2pfleet.cli.node.profiles.choice import require_profile
 from p2pfleet.cli.options import FILE, owners_folder, renamed_option
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.cli.project import describe
@@ -226,6 +227,7 @@ def recover(
     others += [f"{KEPT_PREFIX}{before_ms}"] if before_ms else []
     if not is_on(folder, network):
         description.check_unused(folder)
+    require_profile(folder, profile)
     running, fresh = _running(folder), not (folder / NODE_FILE).exists()
     collect_first(output, folder, no_collect, _HOSTS_DELETE, ends_jobs=True)
     seen, own = _seen(output, folder, place, recovery), hosts.own_hosts(folder).load()
@@ -275,7 +277,7 @@ def recover(
     save_network(folder / NETWORK_FILE, replace(after, bootstrap=bootstrap))
 
     if fresh:
-        finish_setup(output, folder, profile, agree)
+        finish_setup(output, folder, agree)
     note_upnp(output, settings)
     hosts.record_hosts(folder, hosted)
     if about_required:

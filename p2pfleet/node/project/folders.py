@@ -169,10 +169,13 @@ def set_share(folder: Path, share: int) -> None:
     _share_file(folder).save(share)
 
 
-def apply_projects(home: Path) -> bool:
-    """Make the running node adopt the projects that ``home`` has now; ``False`` if none runs."""
+def apply_projects(home: Path, certain: bool = False) -> bool:
+    """Make the running node adopt the projects that ``home`` has now; ``False`` if none runs.
+
+    With ``certain``, a node that is starting is waited for, since it has read the earlier settings.
+    """
     return transitions.with_or_without_node(
-        home, lambda node: bool(node.call("restart")), lambda: False
+        home, lambda node: bool(node.call("restart")), lambda: False, certain=certain
     )
 
 

@@ -286,6 +286,7 @@ class SettingsView(TypedDict):
     """``values`` has the editable keys of ``node.toml``, each as that file would have it."""
 
     file: str
+    profile: NotRequired[str]
     values: dict[str, bool | int | float | str | list[str | dict[str, int | str | list[str]]]]
     bounds: NotRequired[dict[str, tuple[float, float]]]
     machine: dict[str, int]

@@ -7,6 +7,7 @@ import { duration, energy, number } from "./format.js";
 import { limitsCards, place, set } from "./limits.js";
 import { badge, card, command, foreign, note, table, wideCard } from "./parts.js";
 import { hoursCard, publishersCard } from "./preferences.js";
+import { profileCard } from "./profile.js";
 import { sharesCard } from "./projects.js";
 import { act } from "./session.js";
 import { stateHero } from "./state.js";
@@ -21,6 +22,7 @@ export function settingsPage(data) {
   return [
     stateHero(status, editable && note("A limit applies as soon as you change it, and is saved in ", h("span.mono", settings.file))),
     settings?.sensors && [limitsCards(data), (computes || settings.values.windows.length > 0) && hoursCard(data)],
+    editable && profileCard(data),
     editable && nameCard(data),
     sharesCard(data),
     editable && publishersCard(data),

@@ -25,6 +25,7 @@ def join(home, user, tmp_path, monkeypatch):
         monkeypatch.setenv(name, str(value))
     foreground, link = [], project(tmp_path)
     sandbox(monkeypatch, "A")
+    monkeypatch.setattr("p2pfleet.cli.project.join.ask_profile", lambda _: "volunteer")
     monkeypatch.setattr(os, "getppid", lambda: 2)
     monkeypatch.setattr(service, "wait_until_ready", lambda _: None)
     monkeypatch.setattr(login_service.LoginService, "_start", lambda _: "")

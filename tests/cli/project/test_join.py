@@ -55,6 +55,7 @@ def remote(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def answering(home: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Result]:
     monkeypatch.setattr("p2pfleet.cli.project.join.can_ask", lambda _: True)
+    monkeypatch.setattr("p2pfleet.cli.project.join.ask_profile", lambda _: "volunteer")
     monkeypatch.setattr("p2pfleet.cli.project.join.offer_service", lambda *_: False)
     return lambda answers, *args: CliRunner().invoke(cli, ["join", *args], input=answers)
 

@@ -45,6 +45,8 @@ def test_the_node_survives_a_hang_up_and_starts_with_the_desktop(tmp_path):
             project.lab.folder / "project.json",
         ]
         with terminal(pc.popen, join, **options) as window:
+            window.expect("What is this machine?")
+            window.type("\r")
             window.expect("Do you agree")
             window.type("y\r\r")
             window.expect("You can close this terminal")

@@ -35,6 +35,7 @@ HARMLESS = {
         init, join, project new, project host, project add-recovery, project unban, network new,
         network create, network join, network invite, network add-bootstrap, network members add
     """,
+    "It changes what kind of node this is, and keeps its keys and jobs": "profile",
     "It stops new work on some volunteers, and ends no job": "project require, network require",
     "It does not use the project's data folder": """
         demo, convert, sim, cache remove, kept remove, testnet up, testnet down, testnet node,

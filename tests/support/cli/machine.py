@@ -69,6 +69,8 @@ def project(folder: Path, **fields: Any) -> str:
 
 @pytest.fixture
 def terminal(home: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Run a command with these answers, on a machine that is not in a car."""
+    monkeypatch.setattr("p2pfleet.cli.project.join.ask_profile", lambda _: "volunteer")
     for module in ("project.join", "node.agreement"):
         monkeypatch.setattr(f"p2pfleet.cli.{module}.can_ask", lambda _: True)
     return lambda answers, *args: CliRunner().invoke(cli, list(map(str, args)), input=answers)

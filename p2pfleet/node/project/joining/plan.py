@@ -2,17 +2,31 @@
 
 from __future__ import annotations
 
-import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pfleet.config.network_file import NETWORK_FILE, save_network
-from p2pfleet.config.node_file import NODE_FILE, NodeConfig, load_config
+from p2pfleet.config.network_file import NETWORK_FILE
+from p2pfleet.config.node_file import NODE_FILE, NodeConfig
 from p2pfleet.core.model.capability import Grade
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.model.network import NetworkFile
-from p2pfleet.node.data_dir import folder_option, is_on, profile_file, remembered_network, set_up
+from p2pfleet.node.data_dir import (
+    PROFILES,
+    folder_option,
+    is_on,
+    profile_file,
+    remembered_network,
+    set_up,
+)
+from p2pfleet.node.profiles import (
+    ProfileChange,
+    change_profile,
+    check_keeps_car_rules,
+    config_of,
+    plan_change,
+    profile_of,
+)
 from p2pfleet.node.project import folders
 from p2pfleet.node.project.description import keep_project, pins, put_project
 from p2pfleet.node.project.joining.invitation import store_admission
@@ -27,10 +41,10 @@ class JoinPlan:
     Attributes:
         home: The data folder.
         offer: The project, already checked.
-        profile: The kind of node that the machine will be.
         member: The machine has joined this project before, and not left it.
-        base: The configuration of ``profile``, or the one that the machine has.
+        base: The configuration that the machine has, or that of its new profile.
         config: ``base`` with the browser and the GPU, if the owner chose them.
+        change: The change of profile, if a configured machine was asked for another one.
         trusted: The keys that the owner chose to trust.
         name: A new name for the public pages.
         share: A new weight for the project.
@@ -38,13 +52,18 @@ class JoinPlan:
 
     home: Path
     offer: Offer
-    profile: str
     member: bool
     base: NodeConfig
     config: NodeConfig
+    change: ProfileChange | None = None
     trusted: frozenset[PeerId] = frozenset()
     name: str | None = None
     share: int | None = None
+
+    @property
+    def profile(self) -> str:
+        """The kind of node that the machine will be."""
+        return profile_of(self.base)
 
     @property
     def settings(self) -> dict[str, bool | str]:
@@ -57,7 +76,8 @@ class JoinPlan:
     @property
     def needs_restart(self) -> bool:
         """Whether something changes that a node reads only at its start."""
-        return not self.member or bool(self.settings or self.trusted) or self.share is not None
+        chosen = self.change or self.settings or self.trusted or self.share is not None
+        return not self.member or bool(chosen)
 
 
 @dataclass(frozen=True)
@@ -69,13 +89,24 @@ class Joined:
     needs_restart: bool
 
 
-def plan_join(home: Path, offer: Offer, profile: str) -> JoinPlan:
-    """Return the plan without the owner's choices. ``profile`` applies to a new machine."""
-    config = _preview(home, offer.network, profile)
-    if (home / NODE_FILE).exists():
-        profile = "volunteer" if config.slots else "publisher"
-    member = any(is_on(one, offer.network) for one in folders.project_folders(home))
-    return JoinPlan(home, offer, profile, member, config, config)
+def plan_join(home: Path, offer: Offer, profile: str | None) -> JoinPlan:
+    """Return the plan without the owner's choices.
+
+    Without a ``profile``, a machine keeps the one that it has, and a new one is a volunteer.
+
+    Raises:
+        P2pfleetError: The machine cannot change to ``profile``, or would lose a car's rules.
+    """
+    network, change = offer.network, None
+    if not (home / NODE_FILE).exists():
+        config = config_of(home, profile_file(profile or "volunteer"), network)
+    elif profile in PROFILES and (change := plan_change(home, profile, network)):
+        check_keeps_car_rules(change)
+        config = change.config
+    else:
+        config = config_of(home, network=network)
+    member = any(is_on(one, network) for one in folders.project_folders(home))
+    return JoinPlan(home, offer, member, config, config, change)
 
 
 def apply_join(
@@ -90,13 +121,16 @@ def apply_join(
         plan: What the owner has agreed to.
         grade: Returns that of the native sandbox, which decides whether trust can be given.
         make_identity: Returns the seed of a folder's identity, which it creates if needed.
-        note: Shows which identity is used, if there is a choice.
+        note: Shows what became of an earlier identity or configuration.
     """
     from p2pfleet.adapters.store import peer_of
     from p2pfleet.config.editing import set_keys
 
     home, offer = plan.home, plan.offer
     admission = _admission(home, offer.network)
+    if plan.change:  # first, so that an interruption leaves no car in a project without its rules
+        copy = change_profile(home, plan.profile)
+        note(f"The previous configuration is in {copy}.")
     folder = _make_folder(home, offer, note)
     if plan.share is not None:
         folders.set_share(folder, plan.share)
@@ -113,21 +147,11 @@ def apply_join(
     return Joined(folder, peer, plan.needs_restart or invited)
 
 
-def update_node(home: Path, joined: Joined) -> bool:
+def update_node(plan: JoinPlan, joined: Joined) -> bool:
     """Make a running node adopt what was joined, and return whether there is one."""
     if joined.needs_restart:
-        return folders.apply_projects(home)
+        return folders.apply_projects(plan.home, certain=plan.change is not None)
     return folders.reload_network(joined.folder)
-
-
-def _preview(home: Path, network: NetworkFile, profile: str) -> NodeConfig:
-    """Return the configuration that ``home`` will have, without writing to it."""
-    file = None if (home / NODE_FILE).exists() else profile_file(profile)
-    with tempfile.TemporaryDirectory() as scratch:
-        named = Path(scratch) / NETWORK_FILE
-        save_network(named, NetworkFile(network.parameters))
-        sized = file is not None and profile == "volunteer"
-        return load_config(file, data_dir=home, network=named, sized=sized)
 
 
 def _admission(home: Path, network: NetworkFile) -> list[bytes]:

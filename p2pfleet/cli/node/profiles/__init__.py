@@ -1,0 +1,1 @@
+"""Choose the kind of node at set-up, and change it later."""
