@@ -22,6 +22,7 @@ from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
 from p2pfleet.node.data_dir import PROFILES
 from p2pfleet.node.profiles import (
+    VEHICLE,
     ProfileChange,
     change_profile,
     check_keeps_car_rules,
@@ -75,7 +76,7 @@ def profile(
         output.result(_document(before, change) | done, [*_lines(change), f"old file  {copy}"])
         _mention_system_service(output, change)
     if name and not dry_run:  # after the restart, so that the car's rules hold meanwhile
-        finish_car(output, home, asks, is_new=change is not None)
+        finish_car(output, home, asks, is_new=change is not None and name == VEHICLE)
 
 
 def _document(before: str, change: ProfileChange | None) -> dict[str, Any]:

@@ -9,7 +9,7 @@ import click
 
 from p2pfleet.cli.node.agreement import offer_agreement
 from p2pfleet.cli.node.identity_setup import make_identity
-from p2pfleet.cli.node.profiles.choice import finish_car, require_profile
+from p2pfleet.cli.node.profiles.choice import CAR_SETUP, car_lacks_data, finish_car, require_profile
 from p2pfleet.cli.node.profiles.unfinished import awaits_consent, resume_setup
 from p2pfleet.cli.node.sandbox_check import SandboxField
 from p2pfleet.cli.options import located
@@ -132,6 +132,8 @@ def note_upnp(output: Output, settings: dict[str, Any]) -> None:
 
 def next_command(profile: str, folder: Path) -> str:
     """Return the command to run after ``init``; a publisher needs no running node."""
+    if car_lacks_data(folder):
+        return f"p2pfleet {CAR_SETUP}{folder_option(folder)}"
     if profile == "publisher":
         return f"p2pfleet submit MODEL.onnx INPUTS...{folder_option(folder)}"
     return f"p2pfleet run{folder_option(folder)}"

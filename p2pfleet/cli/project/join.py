@@ -27,6 +27,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.choice import SHARE_MAX
 from p2pfleet.core.wire.messages import DISPLAY_NAME_MAX
 from p2pfleet.node.data_dir import PROFILES, WORKER, DataDir
+from p2pfleet.node.profiles import VEHICLE
 from p2pfleet.node.project.folders import finish_leaving
 from p2pfleet.node.project.joining.checks import checked_offer
 from p2pfleet.node.project.joining.offer import UNCHANGED, Offer, open_offer
@@ -183,7 +184,8 @@ def _agree_and_apply(output: Output, plan: JoinPlan, answers: Answers, worker: b
     running = update_node(plan, joined)
     for warning in gpu_warnings(running and answers.gpu and "gpu" in plan.settings):
         output.note(warning)
-    finish_car(output, home, answers.interactive, is_new=needs_consent)
+    became_car = plan.change is not None and plan.profile == VEHICLE
+    finish_car(output, home, answers.interactive, is_new=became_car)
     service = service_of(home) if volunteers and not worker else None
     return Outcome(plan, joined, worker, running, service)
 

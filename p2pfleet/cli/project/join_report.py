@@ -9,7 +9,7 @@ from pathlib import Path
 from p2pfleet import __version__
 from p2pfleet.cli.node.abilities import ability_lines
 from p2pfleet.cli.node.init import next_command
-from p2pfleet.cli.node.profiles.choice import change_lines
+from p2pfleet.cli.node.profiles.choice import car_lacks_data, change_lines
 from p2pfleet.cli.node.sandbox_check import check_sandbox
 from p2pfleet.cli.node.service import Service, start_command
 from p2pfleet.cli.output import Output
@@ -49,6 +49,8 @@ class Outcome:
     @property
     def next(self) -> str:
         """The command to run next."""
+        if car_lacks_data(self.plan.home):
+            return next_command(self.plan.profile, self.selected)
         if self.running and self.plan.config.slots:
             return f"p2pfleet status{folder_option(self.selected)}"
         if self.service:

@@ -44,7 +44,8 @@ def test_init_makes_a_folder_that_config_check_accepts(
 def test_init_ends_with_what_to_do_next(invoke: Invoke, tmp_path: Path, profile: str) -> None:
     told = invoke("init", "--profile", profile, "--data-dir", "a folder")
     rows = dict(line.split(maxsplit=1) for line in told.stdout.splitlines()[-3:])
-    assert rows["next"].startswith("p2pfleet submit" if profile == "publisher" else "p2pfleet run")
+    command = {"publisher": "submit", "vehicle": "telemetry setup"}.get(profile, "run")
+    assert rows["next"].startswith(f"p2pfleet {command}")
     option = f" --data-dir '{Path('a folder').absolute()}'"
     assert rows["next"].endswith(option)
     assert rows["then"] == f"p2pfleet doctor{option}"

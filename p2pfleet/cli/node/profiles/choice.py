@@ -12,6 +12,7 @@ from p2pfleet.cli.output import Output
 from p2pfleet.config.node_file import NODE_FILE, load_config
 from p2pfleet.core.errors import P2pfleetError, suggest
 from p2pfleet.node.profiles import VEHICLE, ProfileChange, config_of, profile_of
+from p2pfleet.node.project.folders import has_project
 
 KINDS: Final = {
     "volunteer": "a desktop, laptop or server",
@@ -21,6 +22,7 @@ KINDS: Final = {
     "host": "a project's server",
     "worker": "an unattended worker",
 }
+CAR_SETUP: Final = "telemetry setup"
 _ANSWERS: Final = {
     "volunteer": ("1", "desktop", "laptop", "server", "volunteer"),
     "vehicle": ("2", "car", "vehicle"),
@@ -66,20 +68,22 @@ def change_lines(change: ProfileChange) -> list[str]:
 
 def car_lacks_data(home: Path) -> bool:
     """Whether ``home`` is a car that cannot compute, because no source has a value for a rule."""
-    from p2pfleet.node.telemetry_setup import read_sources, unheard
-
     try:
-        config = load_config(None, data_dir=home, read_sections=read_sources)
+        if profile_of(load_config(None, data_dir=home)) != VEHICLE:
+            return False
+        from p2pfleet.node.telemetry_setup import read_sources, unheard  # slow to import
+
+        return bool(unheard(load_config(None, data_dir=home, read_sections=read_sources)))
     except P2pfleetError:  # it has no project, or a file has a mistake, which the start reports
         return False
-    return profile_of(config) == VEHICLE and bool(unheard(config))
 
 
 def finish_car(output: Output, home: Path, asks: bool, is_new: bool = False) -> None:
     """Connect a car that ``is_new`` or lacks data, or without ``asks`` name the command for it."""
-    if car_lacks_data(home):
-        output.note(
-            suggest(
-                "The node stays paused until it has the car's data. Next: {}", "telemetry setup"
-            )
-        )
+    lacks_data = car_lacks_data(home)
+    if asks and (lacks_data or (is_new and has_project(home))):
+        from p2pfleet.cli.node.car_setup import set_up_car
+
+        set_up_car(output, home)
+    elif lacks_data:
+        output.note(suggest("The node stays paused until it has the car's data: {}", CAR_SETUP))
