@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 import shutil
 import sys
+import threading
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -13,29 +15,50 @@ import pytest
 
 from p2pfleet.testnet.netns import Internet
 from p2pfleet.ui.public.archive import own_archive
+from tests.adapters.telemetry.mosquitto import Mosquitto
 from tests.e2e.hosts import wants_hosts
 from tests.e2e.machine import Machine
 from tests.packaging import wheels
-from tests.packaging.stranger import Project, new_project, terminal
+from tests.packaging.stranger import PATIENCE_S, Project, Terminal, new_project, terminal
 from tests.support.browser.public_page import hosted
+from tests.support.e2e.cars import Tesla
 from tests.support.installation import _copy_checkout
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.packaging, pytest.mark.e2e, pytest.mark.long, wants_hosts]
 
 
-@pytest.mark.parametrize("named", [True, False], ids=["named source", "the page itself"])
-def test_from_a_link_to_computing(tmp_path: Path, named: bool) -> None:
+PROMPT = re.compile(r"(?m)^\w.*\]: ")
+PARKED = {
+    "display_name": "Blue Thunder", "state": "online", "shift_state": "P", "sentry_mode": "false",
+    "is_user_present": "false", "is_climate_on": "false", "inside_temp": "20.8",
+    "outside_temp": "18.4", "est_battery_range_km": "372.5", "rated_battery_range_km": "401.63",
+    "battery_level": "88", "usable_battery_level": "85", "plugged_in": "true",
+    "charge_limit_soc": "90", "charger_power": "0", "latitude": "35.278131", "speed": "",
+}  # fmt: skip
+"""Topics of TeslaMate's MQTT documentation, mostly with its example values."""
+
+
+@pytest.fixture
+def variables(tmp_path: Path) -> dict[str, str]:
+    """The environment of an account that has only Python, and gets packages from a folder."""
     if not wheels.folder().is_dir():
         pytest.skip("the pinned packages are missing: run `make fetch`")
-    home, www = tmp_path / "home", tmp_path / "www"
-    for folder in (home / "bin", home / "tmp", www):
+    home = tmp_path / "home"
+    for folder in (home / "bin", home / "tmp"):
         folder.mkdir(parents=True)
     (home / "bin" / "python3").symlink_to(Path(sys.executable).resolve())
-    variables = {
+    return {
         "HOME": str(home), "PATH": f"{home}/bin:/usr/bin:/bin", "TMPDIR": str(home / "tmp"),
         "LANG": "C.UTF-8", "SHELL": "/bin/bash", "PIP_NO_INDEX": "1", "UV_OFFLINE": "1",
         **dict.fromkeys(("PIP_FIND_LINKS", "UV_FIND_LINKS"), str(wheels.folder())),
     }  # fmt: skip
+
+
+@pytest.mark.parametrize("named", [True, False], ids=["named source", "the page itself"])
+def test_from_a_link_to_computing(tmp_path: Path, variables: dict[str, str], named: bool) -> None:
+    home, www = tmp_path / "home", tmp_path / "www"
+    www.mkdir()
     with Internet() as internet, ExitStack() as stack:
         web = internet.host("web")
         pc = Machine(internet.host("pc", behind=internet.router("home")), tmp_path, stack)
@@ -77,3 +100,84 @@ def test_from_a_link_to_computing(tmp_path: Path, named: bool) -> None:
         assert (home / "site" / file.name).read_bytes() == own_archive().content
         origin = python.parents[1] / "origin.txt"  # its host is not public, so it is not offered
         assert origin.read_text().strip() == source if named else not origin.exists()
+
+
+def teslamate(folder: Path, stack: ExitStack) -> tuple[Tesla, int]:
+    """Start a broker on loopback with a parked car and its heartbeat. Also return its port."""
+    broker, ended = Mosquitto(folder), threading.Event()
+    broker.start()
+    stack.callback(broker.stop)
+    car, heart = Tesla(broker.port), Tesla(broker.port)
+    car.say(**PARKED)
+
+    def beat() -> None:
+        while not ended.wait(2):
+            heart.say(healthy="true")
+
+    thread = threading.Thread(target=beat)
+    thread.start()
+    for step in (car.close, heart.close, thread.join, ended.set):
+        stack.callback(step)
+    return car, broker.port
+
+
+def answer_all(typed: Terminal, answers: dict[str, str]) -> list[str]:
+    """Answer each prompt by its first words until the node runs, and return the prompts."""
+    asked: list[str] = []
+
+    def finished() -> bool:
+        assert typed.process.poll() is None
+        for prompt in PROMPT.findall(typed.text)[len(asked) :]:
+            (answer,) = (answer for start, answer in answers.items() if prompt.startswith(start))
+            asked.append(prompt)
+            typed.type(f"{answer}\r")
+        return "The node runs in the background" in typed.text
+
+    wait_until("the last question", finished, PATIENCE_S)
+    return asked
+
+
+def test_a_car_computes_after_at_most_eight_answers(tmp_path: Path, variables) -> None:
+    home = tmp_path / "home"
+    with Internet() as internet, ExitStack() as stack:
+        pi = Machine(internet.host("pi", behind=internet.router("garage")), tmp_path, stack)
+        project = Project(internet, tmp_path, stack, "page")
+        with pi.host.inside():
+            car, port = teslamate(tmp_path, stack)
+
+        def fleet(*words: str):
+            command = [home / ".local/bin/p2pfleet", *words, "--json"]
+            done = pi.host.run(command, env=variables, cwd=home, capture_output=True, text=True)
+            return json.loads(done.stdout)
+
+        def state_becomes(words: str) -> None:
+            wait_until(words, lambda: words in fleet("status")["state"]["sentence"], 300)
+
+        answers = {
+            "Do you agree": "y", "Number": "TeslaMate", "Broker": f"127.0.0.1:{port}",
+            "Turn this rule off?": "y", "Run in the background": "",
+        }  # fmt: skip
+        shell = ["bash", "-c", project.command(pi, "Car") + " && cat"]
+        with terminal(pi.host.popen, shell, env=variables, cwd=home) as typed:
+            stack.callback(fleet, "service", "stop")
+            asked = answer_all(typed, answers)
+        print(f"{len(asked)} answers:", *asked, sep="\n  ")
+        assert len(asked) <= 8
+        assert "This car computes only while" in typed.text
+
+        project.compute()
+        assert fleet("status")["executed"] >= 36
+
+        for change, reason in (
+            ({"plugged_in": "false", "shift_state": "D", "state": "driving"}, "is being driven"),
+            ({"battery_level": "41", "rated_battery_range_km": "187"}, "battery 41 %"),
+            ({"state": "asleep"}, "the car is asleep"),
+            ({"state": "offline"}, "the car is asleep"),  # as many have reported it since 2024
+        ):
+            wait_until("it may compute", lambda: not fleet("status")["paused"], 300)
+            car.say(**change)
+            state_becomes(reason)
+            status = fleet("status")
+            print(change, status["state"]["sentence"])
+            assert status["paused"]
+            car.say(**PARKED)

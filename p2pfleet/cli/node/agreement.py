@@ -235,7 +235,7 @@ def _heat_text(config: NodeConfig) -> str:
     if most is None:
         return "No limit is set."
     text = f"Computing slows down as the processor gets hot, and pauses at {most:g} °C."
-    lacking = " The node can read no sensor, so it stays paused unless [[telemetry]] has one."
+    lacking = " The node can read no sensor, so it stays paused while this limit is on."
     return text + lacking if blind else text
 
 
