@@ -43,7 +43,7 @@ _CAR_RULES_END = (
 @click.option("--agree", is_flag=True, help="Accept the new profile's agreement without a prompt.")
 @click.option(
     "--drop-car-rules", is_flag=True,
-    help="Confirm that this machine no longer runs in or on a car, without a prompt.",
+    help="Confirm that this machine no longer runs in or beside a car, without a prompt.",
 )  # fmt: skip
 @click.option("--dry-run", is_flag=True, help="Only show the changes and the agreement.")
 @machines_folder

@@ -141,7 +141,7 @@ def check_keeps_car_rules(change: ProfileChange) -> None:
             f"this machine is set up as a car, and the profile {change.after} has no rules for "
             "driving, charge or range.",
             suggest(
-                "Nothing was changed. If it no longer runs in or on a car: {}",
+                "Nothing was changed. If it no longer runs in or beside a car: {}",
                 f"profile {change.after} --drop-car-rules",
             ),
         )

@@ -128,6 +128,24 @@ def test_join_gets_the_link_the_terminal_and_time_to_end_after_ctrl_c(tmp_path: 
         assert running.wait(60) == 7
 
 
+@pytest.mark.parametrize("has_profile", [True, False], ids=["current", "0.6.0 was kept"])
+def test_a_cars_line_reaches_only_a_join_that_applies_it(tmp_path, monkeypatch, has_profile) -> None:
+    ours = Installation(tmp_path)
+    ours.python.parent.mkdir(parents=True)
+    refusal = "" if has_profile else '[ "$4" = profile ] && exit 2'
+    ours.python.write_text(f'#!/bin/sh\n{refusal}\nshift 3; echo "$*" >> {tmp_path}/calls\n')
+    ours.python.chmod(0o755)
+    (tmp_path / "calls").touch()
+    monkeypatch.setattr(flow, "install", lambda *_: None)
+    line = ["--prefix", str(tmp_path), "--join", "http://a", "--profile", "vehicle"]
+    monkeypatch.setattr(sys, "argv", ["install.py", *line])
+
+    assert flow.main() == (0 if has_profile else 1)
+
+    joined = "join --profile=vehicle -- http://a" in (tmp_path / "calls").read_text()
+    assert (joined, "join" in (tmp_path / "calls").read_text()) == (has_profile, has_profile)
+
+
 def test_the_installer_opens_no_connection_itself() -> None:
     """python.org's Python for macOS has no root certificates; pip and uv bring or find theirs."""
     source = "import sys, p2pfleet.installation.installer; "

@@ -190,6 +190,14 @@ def test_the_page_carries_the_program_until_the_owner_names_a_source(tmp_path, m
         assert client.get("/project.json").status_code == 200
 
 
+def test_the_page_names_the_systems_that_do_not_work(tmp_path):
+    named_source(tmp_path).save("page")
+    with served(tmp_path) as client:
+        parts = dict(re.findall(r'(?s)data-system="(\w+)"(.*?)<pre', client.get("/").text))
+    needs = {"Linux": ["musl"], "macOS": ["Intel Macs"], "Windows": ["on ARM", "Visual C++"]}
+    assert [word for one, words in needs.items() for word in words if word not in parts[one]] == []
+
+
 def test_downloads_have_their_own_rate_and_time(tmp_path, monkeypatch):
     monkeypatch.setattr(server, "OWN_DOWNLOADS", Rate(NEVER, 1))
     monkeypatch.setattr(server, "ALL_DOWNLOADS", Rate(NEVER, 2))

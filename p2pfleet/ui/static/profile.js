@@ -5,8 +5,8 @@ import { note, notice, wideCard } from "./parts.js";
 import { act, link, refresh, toast } from "./session.js";
 
 const KINDS = {
-  volunteer: { is: "A desktop, laptop or server.", other: "vehicle", change: "Set it up as a car…", confirm: "Agree, and apply the car's rules" },
-  vehicle: { is: "A computer in a car, or powered by one.", other: "volunteer", change: "It is no longer in a car…", confirm: "Agree, and remove the car's rules" },
+  volunteer: { is: "A desktop, laptop or server.", other: "vehicle", change: "Set it up as a car…", confirm: "Agree, and apply the car's rules", as: "a car" },
+  vehicle: { is: "A computer in or beside a car.", other: "volunteer", change: "It is no longer in a car…", confirm: "Agree, and remove the car's rules", as: "a desktop, laptop or server" },
 };
 
 let offer = null; // the result of a dry run, while the owner reads it
@@ -40,6 +40,7 @@ export function profileCard({ settings: { profile }, testnet }) {
   return wideCard(
     "Kind of machine",
     offer.warning && notice(offer.warning),
+    h("p", `As ${kind.as}, this machine has these terms:`),
     rows(offer.terms),
     h("details", h("summary", "The whole agreement"), rows(offer.agreement)),
     note("Your identity, projects and own settings stay", offer.dropped.length ? [", except these, which do not fit: ", h("span.mono", offer.dropped.join(", "))] : "", "."),

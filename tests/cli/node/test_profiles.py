@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 import tomllib
 from pathlib import Path
 
@@ -19,6 +20,7 @@ from p2pfleet.core.model.energy import VEHICLE
 from p2pfleet.node.data_dir import PROFILES
 from p2pfleet.node.profiles import change_profile
 from p2pfleet.system import Memory
+from p2pfleet.system.processes import is_root
 from tests.cli.conftest import document
 from tests.support.cli.machine import machine, printed, project, sandbox
 
@@ -285,6 +287,20 @@ def test_a_file_is_read_however_it_was_saved(invoke, home, link, saved) -> None:
     assert invoke("profile", "vehicle", "--agree").exit_code == 0
 
     assert (config(home).slots, config(home).energy) == (2, replace(VEHICLE, daily_mb=500))
+
+
+@pytest.mark.skipif(not is_root(), reason="wants root")
+def test_a_change_under_sudo_leaves_the_files_to_the_services_account(invoke, home, link) -> None:
+    invoke("join", link, "--agree")
+    (home / "node.toml").rename("linked.toml")
+    (home / "node.toml").symlink_to(Path("linked.toml").absolute())
+    for one in (home, *home.iterdir()):
+        os.chown(one, 12345, 12345)
+
+    assert invoke("profile", "vehicle", "--agree").exit_code == 0
+
+    assert {one.stat().st_uid for one in home.iterdir()} == {12345}
+    assert ((home / "node.toml").is_symlink(), config(home).energy) == (True, VEHICLE)
 
 
 def test_a_cars_terms_have_the_values_in_force(invoke, home, link) -> None:

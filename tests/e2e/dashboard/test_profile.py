@@ -27,6 +27,7 @@ def member(tmp_path):
     return home
 
 
+@pytest.mark.long
 def test_a_node_becomes_a_car_and_back(page, member, monkeypatch) -> None:
     monkeypatch.setattr(pages, "_doctor", lambda _: [])
 
@@ -47,7 +48,7 @@ def test_a_node_becomes_a_car_and_back(page, member, monkeypatch) -> None:
         press(page, "Agree, and apply the car's rules")
         expect(page.locator("#toast")).to_contain_text("The node restarts")
         page.get_by_role("link", name="Settings", exact=True).click()
-        expect(card).to_contain_text("A computer in a car")
+        expect(card).to_contain_text("A computer in or beside a car")
         values = running.client.call("settings")["values"]
         assert (values["min_soc_pct"], values["daily_mb"]) == (60, 500)
 
@@ -59,7 +60,7 @@ def test_a_node_becomes_a_car_and_back(page, member, monkeypatch) -> None:
         assert pauses_for_driving()
         press(page, "Agree, and remove the car's rules")
         expect(card).to_contain_text("A desktop, laptop or server")
-        assert not pauses_for_driving()
+        assert running.client.call("settings")["values"]["pause_on_drive"] is False
 
 
 def test_a_node_that_reads_another_file_is_not_said_to_have_changed(member, tmp_path) -> None:

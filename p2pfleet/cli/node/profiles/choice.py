@@ -16,7 +16,7 @@ from p2pfleet.node.project.folders import has_project
 
 KINDS: Final = {
     "volunteer": "a desktop, laptop or server",
-    "vehicle": "a computer in a car, or powered by one",
+    "vehicle": "a computer in or beside a car",
     "publisher": "publishes jobs, and computes for nobody else",
     "bootstrap": "an entry point for other nodes",
     "host": "a project's server",
