@@ -129,7 +129,9 @@ def test_join_gets_the_link_the_terminal_and_time_to_end_after_ctrl_c(tmp_path: 
 
 
 @pytest.mark.parametrize("has_profile", [True, False], ids=["current", "0.6.0 was kept"])
-def test_a_cars_line_reaches_only_a_join_that_applies_it(tmp_path, monkeypatch, has_profile) -> None:
+def test_a_cars_line_reaches_only_a_join_that_applies_it(
+    tmp_path, monkeypatch, has_profile
+) -> None:
     ours = Installation(tmp_path)
     ours.python.parent.mkdir(parents=True)
     refusal = "" if has_profile else '[ "$4" = profile ] && exit 2'
