@@ -87,7 +87,9 @@ def on_volunteer(work, model, code, folder):
         spent = sum(cpu_s(pid).values()) - before
         units = sum(job["units"] for job in net.owner.client.call("jobs"))
         executed = volunteer.status()["executed"]
-        assert executed >= units > 0, f"the volunteer has computed {executed} of {units} units"
+        # The publisher computes a few units in advance, and need not wait for the volunteer's.
+        assert executed > 0.9 * units, f"the volunteer has computed {executed} of {units} units"
+        count *= min(1, executed / units)
         threads = [one.num_threads() for one in volunteer.children()]
     shutil.rmtree(folder)
     found = {"rate": count / spent, "count": count, "cpu_s": spent, "threads": threads}
