@@ -65,6 +65,7 @@ _GROUPS = {
         "doctor.command:doctor": (
             "Check that this machine can volunteer, and suggest a fix for each problem."
         ),
+        "manual:manual": "Show a page of the manual, or list its pages.",
         "installation.upgrade:upgrade": "Install a newer p2pfleet, and restart the node with it.",
         "installation.uninstall:uninstall": (
             "Stop the node, and remove the service, the launcher and the program."
@@ -109,7 +110,7 @@ _GROUPS = {
 }
 _COMMANDS = {place.split(":")[1]: place for group in _GROUPS.values() for place in group}
 _COMMON = {
-    "join", "status", "ui", "pause", "resume", "doctor",
+    "join", "status", "ui", "pause", "resume", "doctor", "manual",
     "demo", "embed", "classify", "transcribe", "generate", "job", "project",
 }  # fmt: skip
 """The commands that ``--help`` lists."""

@@ -19,6 +19,7 @@ from p2pfleet.cli.hints import command
 from p2pfleet.cli.options import FOLDER, located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import usage_error
+from p2pfleet.installation.layout import WINDOWS
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.project.folders import has_project
 from p2pfleet.node.signals import Interruptions
@@ -109,8 +110,10 @@ def ui(
         variables = os.environ | {HANDOVER_VARIABLE: served.token}
         if launched:
             start_detached([*again, "--launched"], env=variables)
-        else:
+        elif WINDOWS:
             sys.exit(subprocess.call(again, env=variables))
+        else:  # so that this version can be deleted
+            os.execvpe(again[0], again, variables)  # noqa: S606
 
 
 def _announce(output: Output, served: Served, listen: str, proxied: bool) -> None:

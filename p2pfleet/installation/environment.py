@@ -23,8 +23,10 @@ from p2pfleet.installation.tools import (
     Failure,
     download_tools,
     run,
+    run_pip,
     say,
     succeeds,
+    tool_pins,
 )
 
 # libp2p needs these two, which are published as sources only. Both are pure Python.
@@ -82,15 +84,33 @@ def build_version(ours: Installation, source: str, index: tuple[str, ...]) -> st
 def delete_unused(ours: Installation) -> None:
     """Delete all versions but the current one and those that a process still runs."""
     for folder in sorted(ours.versions.glob("*")):
-        if folder.name == ours.current():
-            continue
-        with suppress(OSError):
-            if WINDOWS:  # which cannot delete an open file
-                (folder / "in-use").unlink(missing_ok=True)
-            elif (folder / "in-use").exists():
-                with locked(folder / "in-use", wait_s=0):
-                    pass
-            remove(folder)
+        if folder.name != ours.current():
+            _delete_if_unused(folder)
+
+
+def delete_replaced(ours: Installation) -> None:
+    """Delete the unused versions before this one, if its upgrade can no longer go back.
+
+    This needs no lock. A version runs only after its upgrade has written the journal, and no
+    upgrade goes back further than to the version that it began with.
+    """
+    with suppress(OSError, ValueError):
+        running = PACKAGE.relative_to(ours.versions.resolve()).parts[0]
+        if ours.journal.exists() or ours.current() != running:
+            return
+        for folder in ours.versions.iterdir():
+            if folder.name.isdecimal() and int(folder.name) < int(running):
+                _delete_if_unused(folder)
+
+
+def _delete_if_unused(folder: Path) -> None:
+    with suppress(OSError):
+        if WINDOWS:  # which cannot delete an open file
+            (folder / "in-use").unlink(missing_ok=True)
+        elif (folder / "in-use").exists():
+            with locked(folder / "in-use", wait_s=0):
+                pass
+        remove(folder)
 
 
 def _base_python() -> Path:
@@ -100,21 +120,33 @@ def _base_python() -> Path:
 
 def _fill(folder: Path, scratch: Path, base: Path, index: tuple[str, ...]) -> None:
     python = program(folder, "python")
-    download_tools(scratch, source=index)
+    download_tools(scratch, source=index, python=base)
     build = ("-m", "hatchling", "build", "--target", "wheel", "--directory", scratch)
     run("Building p2pfleet", program(scratch, "python"), *build)
     # Not by uv: venv copies Python's own python.exe and pythonw.exe, which are signed.
     run("Creating the environment", base, "-m", "venv", "--without-pip", folder)
     # Relative names, because uv splits these arguments at spaces.
     pins = ("--build-constraints", "requirements/build.txt", "-r", "requirements/release.txt")
-    step = f"{'Unpacking' if index else 'Downloading'} the dependencies"
-    run(step, *_uv(scratch, python), *index, *HASHED, *ONLY_WHEELS, *pins)
+    if not index:
+        # uv builds the two source packages with setuptools.
+        wanted = ("-r", "requirements/release.txt", "-r", tool_pins(scratch, "setuptools"))
+        _download(
+            "Downloading the dependencies", scratch, packages := scratch / "packages", *wanted
+        )
+        index = ("--no-index", "--find-links", packages.as_uri())
+    run("Unpacking the dependencies", *_uv(scratch, python), *index, *HASHED, *ONLY_WHEELS, *pins)
+    remove(scratch / "packages")
     run("Installing p2pfleet", *_uv(scratch, python), "--no-deps", *scratch.glob("*.whl"))
     # Sandboxes write no bytecode, and a service may run as a user who cannot. On Windows the
     # owner runs the node, and writing thousands of files ahead of time is slow.
     sources = folder / ("Lib/site-packages/p2pfleet" if WINDOWS else "lib")
     say("  Compiling its modules")
     succeeds(python, "-m", "compileall", "-qq", "-j", "0", sources)
+
+
+def _download(step: str, scratch: Path, packages: Path, *wanted: str | Path) -> None:
+    options = ("--no-build-isolation", *HASHED, *ONLY_WHEELS, "--dest", packages)
+    run_pip(step, scratch, "download", *options, *wanted)
 
 
 def _uv(scratch: Path, python: Path) -> tuple[str | Path, ...]:
@@ -218,10 +250,15 @@ def download(folder: str) -> None:
     platforms = [f"--platform=manylinux{tag}_{python.machine}" for tag in tags]
     with tempfile.TemporaryDirectory(prefix="p2pfleet-install-") as scratch:
         download_tools(Path(scratch), only="setuptools")  # which reads the two source packages
-        pip = (program(Path(scratch), "python"), "-m", "pip", "download", "--no-build-isolation")
         for name, what in (("build", "the build tools"), ("release", "the dependencies")):
-            pins = ("-r", f"requirements/{name}.txt", "--dest", packages)
-            run(f"Downloading {what}", *pip, *HASHED, *ONLY_WHEELS, *platforms, *pins)
+            _download(
+                f"Downloading {what}",
+                Path(scratch),
+                packages,
+                *platforms,
+                "-r",
+                f"requirements/{name}.txt",
+            )
     print(f"Saved the packages in {packages}")
     print(f"Copy {folder} and this clone. With Python {python.version}: install.py --offline DIR")
 

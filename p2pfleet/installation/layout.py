@@ -31,6 +31,7 @@ class Installation:
         self.pointer = self.environment / "current"
         self.journal = self.environment / "upgrade.json"
         self.origin = self.environment / "origin.txt"  # a project's page names it as the source
+        self.last_offer = self.environment / "offer.txt"  # the version that the source last had
         # Locked by the installer; by its step that switches; and while stopped nodes must wait.
         self.install_lock = self.environment / "install.lock"
         self.switch_lock = self.environment / "switch.lock"

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import importlib.util
 import platform
+import re
 import sys
 import sysconfig
 import tempfile
-from contextlib import redirect_stdout
+from contextlib import redirect_stdout, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,6 +21,7 @@ from p2pfleet.installation.layout import (
 from p2pfleet.installation.tools import (
     CLONE,
     Failure,
+    connection_of_pip,
     download_tools,
     run,
     succeeds,
@@ -28,6 +30,11 @@ from p2pfleet.installation.tools import (
 # In order of preference. The first is fetched if none is installed.
 VERSIONS = ("3.13", "3.14", "3.12", "3.11")
 GLIBC_MINOR = 28
+# Debian and Ubuntu have only one Python in most releases, so they are not listed.
+_PACKAGES = {
+    "fedora": "Run 'sudo dnf install python3.12'",
+    "suse": "Run 'sudo zypper install python311'",
+}
 
 
 class Python(NamedTuple):
@@ -42,6 +49,9 @@ class Python(NamedTuple):
     store: bool = False
     venv: bool = True
     glibc: str = ""
+    musl: bool = False
+    family: str = ""
+    """The Linux distribution and those that it derives from, as in "linuxmint ubuntu debian"."""
 
     @classmethod
     def this(cls) -> Python:
@@ -58,14 +68,15 @@ class Python(NamedTuple):
             store="WindowsApps" in Path(sys.base_prefix).parts,
             venv=importlib.util.find_spec("ensurepip") is not None,
             glibc=version if library == "glibc" else "",
+            musl="musl" in (sysconfig.get_config_var("HOST_GNU_TYPE") or ""),
+            family=_family(),
         )
 
     def problem(self) -> str:
         """Return why p2pfleet cannot be installed with this Python, with the remedy, or ""."""
-        get = {
-            "win32": f"Run 'py install {VERSIONS[0]}', or get that version from python.org",
-            "darwin": f"Install Python {VERSIONS[0]} from python.org",
-        }.get(self.system, f"Install Python {VERSIONS[0]} with your package manager or conda")
+        return self._problem_of_system() or self._problem_of_build()
+
+    def _problem_of_system(self) -> str:
         if self.bits != 64:
             return (
                 "This Python is 32-bit, and ONNX Runtime has no 32-bit wheels. "
@@ -84,11 +95,27 @@ class Python(NamedTuple):
                 f"This system has glibc {self.glibc}; the wheels need 2.{GLIBC_MINOR} or later, as "
                 "in RHEL 8, Debian 10 and Ubuntu 20.04. Use a newer system."
             )
+        if self.musl:
+            return (
+                "This system has musl, as Alpine does, and the wheels need glibc. Use another "
+                "distribution, or a container of Debian."
+            )
+        if self.system == "linux" and self.machine not in ("x86_64", "aarch64"):
+            return f"The wheels are for x86-64 and 64-bit ARM, not for {self.machine}."
         if self.system == "win32" and self.machine != "win-amd64":
             return (
                 "This Python is for Windows on ARM, for which some dependencies have no wheels. "
                 "Use WSL 2, or try the x86-64 Python, which Windows 11 emulates."
             )
+        return ""
+
+    def _problem_of_build(self) -> str:
+        get = self._how_to_get_another()
+        # First, because with venv this Python can fetch one that fits.
+        if not self.venv:
+            if "debian" in self.family.split():
+                return f"This Python lacks venv. Run: sudo apt install python{self.version}-venv"
+            return f"This Python lacks the module ensurepip. {get}."
         if self.version not in VERSIONS:
             return f"This is Python {self.version}; p2pfleet needs 3.11 to 3.14. {get}."
         if not self.standard:
@@ -98,13 +125,26 @@ class Python(NamedTuple):
                 "This Python is from the Microsoft Store, and Windows hides its changes to AppData "
                 f"and the registry from other programs. {get}."
             )
-        if not self.venv:
-            return "This Python lacks venv. On Debian or Ubuntu: sudo apt-get install python3-venv"
         return ""
+
+    def _how_to_get_another(self) -> str:
+        if self.system == "win32":
+            return f"Run 'py install {VERSIONS[0]}', or get that version from python.org"
+        if self.system == "darwin":
+            return f"Install Python {VERSIONS[0]} from python.org"
+        commands = (_PACKAGES[one] for one in self.family.split() if one in _PACKAGES)
+        return next(commands, "Install Python 3.11 to 3.14 with your package manager or conda")
 
     def can_fetch_another(self) -> bool:
         """Return whether only its version or build is wrong, so that it can install uv."""
         return not self._replace(version=VERSIONS[0], standard=True).problem()
+
+
+def _family() -> str:
+    with suppress(OSError):
+        text = Path("/etc/os-release").read_text("utf-8", "replace")
+        return " ".join(re.findall(r"(?m)^ID(?:_LIKE)?=[\"']?([\w .-]*)", text))
+    return ""
 
 
 def fetched_python(ours: Installation) -> list[str]:
@@ -122,7 +162,8 @@ def fetch_python(ours: Installation) -> list[str]:
         # Other programs do not see it: it gets no entry in PATH or in the registry.
         install = ("python", "install", "--reinstall", "--no-bin", "--no-registry")
         place = ("--install-dir", ours.pythons, f"cpython@{VERSIONS[0]}")
-        run("Downloading Python", program(Path(scratch), "uv"), *install, *place)
+        uv, connection = program(Path(scratch), "uv"), connection_of_pip(Path(scratch))
+        run("Downloading Python", uv, *install, *place, more=connection)
     command = fetched_python(ours)
     run("Starting that Python", *command, CLONE / "install.py", "--check")
     return command

@@ -29,6 +29,7 @@ from p2pfleet.core.state.node.state import INCARNATION_STEP
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.verified import VerifiedAdmission
 from p2pfleet.installation import relaunch, saved_data
+from p2pfleet.installation.environment import delete_replaced
 from p2pfleet.installation.layout import own_installation
 from p2pfleet.jobs.job_note import SUBMITTED
 from p2pfleet.jobs.request import SubmitRequest
@@ -65,10 +66,10 @@ from p2pfleet.runtime.executor.inputs import packs_known
 from p2pfleet.runtime.inbound import receive
 from p2pfleet.runtime.offers import watch_offers
 from p2pfleet.system.processes import lift_open_files_limit, tune_malloc
-from p2pfleet.system.shared_folders import machine_name
+from p2pfleet.system.shared_folders import is_shared, machine_name
 
 STOP_S = 1.5
-SAVED_DATA_S = 30.0
+AFTER_UPGRADE_S = 30.0
 
 
 class RunningNode:
@@ -252,7 +253,7 @@ async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> Non
     if remote:
         nursery.start_soon(remote.run)
     nursery.start_soon(watch_space, config.data_dir, driver.submit)
-    nursery.start_soon(_discard_saved_data, config.data_dir)
+    nursery.start_soon(_clean_up_after_upgrades, config.data_dir)
     nursery.start_soon(keeper.run)
     nursery.start_soon(services.figures.run)
     nursery.start_soon(services.bans.run)
@@ -273,13 +274,20 @@ async def _start(parts: Parts, services: Services, nursery: trio.Nursery) -> Non
     nursery.start_soon(receive, network, config.network.id, driver.submit, clock, driver.traffic)
 
 
-async def _discard_saved_data(folder: Path) -> None:
-    """Delete the copy of the databases that a killed upgrade has left, since this node works."""
-    ours = own_installation()
-    while ours is not None and await trio.Path(folder, saved_data.SAVED).exists():
-        await trio.sleep(SAVED_DATA_S)
-        if not relaunch.is_upgrading(ours):
+async def _clean_up_after_upgrades(folder: Path) -> None:
+    """Delete what an upgrade could not: a version that was still in use, and, if the upgrade was
+    killed, its copy of the databases. This node works, so neither is needed.
+    """
+    if (ours := own_installation()) is None:
+        return
+    # On a shared folder, locks may not show that another machine runs an old version.
+    alone = not await trio.to_thread.run_sync(is_shared, ours.environment)
+    while True:
+        await trio.sleep(AFTER_UPGRADE_S)
+        if await trio.Path(folder, saved_data.SAVED).exists() and not relaunch.is_upgrading(ours):
             await trio.to_thread.run_sync(saved_data.discard, folder)
+        if alone:
+            await trio.to_thread.run_sync(delete_replaced, ours)
 
 
 async def _restore(parts: Parts, keeper: ProjectKeeper, overdue: dict[str, int]) -> None:

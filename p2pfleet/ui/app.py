@@ -32,6 +32,7 @@ from p2pfleet.ui.fleet import CONTROLS, Fleet
 from p2pfleet.ui.job_page import JobPages
 from p2pfleet.ui.metrics import exposition
 from p2pfleet.ui.profile import ProfileRequest, run_profile
+from p2pfleet.ui.release_check import is_metered
 from p2pfleet.ui.upkeep import Upkeep, UpkeepRequest
 
 STATIC: Final = Path(__file__).with_name("static")
@@ -131,6 +132,8 @@ class Dashboard:
             found["startable"] = bool(start.value)
         status: Status | None = found["status"]
         running = status is not None
+        if self._upkeep:
+            found["newer_release"] = self._upkeep.releases.newer(metered=is_metered(status))
         if query.page == "network":
             found |= pages.network_page(self._fleet, member, status)
         if not running and query.page != "network":

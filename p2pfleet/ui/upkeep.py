@@ -21,8 +21,9 @@ import msgspec
 from p2pfleet.config.node_file import DATA_DIR_VARIABLE
 from p2pfleet.core.errors import usage_error
 from p2pfleet.installation.build import described
-from p2pfleet.installation.layout import stable_python
+from p2pfleet.installation.layout import own_installation, stable_python
 from p2pfleet.system.login import console_python, start_detached
+from p2pfleet.ui.release_check import ReleaseCheck
 
 LINES_SHOWN: Final = 8
 POLL_S: Final = 0.1
@@ -86,6 +87,7 @@ class Upkeep:
         self, home: Path, start_command: Callable[[], list[str]], launched: bool = False
     ) -> None:
         self.start_command = start_command
+        self.releases = ReleaseCheck(own_installation(), program)
         self.operation: Operation | None = None
         self.upgraded = threading.Event()
         self._home = home.absolute()

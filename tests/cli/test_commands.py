@@ -53,7 +53,7 @@ def test_the_commands_are_those_that_scripts_rely_on() -> None:
         "service uninstall", "upgrade", "uninstall",
         "telemetry setup",
         "telemetry watch",
-        "doctor", "identity show", "identity export", "identity import",
+        "doctor", "manual", "identity show", "identity export", "identity import",
         "status", "ui", "pause", "finish", "resume", "work allow", "work deny",
         "work share", "work strangers", "work subjects", "work reset", "agreement accept",
         "agreement withdraw", "embed", "classify", "transcribe",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import os
+import platform
 import re
 import shutil
 import signal
@@ -13,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pfleet.installation import environment, pythons, search_path
+from p2pfleet.installation import environment, pythons, search_path, tools
 from p2pfleet.installation import installer as flow
 from p2pfleet.installation.command import LINK_TARGET
 from p2pfleet.installation.layout import Installation
@@ -23,6 +24,7 @@ from p2pfleet.installation.tools import Failure
 CHECKOUT = Path(__file__).parents[2]
 MAC = Python("3.13", "darwin", "arm64", macos="14.0")
 PC = Python("3.11", "win32", "win-amd64")
+JAMMY = Python("3.10", "linux", "x86_64", venv=False, family="ubuntu debian")
 
 
 def installer(*arguments: object) -> subprocess.CompletedProcess[str]:
@@ -45,13 +47,18 @@ def test_supported_systems_are_accepted(python: Python) -> None:
         (MAC._replace(macos="13.6.1"), "macOS 13.6.1"),
         (MAC._replace(version="3.9"), "Python 3.9"),
         (PC._replace(version="3.15"), "py install 3.13"),
-        (Python("3.10", "linux", "x86_64"), "Install Python 3.13"),
+        (Python("3.10", "linux", "x86_64"), "Install Python 3.11 to 3.14"),
+        (Python("3.9", "linux", "x86_64", family="rocky rhel fedora"), "dnf install python3.12"),
+        (JAMMY, "apt install python3.10-venv"),
+        (JAMMY._replace(version="3.12"), "apt install python3.12-venv"),
+        (JAMMY._replace(family="nixos"), "lacks the module ensurepip"),
+        (Python("3.12", "linux", "x86_64", musl=True, venv=False), "musl"),
+        (Python("3.12", "linux", "riscv64"), "not for riscv64"),
         (PC._replace(machine="win-arm64"), "Windows on ARM"),
         (PC._replace(machine="win32", bits=32), "32-bit"),
         (PC._replace(store=True), "Microsoft Store"),
         (PC._replace(standard=False), "free-threaded"),
         (Python("3.11", "linux", "aarch64", bits=32), "32-bit"),
-        (Python("3.11", "linux", "x86_64", venv=False), "python3-venv"),
         (Python("3.11", "linux", "x86_64", glibc="2.17"), "need 2.28"),
     ],
 )
@@ -65,6 +72,8 @@ def test_other_systems_are_told_why_not(python: Python, named: str) -> None:
         (MAC._replace(version="3.9"), False, True),
         (PC._replace(version="3.15"), False, True),
         (PC._replace(standard=False), False, True),
+        (JAMMY, False, False),
+        (JAMMY._replace(venv=True), False, True),
         (PC._replace(version="3.15"), True, False),
         (PC._replace(version="3.15", store=True), False, False),
         (MAC._replace(version="3.9", machine="x86_64"), False, False),
@@ -87,6 +96,38 @@ def test_a_python_is_fetched_only_where_that_helps(
 
     assert ("no network" in str(raised.value)) == fetches
     assert str(raised.value).endswith(python.problem())
+
+
+def test_the_distribution_is_read_from_the_system() -> None:
+    described = platform.freedesktop_os_release()
+    assert (
+        Python.this().family.split() == f"{described['ID']} {described.get('ID_LIKE', '')}".split()
+    )
+    assert not Python.this().musl
+
+
+def test_a_python_that_cannot_read_the_installer_is_told_what_to_install() -> None:
+    old = "import sys; sys.version_info = (3, 6); exec(open('install.py').read())"
+    done = subprocess.run(
+        [sys.executable, "-c", old], cwd=CHECKOUT, capture_output=True, check=False
+    )
+    assert (done.returncode, done.stderr[:22]) == (1, b"This Python is too old")
+
+
+def test_a_python_is_fetched_with_the_proxy_and_the_certificates_of_pip(tmp_path, monkeypatch):
+    (settings := tmp_path / "pip.conf").write_text(
+        "[global]\nproxy = me:it's@127.0.0.1:3128\ncert = /other.pem\n[install]\ncert = /Zoë.pem\n"
+    )
+    monkeypatch.setattr(os, "environ", {"PIP_CONFIG_FILE": str(settings)})
+    monkeypatch.setattr(pythons, "download_tools", lambda *_, **__: None)
+    monkeypatch.setattr(tools, "program", lambda *_: sys.executable)
+    given = []
+    monkeypatch.setattr(pythons, "run", lambda *_, more=None: given.append(more))
+
+    pythons.fetch_python(Installation(tmp_path))
+
+    assert given[0]["https_proxy"] == "http://me:it's@127.0.0.1:3128"
+    assert given[0]["SSL_CERT_FILE"] == "/Zoë.pem"
 
 
 PIN = f"#sha256={'a' * 64}"

@@ -79,12 +79,35 @@ def test_a_node_in_a_terminal_goes_back_then_forward_and_is_uninstalled(
     status = user.status()
     assert {"version": "1.2.0", "build": status["build"]} == done["offered"]
     assert (status["peer"], node.poll(), (user.folder / SAVED).exists()) == (peer, None, False)
+    assert [one.name for one in user.ours.versions.iterdir()] == [user.ours.current()]
 
     shutil.rmtree(source)
     assert user.json("uninstall", "--yes")["removed"]
     assert (node.wait(60), tag.processes()) == (0, [])
     assert [*user.ours.prefix.glob("bin/*"), *user.ours.prefix.glob("lib/*")] == []
     assert (user.folder / "identity.key").exists()
+
+
+@pytest.mark.long
+def test_the_node_deletes_the_previous_version_once_nothing_uses_it(user, tmp_path):
+    def versions():
+        return sorted(one.name for one in user.ours.versions.iterdir())
+
+    user.install(release(tmp_path / "source", "1.0.0"))
+    set_up_offline(user)
+    user.start_node()
+    command = [user.ours.python, "-c", "print(flush=True); input()"]
+    holder = user.popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+    holder.stdout.readline()
+
+    release(tmp_path / "source", "1.1.0", node__app="AFTER_UPGRADE_S = 0.1")
+    user.json("upgrade", "--yes")
+    assert versions() == ["1", "2"]
+
+    holder.communicate(b"\n")
+    wait_until("the node deletes it", lambda: versions() == ["2"])
+    assert user.status()["version"] == "1.1.0"
+    assert "max_others_cpu_pct" in user.fleet("manual", "volunteering/policy").stdout
 
 
 class Volunteer:

@@ -25,7 +25,7 @@ from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.installation import download, running, uninstall, upgrade
 from p2pfleet.cli.main import cli
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.installation import installer, saved_data
+from p2pfleet.installation import environment, installer, saved_data
 from p2pfleet.installation.build import build_id, build_of, change_between
 from p2pfleet.installation.files import locked
 from p2pfleet.installation.layout import Installation
@@ -360,3 +360,25 @@ def test_root_saves_a_services_files_as_its_user(tmp_path):
     code += "s.reserve(here := pathlib.Path.cwd()); s.save(here); s.restore(here)"
     subprocess.run([sys.executable, "-c", code], cwd=tmp_path, check=True)
     assert file.stat().st_uid == 4321
+
+
+@pytest.mark.parametrize(
+    ("current", "on_trial", "left"),
+    [("9", False, "8 9 10"), ("9", True, "7 8 9 10"), ("7", False, "7 8 9 10")],
+    ids=["proved", "may still go back", "went back"],
+)
+def test_a_node_deletes_only_the_unused_versions_that_its_own_has_replaced(
+    tmp_path, monkeypatch, current, on_trial, left
+):
+    ours = Installation(tmp_path)
+    for name in ("7", "8", "9", "10"):  # 10 is being built
+        ours.folder(name).mkdir(parents=True)
+    ours.pointer.write_text(current)
+    if on_trial:
+        ours.journal.touch()
+    monkeypatch.setattr(environment, "PACKAGE", ours.folder("9") / "lib/p2pfleet")
+
+    with locked(ours.folder("8") / "in-use"):
+        environment.delete_replaced(ours)
+
+    assert {one.name for one in ours.versions.iterdir()} == set(left.split())

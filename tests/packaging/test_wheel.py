@@ -46,8 +46,8 @@ def test_the_whole_package_is_there(names: set[str]) -> None:
     }
 
 
-@pytest.mark.parametrize("folder", ["nodes", "testnet"])
-def test_profiles_scenarios_and_jobs_travel_inside(names: set[str], folder: str) -> None:
+@pytest.mark.parametrize("folder", ["docs", "nodes", "testnet"])
+def test_the_manual_profiles_scenarios_and_jobs_travel_inside(names: set[str], folder: str) -> None:
     carried = {name for name in names if name.startswith(f"p2pfleet/_data/{folder}/")}
 
     assert carried == {f"p2pfleet/_data/{name}" for name in _sources(folder)}

@@ -34,10 +34,10 @@ def run(*words: str | Path, folder: Path = CHECKOUT, **env: str) -> str:
 
 
 def _copy_checkout(target: Path) -> Path:
-    for name in ("p2pfleet", "nodes", "testnet", "requirements"):
+    for name in ("p2pfleet", "nodes", "testnet", "requirements", "docs"):
         ignore = shutil.ignore_patterns("__pycache__")
         shutil.copytree(CHECKOUT / name, target / name, ignore=ignore)
-    for name in ("Makefile", "install.py", "pyproject.toml", "README.md", "LICENSE"):
+    for name in ("Makefile", "install.py", "pyproject.toml", "README.md", "LICENSE", "SECURITY.md"):
         shutil.copy(CHECKOUT / name, target)
     return target
 

@@ -131,10 +131,12 @@ def test_an_installation_offers_the_origin_that_its_installer_recorded(tmp_path,
 
 
 def test_the_archive_has_every_tracked_file_that_the_wheel_needs():
-    """After adding a file to nodes/ or testnet/, add it to p2pfleet/ui/public/archive.txt."""
-    tracked = set(git(CHECKOUT, "ls-files", "p2pfleet", "nodes", "testnet").splitlines())
+    """After adding a file to docs/, nodes/ or testnet/, list it in ui/public/archive.txt."""
+    tracked = set(git(CHECKOUT, "ls-files", "p2pfleet", "docs", "nodes", "testnet").splitlines())
     content = own_archive().content
-    assert {one for one in names(content) if one.startswith(("p2p", "nodes", "test"))} == tracked
+    assert {
+        one for one in names(content) if one.startswith(("p2p", "docs", "nodes", "test"))
+    } == tracked
     assert len(content) < archive.ARCHIVE_MAX_BYTES * 0.75
 
 

@@ -136,5 +136,4 @@ def test_a_dashboard_in_a_terminal_keeps_its_address_over_an_upgrade(tmp_path):
                 return client.get("/api/view").json()["upkeep"]["operation"]["result"] == {}
 
         wait_until("the next server reports the upgrade", upgraded)
-        (successor,) = psutil.Process(ui.pid).children()
-    wait_until("it ends with the command", lambda: not successor.is_running())
+        assert UPGRADING not in psutil.Process(ui.pid).cmdline(), "the old version stays in use"

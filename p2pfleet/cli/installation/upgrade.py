@@ -5,9 +5,12 @@ The source is the installation's or the user's. Nothing here reads a project's d
 
 from __future__ import annotations
 
+import atexit
+import os
 import subprocess
 import sys
 import tempfile
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -22,10 +25,11 @@ from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.installation.build import PACKAGE, change_between, described, identify
 from p2pfleet.installation.environment import delete_unused
 from p2pfleet.installation.files import locked
-from p2pfleet.installation.layout import Installation
+from p2pfleet.installation.layout import WINDOWS, Installation
 from p2pfleet.installation.removal import exclusive
 from p2pfleet.installation.tools import Failure
 from p2pfleet.node.project.description.source import parse_source
+from p2pfleet.system.shared_folders import is_shared
 
 _UNPROTECTED: Final = (
     "The source uses plain http, so anybody on the network can replace the program. Go on only on "
@@ -103,6 +107,8 @@ def upgrade(
             ]
         elif _is_wanted(output, offer, change, yes, bool(expect), allow_downgrade):
             _install(output, ours, offer, offered)
+            if not (WINDOWS or is_shared(ours.environment)):
+                atexit.register(_delete_own_version, ours)
             document["upgraded"], lines = True, [f"p2pfleet is now {described(offered)}."]
         else:
             lines = ["Nothing was installed."]
@@ -170,6 +176,20 @@ def _install(output: Output, ours: Installation, offer: Offer, offered: dict[str
         raise P2pfleetError(f"The upgrade failed. {said}", "" if stays in said else stays)
     if said:
         output.note(said)
+
+
+def _delete_own_version(ours: Installation) -> None:
+    """Delete the version that this command runs, unless another process does too.
+
+    It runs at exit, when nothing is left to import. Otherwise the new version's node deletes it,
+    but there may be none, or it may lack the right.
+    """
+    stub = sys.modules.get("_p2pfleet_current")
+    for in_use in getattr(stub, "_open_files", ()):
+        os.close(in_use)
+    with suppress(Failure, OSError), exclusive(ours):
+        if not ours.journal.exists():
+            delete_unused(ours)
 
 
 def _clean_up(output: Output, ours: Installation, name: str) -> None:

@@ -9,7 +9,7 @@ import { command, foreign, hero, note, useNames } from "./parts.js";
 import { link, request, route } from "./session.js";
 import { settingsPage } from "./settings.js";
 import { storedTasksCard } from "./stakes.js";
-import { interruptedPage, operationPage, startButton, upkeepCard } from "./upkeep.js";
+import { interruptedPage, operationPage, releaseNotice, startButton, upkeepCard } from "./upkeep.js";
 
 const POLL_MS = 1000;
 const PAGES = { machine: machinePage, jobs: jobsPage, job: jobPage, network: networkPage, settings: settingsPage };
@@ -62,7 +62,7 @@ function draw(page, data) {
   document.title = `${TABS[tab]} · p2pfleet`;
   morph(document.getElementById("header"), [header(tab, data)]);
   const shown = data.status || (page === "network" && data.testnet);
-  morph(main, shown ? PAGES[page](data) : [absentPage(data), storedTasksCard(data), upkeep && upkeepCard(data)]);
+  morph(main, [releaseNotice(data), shown ? PAGES[page](data) : [absentPage(data), storedTasksCard(data), upkeep && upkeepCard(data)]]);
   reveal(route().setting);
 }
 

@@ -25,6 +25,8 @@ const facts = (rows) => h("dl.terms", rows.map(([term, value]) => [h("dt", term)
 export const startButton = () => buttons(button("primary", "Start the node", { action: "start" }));
 export const upgradeButton = (kind = "") => button(kind, "Upgrade…", { action: "upgrade" });
 
+export const releaseNotice = ({ newer_release: version }) => version && h("section.card.wide.spread", { "data-key": "release" }, h("span", "p2pfleet ", foreign(version), " is available."), upgradeButton());
+
 export function upkeepCard({ upkeep, nodes, testnet }) {
   if (!upkeep) return !testnet && wideCard("Installation", note("A dashboard with --listen, --public-url or a fixed token cannot leave, upgrade or uninstall. Use 'p2pfleet leave', 'p2pfleet upgrade' or 'p2pfleet uninstall' on the machine."));
   const project = ({ name, network }) => {

@@ -3,6 +3,7 @@
 import pytest
 from playwright.sync_api import expect
 
+from p2pfleet.installation.layout import Installation
 from tests.e2e.dashboard.conftest import headline, press
 from tests.support.browser.public_page import hosted
 from tests.support.waiting import wait_until
@@ -43,6 +44,24 @@ def test_a_stopped_node_needs_no_terminal(page, tmp_path, monkeypatch):
         "service start --json", f"leave {NETWORK.id.hex()}", "upgrade --check --json",
         "uninstall --dry-run --json", "uninstall --yes --json",
     ]  # fmt: skip
+
+
+def test_a_newer_release_is_announced_and_leads_to_the_upgrade(page, tmp_path, monkeypatch):
+    ours = Installation(tmp_path / "prefix")
+    ours.environment.mkdir(parents=True)
+    monkeypatch.setattr("p2pfleet.ui.upkeep.own_installation", lambda: ours)
+    monkeypatch.setenv("P2PFLEET_DATA_DIR", str(tmp_path))
+    monkeypatch.setattr("p2pfleet.ui.release_check.__version__", "0.6.0")
+    with dashboard(tmp_path, monkeypatch) as (served, _):
+        page.set_viewport_size({"width": 360, "height": 700})
+        page.goto(served.url)
+        notice = page.locator("section", has_text="p2pfleet 0.6.1 is available.")
+        expect(notice).to_be_visible()
+        page.screenshot(path=tmp_path / "release.png")
+        notice.get_by_role("button", name="Upgrade…").click()
+        expect(headline(page)).to_have_text("Install this version?")
+        page.goto("about:blank")
+    assert calls(tmp_path) == ["upgrade --check --json"] * 2
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "other.test"], ids=["another port", "another site"])

@@ -17,7 +17,7 @@ HARMLESS = {
     "It only reads, apart from a report of its own": """
         status, credit, energy, policy preview, telemetry watch, privacy, doctor, config check,
         identity show, job list, job show, job watch, job report, verify, reputation, peers,
-        unit run, unit show,
+        unit run, unit show, manual,
         project show, project list, project bans, project volunteers, project export,
         project serve, network show, network members list, service status, devices list,
         machines list, cache list, kept list, work, agreement
