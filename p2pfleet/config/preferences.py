@@ -45,7 +45,7 @@ def load_preferences(file: Path | None, changes: Sequence[str] = ()) -> OwnerPre
     if mistakes.found:
         where = "the command line" if file is None else str(file)
         raise ConfigError(
-            where, mistakes.found, "docs/volunteering/policy.md lists every preference."
+            where, mistakes.found, "For every preference, see: p2pfleet manual volunteering/policy"
         )
     return OwnerPreferences(
         energy, departures, meter or MeterConfig(), max(1, values.get("slots", 1))

@@ -33,7 +33,7 @@ _PROPERTIES = {
 }
 _REPORT_IT = (
     "Please report this privately, with the output of `p2pfleet doctor --json`, to where you got "
-    "p2pfleet: see the repository's SECURITY.md, or the contact on the project's page."
+    "p2pfleet: see 'p2pfleet manual SECURITY', or the contact on the project's page."
 )
 _CONTAINER_MARKS = ("/.dockerenv", "/run/.containerenv")
 Text = Annotated[str, Meta(max_length=400)]

@@ -372,7 +372,7 @@ class JobBuilder:
         if self._part_units == MAX_UNITS:
             raise usage_error(
                 f"the input needs more than {MAX_UNITS:,} units, the limit for a job in one part.",
-                "Leave out the options that keep a job in one part (docs/reference/jobs.md#parts), "
+                "Leave out options that keep a job in one part (p2pfleet manual reference/jobs), "
                 "or split the input.",
             )
         self._bundles.add(bundle, name or f"{self._units:06d}")

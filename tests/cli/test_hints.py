@@ -133,7 +133,7 @@ def test_project_commands_suggest_joining_into_the_same_folder(
 
 def test_every_error_that_asks_for_a_report_says_where() -> None:
     asking = {
-        f"{file}: {found[0]}": bool(re.search("WHERE_TO_REPORT|SECURITY.md", found[1]))
+        f"{file}: {found[0]}": bool(re.search("WHERE_TO_REPORT|manual SECURITY", found[1]))
         for file, text in SOURCE.items()
         if "eport " in text
         for found in re.finditer(

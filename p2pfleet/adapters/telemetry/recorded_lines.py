@@ -132,14 +132,14 @@ def moments(paths: Iterable[Path]) -> Iterator[Moment]:
                     break
                 raise P2pfleetError(
                     f"{path}, line {number}: {error}.",
-                    "Correct or remove this line; see docs/reference/energy.md for the format.",
+                    "Correct or remove this line. For the format: p2pfleet manual reference/energy",
                 ) from None
             before = moment.utc_ms
             yield moment
 
 
 def _lines(path: Path) -> Iterator[tuple[int, str]]:
-    advice = "Name a recorded day; see docs/volunteering/telemetry.md for their location."
+    advice = "Name a recorded day. For their location: p2pfleet manual volunteering/telemetry"
     try:
         if not path.is_file():
             raise P2pfleetError(f"There is no file {path}.", advice)

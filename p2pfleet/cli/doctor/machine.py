@@ -128,7 +128,7 @@ def meter(context: CheckContext) -> Finding:
         return Finding("meter", "ok", "none; energy is estimated from the wattages in node.toml")
     return Finding(
         "meter", "warning", "none readable by this user; energy is a rough estimate",
-        "Set idle_w and full_w under [meter] in node.toml (docs/volunteering/energy.md).",
+        "Set idle_w and full_w under [meter] in node.toml (p2pfleet manual volunteering/energy).",
     )  # fmt: skip
 
 
