@@ -105,7 +105,7 @@ def test_the_full_overview_lists_every_command_once_under_its_users(invoke: Invo
 def test_the_help_lists_the_common_commands_and_says_where_the_others_are(invoke: Invoke) -> None:
     told = invoke("--help").stdout
     assert listed_in(told) == {
-        "Volunteer": ["join", "status", "ui", "pause", "resume", "doctor"],
+        "Volunteer": ["join", "status", "ui", "pause", "resume", "doctor", "manual"],
         "Publish": ["demo", "embed", "classify", "transcribe", "generate", "job"],
         "Run a project": ["project"],
     }

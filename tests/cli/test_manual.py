@@ -24,7 +24,7 @@ def manual(*words):
     [
         "volunteering/policy",
         "policy",
-        "docs/volunteering/policy.md#x",
+        "docs/volunteering/policy.md#departures",
         r"..\volunteering\policy.md",
     ],
 )
