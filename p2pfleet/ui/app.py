@@ -43,11 +43,11 @@ BODY_MAX_BYTES: Final = 256 * 1024
 NODE_METHODS: Final = (
     "pause", "finish", "resume", "configure", "share", "cancel", "retry", "device_pair_cancel",
     "device_remove", "project_ban", "project_unban", "trust", "untrust", "job_pause", "job_resume",
-    "job_set",
+    "job_set", "car_try", "car_cancel", "car_save",
 )  # fmt: skip
 CHANGED_BY_ACTIONS: Final = (
     "status", "job", "jobs", "settings", "work", "timeline", "members", "invitations", "names",
-    "volunteers",
+    "volunteers", "car",
 )  # fmt: skip
 Parsed = TypeVar("Parsed")
 

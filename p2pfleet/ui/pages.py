@@ -26,6 +26,7 @@ from p2pfleet.node.data_dir import DEFAULT_NETWORK, folder_option
 from p2pfleet.node.project.folders import has_project
 from p2pfleet.node.project.transitions import starting_node
 from p2pfleet.node.timeline import TIMELINE
+from p2pfleet.ports.replies.car import CAR
 from p2pfleet.ports.replies.energy import ENERGY
 from p2pfleet.ports.replies.jobs import JOBS
 from p2pfleet.ports.replies.node import MACHINES, SETTINGS, STATUS, WORK, MachineView, Status
@@ -123,6 +124,7 @@ def machine_page(fleet: Fleet, member: Member) -> dict[str, Any]:
         **projects,
         "names": projects["names"] | _testnet_names(fleet),
         "car_clock_rate": script_of(member.home).rate if member.is_car else None,
+        "car": member.reader.read(CAR, LIVE_S),
         "timeline": reader.read(TIMELINE, 5),
         "settings": settings,
         "energy": reader.in_background(("energy",), energy, 20).value,

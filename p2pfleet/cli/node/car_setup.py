@@ -257,12 +257,8 @@ class _Dialogue:
             self._say(view["awaited"])
         for rule in view["rules"]:
             if rule["rule"] not in rules:
-                until = "never computes" if rule["never"] else "does not compute until it does"
                 self._say("")
-                self._say(
-                    f"{rule['why']} One rule is to compute only while {rule['text']}. If you keep "
-                    f"it, the car {until}."
-                )
+                self._say(rule["text"])
                 rules[rule["rule"]] = not click.confirm("Turn this rule off?", False, err=True)
         self._show(look(self._only))
         return {rule: on for rule, on in rules.items() if not on or rule in self._given.rules}

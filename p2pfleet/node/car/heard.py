@@ -7,6 +7,7 @@ from typing import Final
 
 from p2pfleet.adapters.store import PolicyStateFile
 from p2pfleet.adapters.telemetry.car_search import PRODUCTS
+from p2pfleet.adapters.telemetry.machine import MachineSource
 from p2pfleet.adapters.telemetry.mqtt import MqttSource
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.model.energy import KINDS, Plan, Sensors, Source, Tariff, hear, plausible
@@ -18,7 +19,7 @@ from p2pfleet.core.rules.energy.readings import Readings
 from p2pfleet.core.rules.energy.situation import Past, Situation, Solar, Verdict
 from p2pfleet.core.rules.energy.supply import surplus_w
 from p2pfleet.core.rules.energy.week import day_of, first_trip, next_departure
-from p2pfleet.node.telemetry_setup import MACHINE_SENSORS, OWN_SENSORS, tells
+from p2pfleet.node.telemetry_setup import OWN_SENSORS, tells
 from p2pfleet.ports.replies.car import ValueView
 from p2pfleet.runtime.clock import SystemClock, local_clock
 
@@ -87,6 +88,16 @@ class Heard:
             n: value for n, value in values.items() if value is not None and plausible(n, value)
         }
 
+    def unknown(self) -> frozenset[str]:
+        """Return the sensors that were reported without a usable value."""
+        return frozenset(self._values.keys() - self.known().keys())
+
+
+def told_by_others(config: NodeConfig, source: MqttSource) -> frozenset[str]:
+    """Return the sensors of the sources that a trial of ``source`` does not listen to."""
+    others = (s for s in config.sources if s is not source and not isinstance(s, MachineSource))
+    return frozenset[str]().union(*map(tells, others))
+
 
 def values_of(heard: Heard) -> list[ValueView]:
     """Describe each known value."""
@@ -109,8 +120,7 @@ def outlook(
     name = PRODUCTS[source.profile].name
     if not car.has_settled(0):
         return None, f"Nothing from {name} has arrived, so the node stays paused until it does."
-    others = (one for one in config.sources if one is not source)
-    untried = frozenset[str]().union(*map(tells, others)) - MACHINE_SENSORS
+    untried = told_by_others(config, source)
     verdicts = _verdicts(config, car, machine)
     against = [v for v in verdicts if not (v.missing and untried.intersection(v.reason.sensors))]
     if against:

@@ -11,7 +11,7 @@ from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.model.energy import KINDS, VEHICLE, Preferences
 from p2pfleet.core.rules.energy.messages import number
 from p2pfleet.core.rules.energy.missing_sensors import lacking
-from p2pfleet.core.rules.energy.words import reading_name
+from p2pfleet.core.rules.energy.words import reading_name, rule_name
 from p2pfleet.node.telemetry_setup import CAR_SENSORS, reportable, tells
 from p2pfleet.ports.replies.car import Terms
 
@@ -117,7 +117,7 @@ def terms(config: NodeConfig, source: str) -> Terms:
         "off": [condition(VEHICLE, r) for r in CONDITIONS if is_on(VEHICLE, r) and r not in on],
         "obstacles": [
             f"{never_sent(source, names)} The car does not compute until you turn off the rule "
-            f"that {condition(energy, rule)}."
+            f"{rule_name(rule)}."
             for rule, names in never.items()
         ],
     }

@@ -16,10 +16,10 @@ from p2pfleet.adapters.telemetry.machine import MachineSource, MachineTelemetry
 from p2pfleet.adapters.telemetry.mqtt import MqttSource, MqttTelemetry, profile_of
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import usage_error
-from p2pfleet.core.rules.energy.words import reading_name
+from p2pfleet.core.rules.energy.words import RULES, reading_name, rule_name
 from p2pfleet.node.car import saving
 from p2pfleet.node.car.answers import Connection, described, saved_sources
-from p2pfleet.node.car.heard import Heard, outlook, values_of
+from p2pfleet.node.car.heard import Heard, outlook, told_by_others, values_of
 from p2pfleet.node.car.terms import condition, never_sent, terms, unserved
 from p2pfleet.node.telemetry_setup import reportable, tells
 from p2pfleet.ports.replies.car import FoundCar, OpenRule, Saved, TrialView
@@ -175,7 +175,10 @@ class Trial:
         energy, possible, profile = config.energy, reportable(config), profile_of(source)
         why = {r: never_sent(self._name, names) for r, names in unserved(energy, possible).items()}
         never = set(why)
-        elsewhere = frozenset[str]().union(*map(tells, config.sources[:-1]))
+        elsewhere = told_by_others(config, source)
+        unread = possible - (self._machine.unknown() - elsewhere)
+        for rule, names in unserved(energy, unread).items():
+            why.setdefault(rule, f"This computer cannot tell {reading_name(names)} at present.")
         absent = tells(source) - elsewhere - self._heard.known().keys() if reports else frozenset()
         late = {
             r: names for r, names in unserved(energy, possible - absent).items() if r not in why
@@ -183,7 +186,9 @@ class Trial:
         awaited = ""
         if profile.retains and self._heard.known().get("is_awake") is True:
             for rule, names in late.items():
-                why[rule] = f"The car is awake, but {self._name} has not reported {reading_name(names)}."
+                why[rule] = (
+                    f"The car is awake, but {self._name} has not reported {reading_name(names)}."
+                )
         elif late:
             listed = ", ".join(dict.fromkeys(map(reading_name, late.values())))
             awaited = (
@@ -191,7 +196,14 @@ class Trial:
                 "those rules stay on."
             )
         rules: list[OpenRule] = [
-            {"rule": rule, "text": condition(energy, rule), "why": text, "never": rule in never}
+            {
+                "rule": rule,
+                "name": RULES[rule],
+                "text": f"{text} The rule {rule_name(rule)} allows computing only while "
+                f"{condition(energy, rule)}. If you keep it, the car "
+                + ("never computes." if rule in never else "does not compute without that value."),
+                "never": rule in never,
+            }
             for rule, text in why.items()
         ]
         return rules, awaited

@@ -37,11 +37,14 @@ class ValueView(TypedDict):
 
 
 class OpenRule(TypedDict):
-    """A rule without a value. ``never``: it cannot come; otherwise it only has not so far."""
+    """A rule without a value. ``never``: it cannot come; otherwise it only has not so far.
+
+    ``text`` says what is missing, and what follows from keeping the rule.
+    """
 
     rule: str
+    name: str
     text: str
-    why: str
     never: bool
 
 

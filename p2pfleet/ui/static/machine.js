@@ -1,6 +1,7 @@
 // The volunteer's page: what is my machine doing, and why?
 
 import { abilitiesCard } from "./abilities.js";
+import { carCard, lacksSource, setupPage } from "./car.js";
 import { legend } from "./charts.js";
 import { h } from "./dom.js";
 import { clock, duration } from "./format.js";
@@ -16,7 +17,8 @@ const STATES = { computing: "Computing", idle: "Idle", paused: "Paused" };
 export function machinePage(data) {
   const cards = [projectsCard(data), data.status.slots > 0 && workCard(data.energy, data.done, data.status.abilities?.gpu.on)].filter(Boolean);
   if (cards.length === 1 || data.projects.length > 1) for (const card of cards) card.classList.add("wide");
-  return [stateCard(data), cards, abilitiesCard(data), data.status.slots > 0 && [sensorsCard(data), data.timeline && timelineCard(data.timeline)]];
+  const first = lacksSource(data) ? setupPage(data) : [stateCard(data), carCard(data)];
+  return [first, cards, abilitiesCard(data), data.status.slots > 0 && [sensorsCard(data), data.timeline && timelineCard(data.timeline)]];
 }
 
 function timelineCard({ now_ms: now, spans: all }) {

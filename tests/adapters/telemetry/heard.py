@@ -57,9 +57,15 @@ class Publisher:
     """A device that publishes, in its own thread."""
 
     def __init__(
-        self, port: int, will: tuple[str, str] | None = None, host: str = "127.0.0.1"
+        self,
+        port: int,
+        will: tuple[str, str] | None = None,
+        host: str = "127.0.0.1",
+        login: tuple[str, str] | None = None,
     ) -> None:
         self._client = Client(CallbackAPIVersion.VERSION2)
+        if login is not None:
+            self._client.username_pw_set(*login)
         if will is not None:
             self._client.will_set(will[0], will[1].encode(), qos=1, retain=True)
         self._client.connect(host, port)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import hashlib
 import os
 import signal
 import socket
@@ -18,6 +20,14 @@ PATIENCE_S = 60.0
 def find() -> tuple[str, dict[str, str]]:
     """The program, and what its environment needs. Raises NoProgram."""
     return debian.find("mosquitto")
+
+
+def password_line(user: str, password: str) -> str:
+    """As mosquitto's own tool writes it: PBKDF2 with SHA-512."""
+    salt = os.urandom(12)
+    digest = hashlib.pbkdf2_hmac("sha512", password.encode(), salt, 101)
+    coded = [base64.b64encode(part).decode() for part in (salt, digest)]
+    return f"{user}:$7$101${coded[0]}${coded[1]}\n"
 
 
 class Mosquitto:

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import base64
 import contextlib
-import hashlib
-import os
 import socket
 import threading
 from collections.abc import AsyncIterator, Callable
@@ -24,7 +21,7 @@ from tests.support.waiting import until
 
 from . import certificates
 from .heard import Heard, Publisher
-from .mosquitto import Mosquitto
+from .mosquitto import Mosquitto, password_line
 
 TESLAMATE = "teslamate/cars/1/"
 OVMS = "ovms/joe/EV1/metric/"
@@ -284,14 +281,6 @@ def test_a_packet_without_end_is_not_read() -> None:
     listener.close()
     thread.join(10)
     assert closed.is_set()
-
-
-def password_line(user: str, password: str) -> str:
-    """As mosquitto's own tool writes it: PBKDF2 with SHA-512."""
-    salt = os.urandom(12)
-    digest = hashlib.pbkdf2_hmac("sha512", password.encode(), salt, 101)
-    coded = [base64.b64encode(part).decode() for part in (salt, digest)]
-    return f"{user}:$7$101${coded[0]}${coded[1]}\n"
 
 
 def test_a_broker_with_tls_and_a_password(tmp_path: Path, mosquitto_program: None) -> None:

@@ -5,9 +5,6 @@ from __future__ import annotations
 import json
 import signal
 import subprocess
-import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -17,7 +14,7 @@ from tests.adapters.telemetry.heard import Publisher
 from tests.adapters.telemetry.mosquitto import Mosquitto
 from tests.e2e.local import COMMAND, affine_model, document, finished, inputs, p2pfleet
 from tests.e2e.small_network import small_network
-from tests.support.e2e.cars import broker  # noqa: F401 (a fixture)
+from tests.support.e2e.cars import broker, reporting  # noqa: F401 (a fixture)
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
@@ -33,24 +30,6 @@ stale_after_s = 5
 [[telemetry]]
 kind = "mqtt"
 """
-
-
-@contextmanager
-def reporting(device: Device) -> Iterator[None]:
-    """Let a device run through five of its steps a second."""
-    done = threading.Event()
-
-    def run() -> None:
-        while not done.wait(0.2):
-            device.tick()
-
-    thread = threading.Thread(target=run)
-    thread.start()
-    try:
-        yield
-    finally:
-        done.set()
-        thread.join()
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -10,8 +12,9 @@ import pytest
 
 from p2pfleet.adapters.telemetry.recorded_lines import Moment, encoded, moments
 from p2pfleet.resources import resource_path
+from tests.adapters.telemetry.devices import Device
 from tests.adapters.telemetry.heard import Publisher
-from tests.adapters.telemetry.mosquitto import Mosquitto, find
+from tests.adapters.telemetry.mosquitto import Mosquitto, find, password_line
 from tests.debian import NoProgram
 
 CAR = """
@@ -39,6 +42,44 @@ def broker(tmp_path: Path) -> Iterator[Mosquitto]:
     broker.start()
     yield broker
     broker.stop()
+
+
+LOGIN = ("joe", " rty!@#$%^&*()_+=-/ÅÄÖ\"'\\ ")
+"""The password has the characters that users of other MQTT clients reported as lost."""
+
+
+def locked_broker(folder: Path, *lines: str) -> Mosquitto:
+    """Return a broker, not yet started, that admits only ``LOGIN``."""
+    folder.mkdir(exist_ok=True)
+    (folder / "users").write_text(password_line(*LOGIN))
+    return Mosquitto(folder, ("allow_anonymous false", f"password_file {folder / 'users'}", *lines))
+
+
+def publishing(kind: type[Device], publisher: Publisher, root: str = "") -> Device:
+    """Return a device that has reported once, below ``root`` if that is given."""
+    device = kind(lambda topic, text, retain: publisher.publish(topic, text, retain=retain))
+    device.root = root or device.root
+    device.connect()
+    device.tick()
+    return device
+
+
+@contextmanager
+def reporting(device: Device) -> Iterator[None]:
+    """Let a device run through five of its steps a second."""
+    done = threading.Event()
+
+    def run() -> None:
+        while not done.wait(0.2):
+            device.tick()
+
+    thread = threading.Thread(target=run)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
 
 
 class Tesla:
