@@ -178,7 +178,7 @@ class Dashboard:
             return {}
         reader, params = self._fleet.member(action.node).reader, action.params
         try:
-            if name in ("configure", "doctor", "profile"):
+            if name in ("configure", "doctor", "profile", "car_save"):
                 reader.forget("doctor")
             if name in NODE_METHODS:
                 return reader.call(name, **params)

@@ -1,6 +1,6 @@
 """Read sensors from an MQTT broker, using one of five profiles or a custom map.
 
-The node subscribes to exact topics only, never publishes to them and never wakes a car. It reports
+A source subscribes to exact topics only, never publishes to them and never wakes a car. It reports
 ``alive`` only after a sign of life from the source.
 """
 

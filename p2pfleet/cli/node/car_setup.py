@@ -158,7 +158,7 @@ class _Dialogue:
                 self._ask_broker()
                 continue
             trial, self._shown = Trial(checked, self._config, self._given.wait_s), {}
-            self._say(f"Listening at {checked.broker.where} ...")
+            self._say(f"Listening at {checked.broker.where} for up to {self._given.wait_s:g} s ...")
             with _running(trial) as look:
                 view = _outcome(look, self._only)
                 self._show(view)
@@ -171,7 +171,7 @@ class _Dialogue:
     def _next_step(self, view: TrialView) -> str:
         """Return ``save``, ``later``, or ``again`` after a question that changed the answers."""
         others = [car for car in view["cars"] if not car["chosen"]]
-        if others and not (self._has_chosen and view["stage"] == "reporting"):
+        if view["stage"] == "choosing" or (others and not self._has_chosen):
             return self._ask_car(view)
         if view["trouble"]:
             self._say(view["trouble"] + ("" if view["cause"] else f" {view['advice']}"))

@@ -19,6 +19,8 @@ from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.options import FILE, located, machines_folder, parse_duration
 from p2pfleet.cli.output import Output, can_ask, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode, usage_error
+from p2pfleet.core.rules.energy.words import RULES
+from p2pfleet.node.car.labels import LABELS, value_text
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.replies.energy import PolicyLimit
 from p2pfleet.ports.replies.node import STATUS
@@ -197,7 +199,7 @@ def lines_of(view: Snapshot) -> list[str]:
     clock = time.strftime("%H:%M:%S", time.localtime(view["utc_ms"] / 1000))
     lines = [f"{clock}  {view['sentence']}"]
     lines += [
-        f"  {limit['preference'] or limit['code']}: {limit['text']}" for limit in view["limits"]
+        f"  {RULES.get(limit['preference'], 'Paused')}: {limit['text']}" for limit in view["limits"]
     ]
     width = shutil.get_terminal_size((100, 24)).columns
     for source in view["sources"]:
@@ -207,10 +209,10 @@ def lines_of(view: Snapshot) -> list[str]:
         lines += textwrap.wrap(trouble, width, initial_indent="  ", subsequent_indent="  ")
         rows = [
             (
-                one.sensor,
-                _value(one.value),
+                LABELS[one.sensor][0],
+                None if one.value is None else value_text(one.sensor, one.value),
                 None if one.age_s is None else duration(one.age_s),
-                _USES.get(one.use, f"pauses: {one.use}"),
+                _USES.get(one.use, "pauses"),
             )
             for one in source.values
         ]

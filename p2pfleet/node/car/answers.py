@@ -18,9 +18,9 @@ from p2pfleet.adapters.telemetry.broker import Broker, Short
 from p2pfleet.adapters.telemetry.car_search import PRODUCTS, Car
 from p2pfleet.adapters.telemetry.mqtt import MqttSource
 from p2pfleet.adapters.telemetry.secret_files import MAX_SECRET_BYTES, Secret
-from p2pfleet.adapters.telemetry.topics import check_topic
+from p2pfleet.adapters.telemetry.topics import MAX_TOPIC_CHARS, check_topic
 from p2pfleet.config.node_file import NodeConfig
-from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.errors import usage_error
 from p2pfleet.ports.replies.car import SavedSource
 
 TLS_PORT: Final = 8883
@@ -110,6 +110,11 @@ def connection(answers: Answers, config: NodeConfig, ca_file: str = "") -> Conne
         )
     host, port, tls = _address(answers.broker, answers.tls or bool(ca_file))
     user, base, car = answers.user.strip(), answers.base.strip().rstrip("/"), answers.car.strip()
+    if max(map(len, (user, base, car))) > MAX_TOPIC_CHARS:
+        raise usage_error(
+            f"A user, a car or a base topic has at most {MAX_TOPIC_CHARS} characters.",
+            "Check them.",
+        )
     _check_login(user, answers.password)
     broker = Broker(host=host, port=port, tls=tls, user=user)
     here = [s for s in saved_sources(config) if (s.where.lower(), s.tls) == (broker.where, tls)]
@@ -151,7 +156,7 @@ def _address(text: str, tls: bool) -> tuple[str, int | None, bool]:
     rest = rest.rstrip("/")
     match = _ADDRESS.fullmatch(f"[{rest}]" if rest.count(":") > 1 and "[" not in rest else rest)
     if match is None or not _is_host(match["v6"], match["name"]):
-        raise _no_address()
+        raise usage_error("The broker's address is not a host name or an IP address.", _FORM)
     port = int(match["port"]) if match["port"] else None
     if port is not None and not 1 <= port <= 65535:
         raise usage_error("A port is a number from 1 to 65535.", _FORM)
@@ -163,10 +168,6 @@ def _is_host(v6: str | None, name: str) -> bool:
         return bool(ipaddress.IPv6Address(v6)) if v6 else len(name.encode("idna")) <= 253
     except ValueError:
         return False
-
-
-def _no_address() -> P2pfleetError:
-    return usage_error("The broker's address is not a host name or an IP address.", _FORM)
 
 
 def _check_login(user: str, password: str) -> None:

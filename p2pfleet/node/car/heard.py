@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from typing import Final
 
 from p2pfleet.adapters.store import PolicyStateFile
 from p2pfleet.adapters.telemetry.car_search import PRODUCTS
@@ -12,42 +11,17 @@ from p2pfleet.adapters.telemetry.mqtt import MqttSource
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.model.energy import KINDS, Plan, Sensors, Source, Tariff, hear, plausible
 from p2pfleet.core.rules.energy.battery import PLAN_LAPSES_MS
-from p2pfleet.core.rules.energy.messages import because, number
+from p2pfleet.core.rules.energy.messages import because, duration
 from p2pfleet.core.rules.energy.missing_sensors import HARMLESS
 from p2pfleet.core.rules.energy.policy import judge
 from p2pfleet.core.rules.energy.readings import Readings
 from p2pfleet.core.rules.energy.situation import Past, Situation, Solar, Verdict
 from p2pfleet.core.rules.energy.supply import surplus_w
 from p2pfleet.core.rules.energy.week import day_of, first_trip, next_departure
+from p2pfleet.node.car.labels import LABELS, value_text
 from p2pfleet.node.telemetry_setup import OWN_SENSORS, tells
 from p2pfleet.ports.replies.car import ValueView
 from p2pfleet.runtime.clock import SystemClock, local_clock
-
-SHOWN: Final = {
-    "state_of_charge_pct": ("Battery", "%"),
-    "range_km": ("Range", "km"),
-    "is_awake": ("Awake", ""),
-    "is_in_park": ("In park", ""),
-    "is_moving": ("Driving", ""),
-    "is_ignition_on": ("Switched on", ""),
-    "is_cable_connected": ("Plugged in", ""),
-    "is_charging": ("Charging", ""),
-    "charging_power_w": ("Charging power", "W"),
-    "charge_limit_pct": ("Charge limit", "%"),
-    "battery_energy_kwh": ("Energy in the battery", "kWh"),
-    "is_user_present": ("Someone inside", ""),
-    "is_climate_on": ("Climate control on", ""),
-    "is_updating": ("Installing an update", ""),
-    "is_sentry_on": ("Sentry mode on", ""),
-    "battery_celsius": ("Battery temperature", "°C"),
-    "cabin_celsius": ("Cabin temperature", "°C"),
-    "outside_celsius": ("Outside temperature", "°C"),
-    "grid_power_w": ("Power from the grid", "W"),
-    "home_battery_power_w": ("Power from the home battery", "W"),
-    "price_per_kwh": ("Price", "per kWh"),
-    "carbon_g_per_kwh": ("CO2", "g per kWh"),
-}
-"""The label and the unit of each sensor that a profile has, in the order of display."""
 
 
 class Heard:
@@ -101,14 +75,10 @@ def told_by_others(config: NodeConfig, source: MqttSource) -> frozenset[str]:
 
 def values_of(heard: Heard) -> list[ValueView]:
     """Describe each known value."""
-
-    def text(value: float | bool, unit: str) -> str:
-        return f"{number(value)} {unit}" if unit else "yes" if value else "no"
-
     known = heard.known()
     return [
-        {"sensor": sensor, "name": name, "text": text(known[sensor], unit)}
-        for sensor, (name, unit) in SHOWN.items()
+        {"sensor": sensor, "name": name, "text": value_text(sensor, known[sensor])}
+        for sensor, (name, _) in LABELS.items()
         if sensor in known
     ]
 
@@ -134,7 +104,8 @@ def outlook(
             f"By the values that the broker has kept, it would compute now. The node first waits "
             f"for a new message from {name}."
         )
-    return True, "It would compute now."
+    wait = f", after a wait of {duration(config.energy.dwell_s)}" if config.energy.dwell_s else ""
+    return True, f"It would compute now{wait}."
 
 
 def _verdicts(config: NodeConfig, car: Heard, machine: Heard) -> tuple[Verdict, ...]:

@@ -23,6 +23,7 @@ from p2pfleet.node.car.answers import saved_sources
 from p2pfleet.node.car.terms import CONDITIONS, is_on, setting
 from p2pfleet.node.telemetry_setup import read_sources
 from p2pfleet.resources import resource_path
+from p2pfleet.system.files import give_to_owner_of
 
 PASSWORD_FILE: Final = re.compile(r"broker-password-[0-9a-f]{8}")
 _ANSWERED: Final = (
@@ -113,7 +114,9 @@ def save(
     try:
         if password is not None:
             write_file(secret, password.value)
+            give_to_owner_of(secret, config.data_dir)  # under sudo, for the service's account
         found = replace_if_valid(file, text, partial(reloaded, config))
+        give_to_owner_of(file, config.data_dir)
         return msgspec.structs.replace(found, file=file)
     finally:
         _remove_unused(file, [secret, *(Path(one.password_file) for one in gone)])

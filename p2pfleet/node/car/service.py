@@ -6,6 +6,7 @@ import logging
 from typing import Final
 
 import trio
+from msgspec.structs import replace
 
 from p2pfleet.adapters.telemetry.car_search import PRODUCTS
 from p2pfleet.core.errors import usage_error
@@ -103,7 +104,10 @@ class CarService:
         """
         machine = self._node.machine
         found = await trio.to_thread.run_sync(reloaded, machine.config)
-        if found.sources != machine.config.sources:
-            return await self._node.restart()
-        await machine.settings.change({})
-        return True
+        if found.sources == machine.config.sources:
+            await machine.settings.change({})
+            return True
+        if restarts := await self._node.restart():
+            # A page that asks in the last moment must not be told that there is no source.
+            machine.config = replace(machine.config, sources=found.sources, energy=found.energy)
+        return restarts

@@ -107,14 +107,15 @@ def terms(config: NodeConfig, source: str) -> Terms:
     never = unserved(energy, reportable(config)) if car_sources(config) else {}
     if energy.run_without_cpu_sensor and "cpu_celsius" not in reportable(config):
         energy = msgspec.structs.replace(energy, max_cpu_celsius=None)
-    on = [rule for rule in CONDITIONS if is_on(energy, rule)]
-    said = [rule for rule in on if rule != "pause_on_drive" or not energy.only_parked]
-    conditions = [condition(energy, rule) for rule in said]
+    # A parked car is not being driven, so the second rule adds nothing to the first.
+    rules = [rule for rule in CONDITIONS if rule != "pause_on_drive" or not energy.only_parked]
+    on = [rule for rule in rules if is_on(energy, rule)]
+    conditions = [condition(energy, rule) for rule in on]
     conditions += ["there is a solar surplus"] if energy.power_source == "solar" else []
     conditions += ["it is within your hours"] if energy.windows else []
     return {
         "conditions": conditions,
-        "off": [condition(VEHICLE, r) for r in CONDITIONS if is_on(VEHICLE, r) and r not in on],
+        "off": [condition(VEHICLE, r) for r in rules if is_on(VEHICLE, r) and r not in on],
         "obstacles": [
             f"{never_sent(source, names)} The car does not compute until you turn off the rule "
             f"{rule_name(rule)}."

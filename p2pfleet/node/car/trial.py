@@ -160,8 +160,8 @@ class Trial:
             return trouble, f"The broker has {', '.join(self._found(car)['text'] for car in cars)}."
         return trouble, (
             f"Check that {self._name} is running and publishes to this broker, and that this user "
-            "may read its topics. If you changed its base topic, give that too. If the car is "
-            "asleep, wake it."
+            "may read its topics. If the car is asleep, wake it. Otherwise name the car, and the "
+            "base topic if you changed that."
         )
 
     def _open(

@@ -7,6 +7,7 @@ import { post, refresh, toast } from "./session.js";
 
 /** The open form: the id of its `trial`, what the node refused, and whether to drop other sources. */
 let draft = null;
+let justSaved = false;
 const newDraft = () => ({ trial: "", problem: "", only: false });
 
 export const lacksSource = ({ car }) => car?.sources.length === 0;
@@ -31,8 +32,13 @@ export function carCard(data) {
     "Your car",
     h("p", `Source: ${car.sources.join(" and ")}`, car.saved && [", car ", foreign(car.saved.car), " at ", foreign(car.saved.broker)], "."),
     car.obstacles.map(notice),
-    list("It computes only while", car.conditions),
-    list("Turned off, so it does not check that", car.off),
+    h(
+      "details",
+      { open: justSaved, "data-key": "terms" },
+      h("summary", { onclick: () => void (justSaved = false) }, "When it computes"),
+      list("Only while", car.conditions),
+      list("Turned off, so it does not check that", car.off),
+    ),
     h("div.buttons", h("button", { onclick: open }, "Change the source")),
   );
 }
@@ -71,6 +77,7 @@ function answersForm(data) {
   const text = (name, more) => h("input", { name, ...plain, ...more });
   const onsubmit = (event) => {
     event.preventDefault();
+    event.target.lastChild.scrollIntoView({ block: "start" }); // the answer appears below the buttons
     connect(node);
   };
   // What is saved is always what was tried, so a changed answer needs a new trial.
@@ -113,8 +120,8 @@ function trialForm(trial, node) {
     const turnedOff = [...event.target.querySelectorAll("[name=off]:checked")].map((box) => box.value);
     const saved = await send("car_save", { trial: trial.id, turn_off: turnedOff }, node);
     if (!saved) return;
-    draft = null;
-    toast(["Saved.", ...saved.obstacles, saved.now].join(" "), { stays: true });
+    [draft, justSaved] = [null, true];
+    toast(`Saved. ${saved.now}`, { stays: true });
     window.scrollTo(0, 0);
   };
   const choose = ({ car, base }) => () => {

@@ -142,7 +142,7 @@ def test_an_ovms_car_is_set_up_on_a_phone_computes_and_pauses_with_the_right_rea
         expect(page.get_by_role("status").filter(has_text="joe/EV1")).to_contain_text("live values")
         check_layout(page, "car-2-values")
         answers[-1]()
-        expect(page.locator("#toast")).to_contain_text("Saved. It would compute now.")
+        expect(page.locator("#toast")).to_contain_text("Saved. It would compute now, after")
 
         job = owner.client.call(
             "submit", model=str(model), inputs=list(map(str, files)), name="a", quorum=1, batch=1
@@ -191,6 +191,7 @@ def test_the_form_explains_each_failure_and_changes_the_car_during_a_task(
         page.get_by_label("Broker").fill(f"127.0.0.1:{locked.port}")
         press(page, "Connect")
         expect(card).to_contain_text("cannot be reached: Connection refused. Check the address")
+        expect(card.get_by_text("Not connected")).to_be_in_viewport()
         check_layout(page, "car-unreachable")
 
         locked.start()
@@ -217,6 +218,7 @@ def test_the_form_explains_each_failure_and_changes_the_car_during_a_task(
         press(page, "Save")
         expect(page.locator("#toast")).to_contain_text("It would not compute now")
         expect(card).to_contain_text('until you turn off the rule "Battery heat"')
+        assert "No source reports" not in page.locator("main").inner_text()
         check_layout(page, "car-kept-rule")
         press(page, "Close")
 
