@@ -22,6 +22,7 @@ from p2pfleet.node.profiles import change_profile
 from p2pfleet.system import Memory
 from p2pfleet.system.processes import is_root
 from tests.cli.conftest import document
+from tests.cli.fake_node import serving
 from tests.support.cli.machine import machine, printed, project, sandbox
 
 QUESTION = "What is this machine?"
@@ -192,6 +193,28 @@ def test_no_setting_of_a_laptop_weakens_a_cars_rules(invoke, home, link) -> None
     assert done["dropped"] == sorted(f"energy.{key}" for key in (*weaker, "based_on"))
 
 
+def test_a_publisher_has_no_slots_whatever_the_volunteer_had(invoke, home, link) -> None:
+    invoke("join", link, "--agree")
+    choose(home, slots=3)
+
+    done = document(invoke("profile", "publisher", "--json"))
+
+    assert (config(home).slots, done["dropped"]) == (0, ["slots"])
+
+
+@pytest.mark.parametrize("command", ["join", "profile"])
+def test_a_running_node_restarts_with_the_new_profile(invoke, home, link, command) -> None:
+    invoke("join", link, "--agree")
+    line = {"join": ["join", link, "--profile"], "profile": ["profile"]}[command]
+
+    with serving(home) as node:
+        node.answers |= dict.fromkeys(("restart", "reload_network"), lambda _: True)
+        node.answers["settings"] = lambda _: {"file": str(home / "node.toml")}
+        assert invoke(*line, "vehicle", "--agree").exit_code == 0
+
+    assert len(node.of("restart")) == 1
+
+
 def test_a_former_car_does_not_wait_for_a_cars_data(invoke, home, link) -> None:
     invoke("join", link, "--agree", "--profile", "vehicle")
     choose(home, reserve_range_km=150, pause_on_sentry=True, min_soc_pct=80, daily_kwh_cap=0.3)
@@ -216,6 +239,7 @@ def test_a_cars_rules_end_only_on_the_owners_word(typed, invoke, home, link, oth
         ("\ny\n", "profile", other),
     ):
         assert (typed(answers, *command).exit_code > 0, files(home)) == (True, before), command
+    assert "Do you agree" not in typed("y\n", "join", link, "--profile", other).stderr
     with pytest.raises(P2pfleetError, match="set up as a car"):
         change_profile(home, other)
 
