@@ -44,6 +44,7 @@ SECTIONS: Final = {
     **dict.fromkeys(_LIMITS, "energy"),
     "windows": "energy",
     "keep_awake": "energy",
+    "pause_for_programs": "energy",
     "strangers": "work",
     "allow": "work",
     "deny": "work",
@@ -73,6 +74,7 @@ def editable_values(config: NodeConfig, work: Choice) -> dict[str, Any]:
         **{key: False if value is None else value for key, value in limits.items()},
         "windows": energy_document(energy, ()).get("windows", []),
         "keep_awake": energy.keep_awake,
+        "pause_for_programs": list(energy.pause_for_programs),
         **{key: value for key, value in work_document(work).items() if key in SECTIONS},
     }
 

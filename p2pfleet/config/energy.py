@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Annotated, Any, Literal, TypeVar
 
@@ -26,6 +27,8 @@ from p2pfleet.core.model.times import days_of_week, minute_of_day
 DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 MAX_WINDOWS = 64
 MAX_DEPARTURES = 32
+MAX_PROGRAMS = 200
+MAX_PROGRAM_NAME = 100
 _BASES = {"none": Preferences(), "vehicle": VEHICLE, "home": HOME}
 
 _Parsed = TypeVar("_Parsed")
@@ -48,7 +51,7 @@ def _keys() -> dict[str, Any]:
     keys: dict[str, Any] = {"based_on": Literal["none", "vehicle", "home"]}
     for field in msgspec.structs.fields(Preferences):
         name = field.name
-        if name in ("windows", "cpu_share_pct", "share_location"):
+        if name in ("windows", "cpu_share_pct", "share_location", "pause_for_programs"):
             continue
         if name == "power_source":
             keys[name] = PowerSource
@@ -61,6 +64,8 @@ def _keys() -> dict[str, Any]:
             keys[name] = Literal[False] | number if field.default is None else number
     keys["windows"] = Annotated[tuple[dict[str, Any], ...], Meta(max_length=MAX_WINDOWS)]
     keys["departures"] = Annotated[tuple[dict[str, Any], ...], Meta(max_length=MAX_DEPARTURES)]
+    programs = Annotated[tuple[str, ...], Meta(max_length=MAX_PROGRAMS)]
+    keys["pause_for_programs"] = Literal[False] | programs
     return keys
 
 
@@ -79,6 +84,7 @@ def checked_energy(
     base = _BASES[values.pop("based_on", "none")]
     windows = tuple(_windows(values.pop("windows", ()), mistakes))
     departures = tuple(_departures(values.pop("departures", ()), mistakes))
+    values["pause_for_programs"] = _programs(values.get("pause_for_programs") or (), mistakes)
     off = {key: None for key, value in values.items() if value is False and key in BOUNDS}
     chosen = values | off
     if "min_soc_pct" in chosen:  # who moves the one moves the other with it
@@ -119,6 +125,22 @@ def energy_document(found: Preferences, departures: Sequence[Departure]) -> dict
             for each in departures
         ]
     return document
+
+
+def program_name(written: object) -> str:
+    """Return the program that a name or a pasted path means. Raises ValueError with the remedy."""
+    name = re.split(r"[/\\]", str(written).strip().strip("\"'").rstrip("/\\"))[-1].strip()
+    if not name or len(name) > MAX_PROGRAM_NAME or not name.isprintable() or set(name) & set("*?"):
+        raise ValueError(
+            f"{str(written)[:80]!r} is not a program's name; write up to {MAX_PROGRAM_NAME} "
+            "characters without wildcards, such as blender or Cyberpunk2077.exe"
+        )
+    return name
+
+
+def _programs(written: Sequence[str], mistakes: Mistakes) -> tuple[str, ...]:
+    names = (_parsed(program_name, one, "energy.pause_for_programs", mistakes) for one in written)
+    return tuple(dict.fromkeys(filter(None, names)))
 
 
 def _clock(minute: int) -> str:

@@ -6,6 +6,7 @@ the settings.
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
@@ -33,7 +34,7 @@ from p2pfleet.node.abilities import abilities_view
 from p2pfleet.node.project.description import Project
 from p2pfleet.node.project.folders import name_and_link, set_share, share_of
 from p2pfleet.node.project.trust import trust_obstacle, trusted_in
-from p2pfleet.node.settings import Settings
+from p2pfleet.node.settings import Settings, programs_warnings
 from p2pfleet.node.tabs.backend import BROWSER, OWN_BROWSER, stated, without_class
 from p2pfleet.node.tabs.devices import Devices
 from p2pfleet.node.tabs.own_browser import OwnBrowser, jobs_bytes
@@ -62,7 +63,10 @@ from p2pfleet.sandbox import SandboxConfig, open_executors
 from p2pfleet.sandbox.faulty import FaultySandbox, flip
 from p2pfleet.sandbox.selector import SandboxSelector, native_backend
 from p2pfleet.system import HAS_NAMESPACES, usable_memory
+from p2pfleet.system.desktop.programs import RunningPrograms
 from p2pfleet.system.processes import keep_on_all_cores
+
+log = logging.getLogger(__name__)
 
 
 def backend_for(config: NodeConfig | None) -> Backend:
@@ -179,6 +183,7 @@ class Machine:
             book=PolicyStateFile(config.data_dir),
             departures=config.departures,
             traffic=traffic,
+            running=RunningPrograms().find,
         )
         self.timeline = Timeline(config, self, self.controller, sources.clock, self.disk)
         self.settings = Settings(self)
@@ -276,6 +281,8 @@ class Machine:
             await self.resize()
             return
         await self._nursery.start(self.controller.run)
+        for warning in programs_warnings(self.config.energy):
+            log.warning("%s", warning)
         self._nursery.start_soon(self.timeline.run)
         if self.slots:
             self._nursery.start_soon(log_states, self.state)

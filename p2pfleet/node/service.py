@@ -43,7 +43,7 @@ from p2pfleet.node.project.web.places import places_view
 from p2pfleet.node.project.web.project_keeper import ProjectKeeper
 from p2pfleet.node.receipts import credit_view, export_receipts
 from p2pfleet.node.rpc import rpc
-from p2pfleet.node.settings import READ_AT_START
+from p2pfleet.node.settings import READ_AT_START, programs_warnings
 from p2pfleet.node.telemetry_setup import heat_warning
 from p2pfleet.node.timeline import TimelineView
 from p2pfleet.node.work_filter import FilterChange, WorkFilter
@@ -188,6 +188,7 @@ class NodeService:
             "energy": energy_view(self.machine.controller),
             "heard_s": heard_s,
             "readings": self.machine.controller.readings(),
+            "programs_warning": " ".join(programs_warnings(self.machine.config.energy)),
             "heat_warning": "" if "cpu_celsius" in heard_s else " ".join(heat_warning(config)),
             "meter": self.machine.metering.meter.method,
             "peers": len(node.membership.present()),

@@ -14,7 +14,7 @@ from p2pfleet.config.node_file import NODE_FILE, NodeConfig, load_config
 from p2pfleet.config.toml_file import read_toml
 from p2pfleet.core.errors import suggest, usage_error
 from p2pfleet.core.events import Event, NameChosen
-from p2pfleet.core.model.energy import BOUNDS, DEFAULT_HEAT
+from p2pfleet.core.model.energy import BOUNDS, DEFAULT_HEAT, Preferences
 from p2pfleet.core.model.labels import SUBJECTS
 from p2pfleet.node.abilities import with_gpu
 from p2pfleet.node.data_dir import pool_of
@@ -30,6 +30,7 @@ from p2pfleet.ports.replies.node import SettingsView
 from p2pfleet.resources import resource_path
 from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.system import HAS_NAMESPACES, sleep, usable_cores, usable_memory
+from p2pfleet.system.desktop.programs import hidden_programs
 
 READ_AT_START: Final = frozenset({"memory_mb", "unit_cpu_s", "disk_mb", "gpu"})
 """The editable keys that the sandbox, the browser and the store read only when they open."""
@@ -86,6 +87,7 @@ class Settings:
             "currency": config.meter.currency,
             "warnings": unheard(config)
             + (heat_warning(config) if "max_cpu_celsius" in changed else [])
+            + programs_warnings(config.energy)
             + (sleep.problems if config.energy.keep_awake else []),
         }
 
@@ -153,6 +155,12 @@ class Settings:
             read_sections=read_sources,
         )
         return replace_if_valid(self._file, edited(text, changes, config), load)
+
+
+def programs_warnings(preferences: Preferences) -> list[str]:
+    """Say if the node cannot see all programs for which it should pause."""
+    hidden = hidden_programs() if preferences.pause_for_programs else ""
+    return [hidden] if hidden else []
 
 
 def gpu_warnings(turned_on: bool) -> list[str]:

@@ -20,6 +20,7 @@ from tests.support.generation.gpu import (
     one_checks_the_other,
 )
 from tests.support.generation.jobs import paused
+from tests.support.programs import copy_of_sleep, running
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
@@ -96,3 +97,22 @@ def test_a_publisher_learns_that_its_only_volunteer_skips_the_job(tmp_path, term
         command = "generate", tiny_model.write_model(tmp_path / "tiny"), "in.txt", *terms
         done = p2pfleet(*command, "--own-cores", 0, "--data-dir", net.owner.data_dir, cwd=tmp_path)
         assert (done.returncode, "1 cannot compute this job" in done.stderr) == (5, True)
+
+
+@pytest.mark.long
+def test_a_listed_program_ends_the_gpus_process_until_it_is_over(tmp_path):
+    game = copy_of_sleep(tmp_path, "game")
+    with small_network(tmp_path / "net") as net:
+        one = volunteer(net, gpu=True)
+        one.client.call("configure", pause_for_programs=[game.name], dwell_s=0)
+        task = Labelling(net, "schema", texts=[12 * text for text in TEXTS], quorum=1)
+        wait_until("it computes", lambda: "a group advances" in one.node.log(), 400)
+        (process,) = gpu_processes(one.process)
+        with running(game, "600"):
+            wait_until("the GPU's process ends", lambda: not process.is_running())
+            assert gpu_processes(one.process) == []
+            assert (one.status()["energy"]["code"], browser_of(one)["state"]) == (
+                "program", "paused",
+            )  # fmt: skip
+        task.check()
+        assert browser_of(one)["units"] == len(TEXTS)

@@ -103,6 +103,8 @@ def _rules(config: NodeConfig) -> Iterator[str]:
         yield "pauses on battery power"
     if not policy.run_if_user_active:
         yield f"computes only after {policy.idle_before_running_s:g} s without a user"
+    if policy.pause_for_programs:
+        yield f"pauses for the programs {', '.join(policy.pause_for_programs)}"
     has_limit = policy.max_price_per_kwh is not None or policy.max_carbon_g_per_kwh is not None
     is_always_cheap = "cheap" in policy.power_source and not has_limit
     if policy.power_source != "any" and not is_always_cheap:

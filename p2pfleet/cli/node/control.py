@@ -101,6 +101,8 @@ def status(output: Output, place: DataDir) -> None:
         lines.append(f"{'traffic':<10}{traffic['used_mb']:,.1f}{most} MB today{offline}")
     if heat := found.get("heat_warning"):
         lines.append(f"{'heat':<10}{heat}")
+    if hidden := found.get("programs_warning"):
+        lines.append(f"{'programs':<10}{hidden}")
     if tabs := found.get("devices"):
         own = {"the GPU's browser": tabs["gpu"], "this machine's browser": tabs["browser"]}
         named = [*own.items(), *((one["name"], one) for one in tabs["paired"])]

@@ -1,4 +1,4 @@
-"""The ``policy preview`` command: replay recorded telemetry through the energy policy."""
+"""The ``policy`` commands: preview the energy policy, and list the programs that pause work."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import msgspec
 
 from p2pfleet.cli.options import FILE, located
 from p2pfleet.cli.output import Output, duration, exit_codes, table
-from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
+from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest, usage_error
 from p2pfleet.node.data_dir import DataDir, is_volunteer_profile, profile_file
 
 if TYPE_CHECKING:
@@ -25,7 +25,32 @@ MADE_UP = "commuter"
 
 @click.group()
 def policy() -> None:
-    """Preview the energy policy, which decides when this machine computes."""
+    """Preview and change the energy policy, which decides when this machine computes."""
+
+
+@policy.command(epilog=exit_codes())
+@click.option("--add", "added", multiple=True, metavar="NAME", help="Add a program; repeatable.")
+@click.option("--remove", "removed", multiple=True, metavar="NAME", help="Remove one; repeatable.")
+@located
+def programs(
+    output: Output, place: DataDir, added: tuple[str, ...], removed: tuple[str, ...]
+) -> None:
+    """Show or change the programs for which work pauses, such as a game or a film player.
+
+    NAME is a program's file, such as blender or Cyberpunk2077.exe, in any case. While one runs, the
+    node hands back its units and frees its memory and the GPU. A change applies at once.
+    """
+    from p2pfleet.node.program_list import change_programs
+    from p2pfleet.system.desktop.programs import RunningPrograms
+
+    listed, warnings = change_programs(place.folder, added, removed)
+    running = RunningPrograms().find(listed)
+    rows = [(name, "running" if name in running else "not running") for name in listed]
+    empty = suggest("work pauses for no program; add one with '{}'", "policy programs --add NAME")
+    lines = [*table(("work pauses for", "now"), rows), *warnings]
+    output.result(
+        {"programs": listed, "running": running, "warnings": warnings}, lines if rows else [empty]
+    )
 
 
 @policy.command(epilog=exit_codes(ExitCode.DAMAGED))

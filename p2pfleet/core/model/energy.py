@@ -273,6 +273,7 @@ class Preferences(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     run_if_user_active: bool = True
     idle_before_running_s: float = 180.0
     max_others_cpu_pct: float | None = None
+    pause_for_programs: tuple[str, ...] = ()
     keep_awake: bool = False
 
     # Debouncing and privacy.
@@ -469,7 +470,7 @@ Code = Literal[
     "cabin_hot", "battery_hot", "cpu_hot", "outside_cold",
     "daily_kwh", "session_kwh", "daily_mb", "metered_mb",
     "price", "carbon", "solar",
-    "window", "user_active", "others_cpu", "climate", "sentry", "wifi",
+    "program", "window", "user_active", "others_cpu", "climate", "sentry", "wifi",
     "cpu_share", "window_share", "max_power", "cabin_warm", "battery_warm", "cpu_warm",
 ]  # fmt: skip
 """The reason for a decision. Codes are stable; their sentences are not."""
@@ -479,7 +480,8 @@ class Reason(msgspec.Struct, frozen=True):
     """A reason with its measured ``value``, its ``limit`` and its resume threshold ``back``.
 
     All three are in the sensor's unit. ``preference`` is the setting responsible. For ``stale`` and
-    ``unheard``, ``sensors`` are the missing ones, any one of which would suffice.
+    ``unheard``, ``sensors`` are the missing ones, any one of which would suffice. ``program`` is
+    the one on the owner's list that runs.
     """
 
     code: Code
@@ -488,6 +490,7 @@ class Reason(msgspec.Struct, frozen=True):
     limit: float | None = None
     back: float | None = None
     sensors: tuple[str, ...] = ()
+    program: str = ""
 
 
 class Way(msgspec.Struct, frozen=True):
@@ -495,10 +498,10 @@ class Way(msgspec.Struct, frozen=True):
 
     ``reading``: a sensor meets ``bound`` and ``value`` (true is 1); ``heard``: one of the sensors
     reports a plausible value; ``time``: time passes; ``person``: a new order; ``plan``: a new trip
-    plan; ``session``: the car is driven or plugged in again.
+    plan; ``session``: the car is driven or plugged in again; ``program``: that program ends.
     """
 
-    kind: Literal["reading", "heard", "time", "person", "plan", "session"]
+    kind: Literal["reading", "heard", "time", "person", "plan", "session", "program"]
     sensors: tuple[str, ...] = ()
     bound: Literal["", "at least", "at most", "is"] = ""
     value: float | None = None

@@ -39,6 +39,7 @@ WORDS: Final = {
     "metered_mb": "data limit", "price": "price too high", "carbon": "too much CO2",
     "solar": "too little sun", "window": "outside your hours", "user_active": "machine in use",
     "others_cpu": "other programs", "climate": "climate control", "sentry": "sentry",
+    "program": "listed program",
     "wifi": "mobile network", "cpu_share": "CPU limit", "window_share": "CPU limit",
     "max_power": "power limit", "cabin_warm": "cabin warm", "battery_warm": "battery warm",
     "cpu_warm": "processor warm", "off": "not recorded",

@@ -54,6 +54,8 @@ def preview_view(found: Preview, preferences: OwnerPreferences, pace: Pace) -> d
     ]
     if preferences.meter.awake_w and not preferences.energy.never_wake_vehicle:
         rests.append(f"{preferences.meter.awake_w:g} W are counted for keeping the car awake.")
+    if preferences.energy.pause_for_programs:
+        rests.append("Pauses for your listed programs are not subtracted; those are not recorded.")
     return {
         "from": _time(spans[0].start_ms),
         "until": _time(spans[-1].end_ms),

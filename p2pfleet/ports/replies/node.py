@@ -242,6 +242,7 @@ class Status(TypedDict):
     heard_s: dict[str, float]
     readings: NotRequired[dict[str, ReadingView]]
     heat_warning: NotRequired[str]
+    programs_warning: NotRequired[str]
     meter: Method
     peers: int
     works_on: list[WorkedJob]

@@ -62,6 +62,8 @@ LOCAL_TIME_S = 30.0
 """Seconds between decisions while the policy depends on local time, which can be changed."""
 UNSEEN_S = 90.0
 """The most computing that the stored energy count lacks: sampling, reporting and saving lag."""
+PROGRAMS_S = 3.0
+"""Seconds between looks for the programs that the owner has listed."""
 RECENT = 64
 RESTART_S = 60.0
 """Seconds before a source that raised an unexpected exception is restarted."""
@@ -107,6 +109,7 @@ class PowerController:
         node_clock: The core's clock, if it is not ``clock``.
         heard: Receives a copy of every reading.
         traffic: Follows the traffic limits, and says when they leave no room for work.
+        running: Returns those of some programs that run. It may block.
     """
 
     def __init__(
@@ -124,7 +127,10 @@ class PowerController:
         node_clock: Clock | None = None,
         heard: Recording | None = None,
         traffic: TrafficBudget | None = None,
+        running: Callable[[Sequence[str]], Sequence[str]] = lambda _: (),
     ) -> None:
+        self._running, self._program = running, ""
+        self._looking, self._reconfigured = trio.Lock(), trio.Event()
         self._traffic = traffic
         self._peak_w = 0.0
         self.preferences = preferences
@@ -187,7 +193,8 @@ class PowerController:
         """Evaluate the limits without changing the policy's state."""
         clock, energy = local_clock(self._clock), self._energy
         readings = Readings(self.sensors, round(self.preferences.stale_after_s * 1000), clock.now)
-        past = Past(energy.latched, energy.solar, energy.used, self._units(), self._outlook())
+        now = self._units(), self._outlook(), self._program
+        past = Past(energy.latched, energy.solar, energy.used, *now)
         situation = Situation(
             readings, self.preferences, clock, past, self._plan(clock), self._tariff(), self.order
         )
@@ -278,6 +285,8 @@ class PowerController:
         """Obey new preferences from now on, and start the sources that they need in addition."""
         assert self._nursery is not None, "the controller runs"
         self.preferences, self._departures = preferences, tuple(departures)
+        self._reconfigured.set()
+        await self._look_for_programs()
         for source in added:
             self._sources.append(source)
             self._listeners.append(_SensorListener(self, self._recording))
@@ -297,6 +306,7 @@ class PowerController:
 
     async def run(self, *, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
         """Decide, and listen to all sources, until cancelled."""
+        await self._look_for_programs()
         await self._decide()
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
@@ -306,6 +316,7 @@ class PowerController:
                 nursery.start_soon(self._recording.run)
             if self._traffic is not None:
                 nursery.start_soon(self._watch_traffic, self._traffic)
+            nursery.start_soon(self._watch_programs)
             task_status.started()
             while True:
                 await self._wait()
@@ -320,6 +331,22 @@ class PowerController:
         while True:
             self.mark_dirty()
             await traffic.changed()
+
+    async def _watch_programs(self) -> None:
+        while True:
+            while not self.preferences.pause_for_programs:
+                self._reconfigured = trio.Event()
+                await self._reconfigured.wait()
+            await trio.sleep(PROGRAMS_S)
+            await self._look_for_programs()
+
+    async def _look_for_programs(self) -> None:
+        async with self._looking:
+            listed = self.preferences.pause_for_programs
+            found = await trio.to_thread.run_sync(self._running, listed) if listed else ()
+        if (program := next(iter(found), "")) != self._program:
+            self._program = program
+            self.mark_dirty()
 
     async def _wait(self) -> None:
         deadline = self._energy.deadline()
@@ -351,6 +378,7 @@ class PowerController:
             order=self.order,
             units=self._units(),
             outlook=self._outlook(),
+            program=self._program,
         )
         self._note(clock.utc_ms)
         ends_at: Millis | None = None

@@ -73,7 +73,7 @@ function reveal(setting) {
   revealed = place ? setting : undefined;
   if (!fresh) return;
   (place.closest("details") ?? place.querySelector("form details"))?.toggleAttribute("open", true);
-  const control = place.querySelector("input, select, button");
+  const control = place.querySelector("input, select, textarea, button");
   control.focus({ preventScroll: true });
   control.scrollIntoView({ block: "center" });
 }

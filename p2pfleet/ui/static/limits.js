@@ -75,12 +75,15 @@ function limits(data) {
 // A change that the node has not answered yet. Without it, a poll would put the old value back.
 const pending = new Map();
 
+/** Confirm a change. The node's warnings stay until they are dismissed. */
+export const toastSaved = ({ warnings }) => toast(warnings.length ? `Saved. ${warnings.join(" ")}` : "Saved and in force.", { stays: warnings.length > 0 });
+
 /** Save and apply one setting. Resolves to whether the node accepted it. */
 export async function set(node, key, value) {
   pending.set(key, value);
   const saved = await act("configure", { [key]: value }, node);
   if (pending.get(key) === value) pending.delete(key);
-  if (saved) toast(saved.warnings.length ? `Saved. ${saved.warnings.join(" ")}` : "Saved and in force.", { stays: saved.warnings.length > 0 });
+  if (saved) toastSaved(saved);
   return Boolean(saved);
 }
 

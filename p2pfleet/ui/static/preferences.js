@@ -1,7 +1,7 @@
-// The forms for the allowed hours and the choice of work. The node validates, saves and applies them.
+// The forms for the allowed hours, the programs to pause for, and the choice of work. The node validates, saves and applies them.
 
 import { h } from "./dom.js";
-import { place } from "./limits.js";
+import { place, toastSaved } from "./limits.js";
 import { nameOf, note, peerName, wideCard } from "./parts.js";
 import { post, refresh, toast } from "./session.js";
 
@@ -30,8 +30,8 @@ function formCard(title, { node, status, settings: { values } }, { keys, shown, 
     const form = event.target;
     const changes = Object.entries(read(form)).filter(([name, value]) => name in values && canonical(value) !== canonical(values[name]));
     try {
-      if (changes.length) await post("configure", Object.fromEntries(changes), node);
-      toast(changes.length ? "Saved and in force." : "Nothing has changed.");
+      if (changes.length) toastSaved(await post("configure", Object.fromEntries(changes), node));
+      else toast("Nothing has changed.");
       discard();
     } catch (error) {
       form.querySelector(".problem").textContent = error.message;
@@ -86,6 +86,19 @@ export function hoursCard(data) {
     note("Compute only in these hours, by the node's clock. With none, at any time."),
     data.settings.values.windows.map(row),
     h("button", { type: "button", onclick: add }, "Add hours"),
+  );
+}
+
+export function programsCard(data) {
+  const listed = data.settings.values.pause_for_programs;
+  const read = ({ elements }) => ({ pause_for_programs: elements.programs.value.split("\n").map((line) => line.trim()).filter(Boolean) });
+  const attributes = { name: "programs", rows: Math.max(2, listed.length + 1), placeholder: "blender\nCyberpunk2077.exe", spellcheck: "false", autocapitalize: "off", "aria-label": "Programs, one on each line" };
+  return formCard(
+    "Pause for programs",
+    data,
+    { keys: ["pause_for_programs"], read },
+    note("While one of these runs, work stops and frees its memory and the GPU. Write the name of each program's file on its own line."),
+    h("textarea", attributes, listed.join("\n")),
   );
 }
 

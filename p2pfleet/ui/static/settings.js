@@ -6,7 +6,7 @@ import { h } from "./dom.js";
 import { duration, energy, number } from "./format.js";
 import { limitsCards, place, set } from "./limits.js";
 import { badge, card, command, foreign, note, table, wideCard } from "./parts.js";
-import { hoursCard, publishersCard } from "./preferences.js";
+import { hoursCard, programsCard, publishersCard } from "./preferences.js";
 import { profileCard } from "./profile.js";
 import { sharesCard } from "./projects.js";
 import { act } from "./session.js";
@@ -22,6 +22,7 @@ export function settingsPage(data) {
   return [
     stateHero(status, editable && note("A limit applies as soon as you change it, and is saved in ", h("span.mono", settings.file))),
     settings?.sensors && [limitsCards(data), (computes || settings.values.windows.length > 0) && hoursCard(data)],
+    editable && settings.values.pause_for_programs && programsCard(data),
     editable && profileCard(data),
     editable && nameCard(data),
     sharesCard(data),

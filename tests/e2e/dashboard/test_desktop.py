@@ -25,6 +25,7 @@ from p2pfleet.ui.server import serving
 from tests.e2e import local
 from tests.e2e.dashboard.conftest import MARKUP, headline, press
 from tests.support.browser.dashboard import check_layout, visit
+from tests.support.programs import copy_of_sleep, running
 from tests.support.waiting import wait_until
 from tests.ui.browser import MISSING, find_chromium
 
@@ -148,6 +149,28 @@ def test_the_reason_for_a_pause_is_that_of_status_and_leads_to_its_limit(desk, p
         assert desk.call("settings")["values"]["max_others_cpu_pct"] == 90
     finally:
         desk.call("configure", max_others_cpu_pct=False, max_cpu_celsius=False)
+
+
+def test_the_list_of_programs_is_changed_in_the_running_node(desk, page, tmp_path):
+    game = copy_of_sleep(tmp_path, "<b>game")
+    visit(page, f"{desk.url}#page=settings", 360)
+    names = page.get_by_label("Programs, one on each line")
+    try:
+        with running(game, "600"):
+            names.fill("*.exe")
+            press(page, "Save")
+            expect(page.get_by_text("is not a program's name")).to_be_visible()
+            names.fill(f"vlc\n\n{game}\n")
+            press(page, "Save")
+            expect(headline(page)).to_contain_text(f'"{game.name}" is running')
+            expect(names).to_have_value(f"vlc\n{game.name}")
+            check_layout(page, "programs")
+            names.fill("")
+            press(page, "Save")
+            expect(headline(page)).to_contain_text("Idle")
+    finally:
+        desk.call("configure", pause_for_programs=[])
+    assert "status of 400" in page.errors.pop()
 
 
 def test_every_setting_of_the_node_has_a_control_that_a_link_reaches(desk, page):

@@ -26,6 +26,7 @@ HARMLESS = {
         pause, finish, resume, work allow, work deny, work gpu, work reset, work share,
         work strangers, work subjects, work trust, work untrust, devices pair, devices remove,
         machines add, machines remove, agreement accept, agreement withdraw, project share,
+        policy programs,
         telemetry setup
     """,
     "It starts or stops a node, as the events between the moves do": """

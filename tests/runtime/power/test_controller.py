@@ -6,7 +6,7 @@ import functools
 import logging
 import os
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -375,3 +375,35 @@ async def test_each_source_shows_its_values_their_age_and_their_use(tmp_path: Pa
             ("reserve_range_km", "stale"),
             ("max_cabin_celsius", "unheard"),
         ]
+
+
+@timeless
+async def test_listed_programs_are_looked_for_only_while_there_is_a_list(tmp_path: Path) -> None:
+    node, runs, looks = Node(), ["blender"], list[object]()
+
+    def running(listed: Sequence[str]) -> list[str]:
+        looks.append(listed)
+        return [name for name in listed if name in runs]
+
+    controller = PowerController(
+        Preferences(pause_for_programs=("vlc", "blender")), [], MockedClock(), actuator=node,
+        tell=node.tell, units=lambda: 0, book=PolicyStateFile(tmp_path), running=running,
+    )  # fmt: skip
+    async with trio.open_nursery() as nursery:
+        await nursery.start(controller.run)
+        assert node.told[0] == SetPaused(True, kill=True)
+        assert '"blender" is running' in node.permission.reason
+
+        await controller.reconfigure(Preferences(), (), ())
+        assert node.permission.action == "run"
+        looks.clear()
+        await trio.sleep(3600)
+        assert looks == []
+
+        await controller.reconfigure(Preferences(pause_for_programs=("blender",)), (), ())
+        assert node.permission.action == "leave"
+        runs.clear()
+        for code in ("settling", "free"):
+            while controller.decision.reason.code != code:
+                await controller.decided.wait()
+        nursery.cancel_scope.cancel()

@@ -238,6 +238,14 @@ def metered_traffic(situation: Situation) -> Verdict | None:
 # ---- schedule and other use of the machine --------------------------------------------------
 
 
+def listed_program(situation: Situation) -> Verdict | None:
+    """Pause while one of ``pause_for_programs`` runs."""
+    name = situation.past.program
+    if name not in situation.preferences.pause_for_programs:
+        return None
+    return Verdict(Reason("program", "pause_for_programs", program=name), Way("program"))
+
+
 def hours(situation: Situation) -> Verdict | None:
     """Pause outside the owner's ``windows``."""
     windows, clock = situation.preferences.windows, situation.clock

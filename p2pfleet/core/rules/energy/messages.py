@@ -37,6 +37,7 @@ SENTENCES: dict[Code, str] = {
     "price": "price {value} per kWh, resumes at {back}",
     "carbon": "carbon intensity {value} g CO2/kWh, resumes at {back} g",
     "solar": "solar surplus {value} W, resumes at {back} W",
+    "program": 'the program "{program}" is running',
     "window": "outside the allowed hours",
     "user_active": "the machine is in use, resumes after {back} of inactivity",
     "others_cpu": "other programs use {value} % of the CPU, resumes at {back} %",
@@ -57,6 +58,7 @@ DURATIONS: frozenset[tuple[Code, str]] = frozenset({("settling", "limit"), ("use
 WAYS: dict[str, str] = {
     "person": "you run 'p2pfleet resume'",
     "session": "the car has been driven or plugged in again",
+    "program": "it has ended",
 }
 """The text for resume conditions that have no time."""
 
@@ -119,6 +121,7 @@ def because(reason: Reason) -> str:
     return text.format(
         missing=_missing(reason) if reason.code in ("stale", "unheard") else "",
         silence=silence,
+        program=reason.program,
         value=_text(reason, "value", reason.value),
         limit=_text(reason, "limit", reason.limit),
         back=_text(reason, "back", reason.back),

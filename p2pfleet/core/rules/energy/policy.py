@@ -37,7 +37,7 @@ LEVELS: tuple[tuple[str, tuple[Limit, ...]], ...] = (
         "safety",
         (limits.driving, limits.parked, limits.user_present, limits.updating, limits.asleep),
     ),
-    ("person", (limits.asked,)),
+    ("person", (limits.asked, limits.listed_program)),
     ("battery", (battery.plugged, battery.mains, battery.floor, battery.reach)),
     ("temperature", (limits.pack, limits.cabin, limits.processor, limits.outside)),
     (
@@ -71,9 +71,12 @@ TIMED: frozenset[Code] = frozenset({"asked", "finished", "window", "daily_kwh", 
 """Reasons that end by the clock or by an order, after which work resumes without a dwell time."""
 
 LEAVES: frozenset[Code] = frozenset(
-    {"driving", "not_parked", "user_present", "daily_mb", "metered_mb"}
+    {"driving", "not_parked", "user_present", "daily_mb", "metered_mb", "program"}
 )
-"""Reasons that kill the sandboxes and release claims at once, instead of freezing work."""
+"""Reasons that kill the sandboxes and release claims at once, instead of freezing work.
+
+A frozen model would keep the memory that a game needs.
+"""
 
 WARM_STEPS = ((2.0, 25), (4.0, 50), (6.0, 75))
 """Pairs of (degrees below a temperature limit, CPU share in percent allowed within them)."""

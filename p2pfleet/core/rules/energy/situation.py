@@ -43,13 +43,17 @@ class Outlook(msgspec.Struct, frozen=True):
 
 
 class Past(msgspec.Struct, frozen=True):
-    """State from earlier decisions: limits ``latched`` as exceeded, usage, and running units."""
+    """State from earlier decisions: limits ``latched`` as exceeded, usage, and running units.
+
+    ``program`` is one of ``pause_for_programs`` that ran at the last look, if any did.
+    """
 
     latched: tuple[Code, ...] = ()
     solar: Solar = Solar()
     used: Used = Used()
     units: int = 0
     outlook: Outlook | None = None
+    program: str = ""
 
 
 class Verdict(msgspec.Struct, frozen=True):

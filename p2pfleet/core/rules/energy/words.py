@@ -32,6 +32,7 @@ RULES: dict[str, str] = {
     "windows": "Hours",
     "run_if_user_active": "Only when I am away",
     "max_others_cpu_pct": "Other programs",
+    "pause_for_programs": "Pause for programs",
     "dwell_s": "Wait after a pause",
 }
 """The name of each setting that can pause or slow down a node: its label in the dashboard."""

@@ -76,10 +76,11 @@ class Energy(msgspec.Struct):
         order: Order = AUTO,
         units: int = 0,
         outlook: Outlook | None = None,
+        program: str = "",
     ) -> Decision:
         """Decide, with ``units`` running. Call again when an input changes, and at the deadline.
 
-        No sensor value makes it raise.
+        ``program`` is a listed one that runs. No sensor value makes it raise.
         """
         now = clock.now
         if self.asked_at is not None and now < self.asked_at:
@@ -88,7 +89,7 @@ class Energy(msgspec.Struct):
         readings = Readings(sensors, round(preferences.stale_after_s * 1000), now)
         self._meter(readings, clock)
         self._look_at_the_sun(readings, preferences, now)
-        past = Past(self.latched, self.solar, self.used, units, outlook)
+        past = Past(self.latched, self.solar, self.used, units, outlook, program)
         situation = Situation(readings, preferences, clock, past, plan, tariff, order)
         judged = policy.judge(situation)
         self.latched = judged.latched

@@ -455,7 +455,7 @@ def test_the_levels_are_in_the_order_that_owners_were_told() -> None:
         "safety", "person", "battery", "temperature", "caps", "price", "convenience",
     ]  # fmt: skip
     limits = [limit for _, level in LEVELS for limit in level]
-    assert len(limits) == len(set(limits)) == 25
+    assert len(limits) == len(set(limits)) == 26
 
 
 # ---- battery, departures ---------------------------------------------------------------------
