@@ -27,7 +27,7 @@ CARBON = ((0, 210), (7, 320), (10, 240), (16, 390), (21, 300), (24, 210))
 
 EVENTS: dict[str, dict[str, Any]] = {
     "00:00": {
-        "is_in_park": True, "is_ignition_on": False, "is_awake": True, "is_user_present": False,
+        "is_in_park": True, "is_ignition_on": False, "is_user_present": False,
         "is_climate_on": False, "is_updating": False, "is_sentry_on": False,
         "is_cable_connected": True, "charge_limit_pct": CHARGE_LIMIT_PCT,
     },
@@ -37,9 +37,8 @@ EVENTS: dict[str, dict[str, Any]] = {
     "07:20": {"is_user_present": True, "is_cable_connected": False},
     "07:23": {"is_in_park": False, "is_ignition_on": True},
     "07:58": {"is_in_park": True, "is_ignition_on": False},
-    "08:00": {"is_user_present": False, "is_climate_on": False},
-    "08:20": {"is_awake": False},  # in front of the office, without a charger
-    "16:45": {"is_awake": True, "is_user_present": True, "is_climate_on": True},
+    "08:00": {"is_user_present": False, "is_climate_on": False},  # the office has no charger
+    "16:45": {"is_user_present": True, "is_climate_on": True},
     "16:48": {"is_in_park": False, "is_ignition_on": True},
     "17:25": {"is_in_park": True, "is_ignition_on": False},
     "17:28": {"is_user_present": False, "is_climate_on": False, "is_cable_connected": True},
@@ -53,6 +52,9 @@ CHARGES = ((0, 6 * 60, 4.5), (22 * 60, 24 * 60, 11.0))
 SILENCE = (20 * 60 + 45, 21 * 60 + 20)
 """Nothing is heard of the car: whoever listens to it has been restarted."""
 DRIVE_KM_A_MINUTE = 0.85
+ACTIVITIES = ("is_charging", "is_updating", "is_climate_on", "is_user_present")
+AWAKE_MINUTES = 15
+"""The car falls asleep this long after its last activity, also while it is plugged in."""
 
 
 class Car:
@@ -98,9 +100,12 @@ def stretches(steps: tuple[tuple[int, float], ...]) -> list[list[float]]:
 
 
 def lines() -> Iterator[dict[str, Any]]:
-    car, told = Car(), dict[str, Any]()
+    car, told, sleeps_at = Car(), dict[str, Any](), 0
     for minute in range(MINUTES + 1):
         said = car.sensors(minute) | EVENTS.get(f"{minute // 60:02}:{minute % 60:02}", {})
+        if any((told | said)[name] for name in ACTIVITIES):
+            sleeps_at = minute + 1 + AWAKE_MINUTES
+        said["is_awake"] = minute < sleeps_at
         line: dict[str, Any] = {"utc_ms": FIRST_MS + minute * 60_000}
         silent = SILENCE[0] <= minute < SILENCE[1]
         if not silent:

@@ -150,12 +150,12 @@ def dashboard(folder: Path | None) -> None:
             network.up(5, 1, interruptions, while_we_live=True, slow_s=1.0)
             publisher = start_owner(network, interruptions)
             submit(network, publisher, "Barometer readings", 20)
-            evening_ms = T0 + 23 * 60 * MINUTE + 20 * MINUTE
+            evening_ms = T0 + 21 * 60 * MINUTE + 55 * MINUTE
             wait_until("evening", lambda: network.ask(0, "timeline")["now_ms"] > evening_ms, 600)
             network.ask(0, "stop")
             wait_until("the car has stopped", lambda: network.ask(0, "ping") is None)
             wait_until("its timeline is saved", (network.folder(0) / "timeline.json").exists)
-            replay(network.folder(0), "23:35", "24:00", 1)
+            replay(network.folder(0), "22:10", "24:00", 1)
             network.restart(0, interruptions)
             document(*embedding(network.folder(publisher), "Baltic, 1850 to 1859", 8_000))
             job = submit(network, publisher, "Thermometer readings", 2)

@@ -83,7 +83,7 @@ def the_car_drives_off(project: Project) -> None:
             project.computes("desktop")  # so there was work that the car could have taken
             away.enter_context(car.offline())
             time.sleep(20)
-        project.day.advance("20:30")
+        project.day.advance("22:10")
 
 
 def a_disk_fills(project: Project) -> None:

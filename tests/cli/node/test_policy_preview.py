@@ -56,31 +56,41 @@ def test_the_made_up_day_of_a_car_is_told_reason_by_reason(invoke: Invoke) -> No
     assert spans(view) == whole("""
 00:00 pause battery
 01:41 run free
+03:59 pause asleep
 05:40 pause updating
 06:11 run free
-07:01 pause climate
+06:25 pause asleep
+07:00 pause climate
 07:20 pause user_present
 07:23 pause driving
 07:58 pause user_present
 08:00 pause unplugged
-08:20 pause asleep
+08:15 pause asleep
 16:45 pause user_present
 16:48 pause driving
 17:25 pause user_present
 17:28 pause price
-20:01 run free
+17:43 pause asleep
 20:46 pause stale
-21:21 run free
+21:20 pause asleep
+22:01 run free
 22:31 throttle battery_warm
 22:39 throttle battery_warm
 23:01 throttle battery_warm
-23:14 run free
+23:04 pause asleep
 """)
     lengths = ("hours_run", "hours_throttled", "hours_paused", "hours_not_recorded")
     assert sum(view[each] for each in lengths) == pytest.approx(view["hours"]) == 24
-    assert view["reasons"][0] == {"code": "asleep", "pauses": 1, "minutes": 505}
+    assert view["reasons"][0] == {"code": "asleep", "pauses": 6, "minutes": 926}
     assert view["spans"][0]["sentence"] == ("paused: battery 52 %, resumes at 65 %, about 01:44")
     assert view["warnings"] == []
+
+
+def test_the_made_up_car_computes_as_long_as_the_manual_says(invoke: Invoke) -> None:
+    view = document(
+        invoke("policy", "preview", "--profile", "vehicle", "--day", "commuter", "--json")
+    )
+    assert 3 < view["hours_run"] + view["hours_throttled"] < 4
 
 
 def test_the_made_up_day_is_what_its_script_makes(tmp_path: Path) -> None:
@@ -98,8 +108,10 @@ def test_who_allows_more_sees_more_hours(invoke: Invoke) -> None:
 
     usual, lower = hours(), hours("min_soc_pct=50")
     assert lower - usual == pytest.approx(1 + 41 / 60)
-    assert hours("min_soc_pct=50", "power_source=any") - lower == pytest.approx(2 + 32 / 60)
-    assert hours('windows=[{start="01:00", end="05:00"}]', "min_soc_pct=50") == 4
+    assert hours("min_soc_pct=50", "power_source=any") - lower == pytest.approx(14 / 60)
+    assert hours('windows=[{start="01:00", end="05:00"}]', "min_soc_pct=50") == pytest.approx(
+        3 - 1 / 60
+    )
 
 
 def test_figures_come_from_the_watts_that_the_owner_measured(home: Path, invoke: Invoke) -> None:
@@ -209,7 +221,7 @@ def test_a_day_is_drawn_with_every_pause_named(tmp_path: Path, invoke: Invoke) -
         assert word in texts
     assert texts.count("driving") == 2
     blocks = [rect for rect in drawn.iter(f"{SVG}rect") if rect.find(f"{SVG}title") is not None]
-    assert len(blocks) == 21
+    assert len(blocks) == 24
     # They lie side by side, over all of the day.
     edges = [(float(each.attrib["x"]), float(each.attrib["width"])) for each in blocks]
     for (x, width), (after, _) in itertools.pairwise(edges):

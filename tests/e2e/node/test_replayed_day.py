@@ -47,14 +47,16 @@ dwell_s = 0
 """
 MORNING = """
 02:00 run free
+03:59 pause asleep
 05:40 pause updating
 06:11 run free
-07:01 pause climate
+06:25 pause asleep
+07:00 pause climate
 07:20 pause user_present
 07:23 pause driving
 07:58 pause user_present
 08:00 pause unplugged
-08:20 pause asleep
+08:15 pause asleep
 """
 WHOLE = f"""
 00:00 pause battery
@@ -63,13 +65,14 @@ WHOLE = f"""
 16:48 pause driving
 17:25 pause user_present
 17:28 pause price
-20:01 run free
+17:43 pause asleep
 20:55 pause stale
-21:21 run free
+21:20 pause asleep
+22:01 run free
 22:31 throttle battery_warm
 22:39 throttle battery_warm
 23:01 throttle battery_warm
-23:14 run free
+23:04 pause asleep
 """
 
 
