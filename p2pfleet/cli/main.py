@@ -53,7 +53,7 @@ _GROUPS = {
         ),
         "node.energy:energy": "Show this node's energy use by day, job and unit.",
         "node.policy:policy": (
-            "Preview the energy policy, which decides when this machine computes."
+            "Preview and change the energy policy, which decides when this machine computes."
         ),
         "node.telemetry:telemetry": "Set up a car, and watch what its sources report.",
         "node.privacy:privacy": (

@@ -75,13 +75,15 @@ class MachineTelemetry:
         self._metered: tuple[str, float, bool | None] | None = None
         self._asked: tuple[float, readings.Connection | None] | None = None
         self._told: set[str] = set()
-        self._trouble = self._advice = ""
+        self._unknown: dict[str, str] = {}
 
     @property
     def state(self) -> SourceState:
         """How it is doing now; ``trouble`` tells what this machine cannot know."""
         told = tuple(sorted(self._told))
-        return SourceState(self._source.name, True, self._trouble, self._advice, told)
+        trouble = " ".join(self._unknown.values())
+        advice = "Limits that need it keep the node paused; switch those off." if trouble else ""
+        return SourceState(self._source.name, True, trouble, advice, told, self._unknown)
 
     async def run(self, listener: Listener) -> NoReturn:
         """Look every ``every_s`` until cancelled."""
@@ -110,12 +112,7 @@ class MachineTelemetry:
             self._idle.look_s(time.time()) if readings.KERNEL_FILES else readings.idle_s()
         )
         said |= self._network(unknown)
-        self._trouble = " ".join(
-            why for name, why in unknown.items() if why and name not in self._elsewhere
-        )
-        self._advice = (
-            "Limits that need it keep the node paused; switch those off." if self._trouble else ""
-        )
+        self._unknown = {k: why for k, why in unknown.items() if why and k not in self._elsewhere}
         return {k: v for k, v in said.items() if v is not None or k not in self._elsewhere}
 
     def _battery(self) -> Said:

@@ -13,8 +13,10 @@ from p2pfleet.cli.options import FILE, located
 from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest, usage_error
 from p2pfleet.node.data_dir import DataDir, is_volunteer_profile, profile_file
+from p2pfleet.ports.replies.node import CONFIGURE, SETTINGS
 
 if TYPE_CHECKING:
+    from p2pfleet.adapters.control.client import ControlClient
     from p2pfleet.config.preferences import OwnerPreferences
     from p2pfleet.energy.preview.replay import Pace
 
@@ -40,10 +42,25 @@ def programs(
     NAME is a program's file, such as blender or Cyberpunk2077.exe, in any case. While one runs, the
     node hands back its units and frees its memory and the GPU. A change applies at once.
     """
-    from p2pfleet.node.program_list import change_programs
+    from p2pfleet.config.program_list import change_saved_list, changed_list
+    from p2pfleet.node.project.folders import home_of
+    from p2pfleet.node.project.transitions import with_or_without_node
     from p2pfleet.system.desktop.programs import RunningPrograms
 
-    listed, warnings = change_programs(place.folder, added, removed)
+    def in_node(client: ControlClient) -> tuple[list[str], list[str]]:
+        view = SETTINGS.call_sync(client)
+        if (before := view["values"].get("pause_for_programs")) is None:
+            raise usage_error("the running node is too old to pause for programs.", "Restart it.")
+        after = changed_list(msgspec.convert(before, list[str]), added, removed)
+        if added or removed:
+            view = CONFIGURE.call_sync(client, pause_for_programs=after)
+        return after, view["warnings"]
+
+    listed, warnings = with_or_without_node(
+        place.folder,
+        in_node,
+        lambda: (change_saved_list(home_of(place.folder), added, removed), []),
+    )
     running = RunningPrograms().find(listed)
     rows = [(name, "running" if name in running else "not running") for name in listed]
     empty = suggest("work pauses for no program; add one with '{}'", "policy programs --add NAME")
@@ -150,6 +167,8 @@ def _pace(place: DataDir, preferences: OwnerPreferences) -> Pace:
 
 def lines_of(view: dict[str, Any], headline: str) -> list[str]:
     """Format a preview as text."""
+    from p2pfleet.energy.preview.chart import WORDS
+
     begin, end = (datetime.datetime.fromisoformat(view[name]) for name in ("from", "until"))
     lines = [f"from {begin:%A %d %B %H:%M} to {end:%A %d %B %H:%M}, local time:", headline]
     if view["wear"]:
@@ -167,7 +186,9 @@ def lines_of(view: dict[str, Any], headline: str) -> list[str]:
     if len(rows) > ROWS_SHOWN:
         lines.append(f"({len(rows) - ROWS_SHOWN} more lines are not shown; --json lists all)")
     if view["reasons"]:
-        sums = [(row["code"], row["pauses"], _length(row["minutes"])) for row in view["reasons"]]
+        sums = [
+            (WORDS[row["code"]], row["pauses"], _length(row["minutes"])) for row in view["reasons"]
+        ]
         lines += ["", *table(("paused for", "times", "total"), sums)]
     lines += ["", "assumptions:", *(f"- {each}" for each in view["assumptions"])]
     lines += [f"warning: {each}" for each in view["warnings"]]

@@ -530,5 +530,6 @@ class Decision(msgspec.Struct, frozen=True):
 
     @property
     def expected_ms(self) -> int | None:
-        """``resume_ms``, unless it is only a lower bound."""
-        return None if self.sure == "not before" else self.resume_ms
+        """The resume time to show. A lower bound may never come, unless the owner has set it."""
+        is_ordered = self.reason.code in ("asked", "finished")
+        return self.resume_ms if is_ordered or self.sure != "not before" else None

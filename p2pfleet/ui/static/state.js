@@ -18,6 +18,9 @@ function stateOf({ state, paused, reason, energy }) {
 /** The other limits that are against computing now. */
 const otherLimits = (status) => status.energy.limits.filter(({ preference }) => preference && preference !== stateOf(status).setting);
 
+/** What the sources advise about the readings that the node waits for. */
+const remedies = (status) => [...new Set(status.energy.sources.flatMap(({ hints }) => Object.values(hints ?? {})))];
+
 /** Why the setting with this key holds the machine back now, if it does. */
 export function heldBy(status, key) {
   const state = stateOf(status);
@@ -74,6 +77,7 @@ function details({ status, settings, timeline, warnings, doctor, upkeep, outdate
   const main = change(kind === "computing" ? "a.button" : "a.button.primary", setting, "Change this limit");
   return [
     kind === "paused" && status.resumes_ms > 0 && note(`That is in ${duration(status.resumes_ms / 1000)}.`),
+    kind === "paused" && remedies(status).map((text) => note(foreign(text))),
     kind === "paused" && otherLimits(status).map(({ preference, text }) => note(`Also: ${text}. `, change("a", preference, "Change"))),
     notices,
     h(

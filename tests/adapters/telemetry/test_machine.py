@@ -14,7 +14,7 @@ from p2pfleet.adapters.telemetry import power_supplies
 from p2pfleet.adapters.telemetry.machine import MachineSource, MachineTelemetry, SystemPaths
 from p2pfleet.adapters.telemetry.sensors import network
 from p2pfleet.adapters.telemetry.sensors.heat import cpu_heat
-from p2pfleet.adapters.telemetry.sensors.idle import IdleTime
+from p2pfleet.adapters.telemetry.sensors.idle import HIDDEN_CONSOLE, IdleTime
 from p2pfleet.adapters.telemetry.sensors.load import OthersLoad
 from p2pfleet.core.model.energy import KINDS
 from p2pfleet.system import cpu_time
@@ -174,7 +174,7 @@ def test_a_terminal_that_was_typed_into_tells_of_its_user(tmp_path: Path) -> Non
     for name, age in (("pts/0", 500), ("pts/1", 42), ("pts/ptmx", 0), ("tty1", 9000), ("ttyS0", 1)):
         (tmp_path / name).touch()
         os.utime(tmp_path / name, (now - age, now))
-    idle = IdleTime(tmp_path, tmp_path / "run", "/nonexistent")
+    idle = IdleTime(tmp_path, tmp_path / "run", "/nonexistent", {})
 
     seconds, why = idle.look_s(now)
 
@@ -185,11 +185,9 @@ def test_a_terminal_that_was_typed_into_tells_of_its_user(tmp_path: Path) -> Non
 def test_a_console_that_a_service_may_not_see_is_not_taken_for_idle(tmp_path: Path) -> None:
     sessions = tmp_path / "run" / "systemd" / "sessions"
     sessions.mkdir(parents=True)
-    (sessions / "1").write_text("UID=1000\nTTY=tty1\nTYPE=tty\n")
-    idle = IdleTime(tmp_path, tmp_path / "run", "/nonexistent")
-    assert idle.look_s(time.time()) == (
-        None, "A user is logged in at a console that this node cannot inspect."
-    )  # fmt: skip
+    (sessions / "1").write_text("UID=4321\nTTY=tty1\nTYPE=tty\n")
+    idle = IdleTime(tmp_path, tmp_path / "run", "/nonexistent", {})
+    assert idle.look_s(time.time()) == (None, HIDDEN_CONSOLE)
     (tmp_path / "tty1").touch()
     assert idle.look_s(time.time())[0] == pytest.approx(0, abs=3)
 
@@ -197,7 +195,9 @@ def test_a_console_that_a_service_may_not_see_is_not_taken_for_idle(tmp_path: Pa
 @pytest.mark.parametrize(
     ("answer", "expected"),
     [
-        ("echo IdleHint=no; echo IdleSinceHint=0", 0),
+        ("echo IdleHint=no; echo IdleSinceHint=0", None),
+        ("echo IdleHint=no; echo IdleSinceHint=1700000000000000", 0),
+        ('[ "$4" = 2 ] && echo IdleHint=no && echo IdleSinceHint=1', 0),
         ("echo IdleHint=yes; echo IdleSinceHint=$(($(date +%s) - 100))000000", 100),
         ("echo IdleHint=yes; echo IdleSinceHint=0", None),
         ("echo nonsense", None),
@@ -209,8 +209,8 @@ def test_a_desktop_is_asked_through_logind(
 ) -> None:
     sessions = tmp_path / "run" / "systemd" / "sessions"
     sessions.mkdir(parents=True)
-    (sessions / "2").write_text("UID=1000\nTTY=tty2\nTYPE=wayland\nSTATE=active\n")
-    idle = IdleTime(tmp_path, tmp_path / "run", program(tmp_path / "loginctl", answer))
+    (sessions / "2").write_text("UID=4321\nTTY=tty2\nTYPE=wayland\nSTATE=active\n")
+    idle = IdleTime(tmp_path, tmp_path / "run", program(tmp_path / "loginctl", answer), {})
 
     seconds, why = idle.look_s(time.time())
 

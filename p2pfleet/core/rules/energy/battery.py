@@ -23,6 +23,9 @@ TRIP_MAX_KM = 5_000.0
 ESTIMATE_MAX_MS = 48 * 3600 * 1000
 """Resume times further away than this are not estimated."""
 
+AWAKE_MS = 10 * 60 * 1000
+"""How long a parked car is expected to stay awake without charging."""
+
 HOUR_MS = 3600 * 1000
 
 
@@ -97,6 +100,20 @@ def reach(situation: Situation) -> Verdict | None:
         return Verdict(reason, way)
     needed_kwh = (back_km - range_km) * _kwh_per_km(situation, range_km)
     return Verdict(reason, way, _charged_at(situation, needed_kwh), estimated=True)
+
+
+def sleeps_before(situation: Situation, utc_ms: int) -> bool:
+    """Whether a car that is left to sleep may do so before ``utc_ms``, which would pause work."""
+    beyond_ms = utc_ms - situation.clock.utc_ms - AWAKE_MS
+    if beyond_ms <= 0 or not situation.preferences.never_wake_vehicle:
+        return False
+    readings, power_kw = situation.readings, _charging_kw(situation)
+    charge, range_km = readings.number("state_of_charge_pct"), readings.number("range_km") or 0.0
+    if power_kw is None or not charge:
+        return True
+    by_range_kwh = range_km * _kwh_per_km(situation, range_km) * 100 / charge
+    capacity_kwh = _capacity_kwh(situation, charge) or by_range_kwh
+    return capacity_kwh * (_limit_pct(situation) - charge) / 100 < power_kw * beyond_ms / HOUR_MS
 
 
 def _trip_km(situation: Situation) -> float | None:

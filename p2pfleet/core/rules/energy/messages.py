@@ -73,7 +73,7 @@ def sentence(decision: Decision, clock: Clock) -> str:
         told = f"running: {text}"
     else:
         told = f"running with {decision.share_pct} % of the CPU: {text}"
-    if _has_time(decision):
+    if decision.expected_ms is not None:
         told += f", {_when(decision, clock)}"
     elif decision.way is not None and decision.way.kind in WAYS:
         told += f", resumes when {WAYS[decision.way.kind]}"
@@ -91,12 +91,6 @@ def clock_text(utc_ms: int, clock: Clock) -> str:
         return text
     days = local // DAY_MS - local_ms(clock.utc_ms, clock) // DAY_MS
     return f"{WEEKDAYS[weekday_of(local)]} {text}" if days < 7 else f"in {days} days at {text}"
-
-
-def _has_time(decision: Decision) -> bool:
-    """Whether to show the resume time. A lower bound may never come, unless the owner set it."""
-    is_ordered = decision.reason.code in ("asked", "finished")
-    return (decision.resume_ms if is_ordered else decision.expected_ms) is not None
 
 
 def _when(decision: Decision, clock: Clock) -> str:

@@ -218,7 +218,8 @@ def paused(
         cleared_ms = max(ends if quiet_ms is None else [*ends, quiet_ms])
         if cleared_ms > situation.clock.utc_ms:  # else it is overdue, so the end is unknown
             resume_ms = _allowed_from(cleared_ms, dwell_ms, situation)
-            if resume_ms is None or len(ends) < len(verdicts):
+            is_open = len(ends) < len(verdicts)
+            if resume_ms is None or is_open or battery.sleeps_before(situation, resume_ms):
                 resume_ms, sure = resume_ms or cleared_ms, "not before"
             else:
                 sure = "about" if any(each.estimated for each in verdicts) else "at"

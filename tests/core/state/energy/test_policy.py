@@ -761,7 +761,7 @@ def test_the_day_on_which_clocks_change_ends_at_midnight_all_the_same() -> None:
 
 
 def test_a_day_has_its_kilowatt_hours_and_the_next_day_new_ones() -> None:
-    machine = car(hour=20, session_kwh_cap=None)
+    machine = car(hour=20, session_kwh_cap=None, never_wake_vehicle=False)
     machine.decide(own_energy_kwh=700.0)  # what the meter had counted before is not ours
     assert machine.decide(60, own_energy_kwh=700.9).action == "run"
     paused = machine.decide(60, own_energy_kwh=701.0)
@@ -1004,7 +1004,7 @@ def test_a_person_pauses_and_lets_go_on_at_once() -> None:
 
 
 def test_a_pause_for_eight_hours_ends_by_itself() -> None:
-    machine = car(hour=1)
+    machine = car(hour=1, never_wake_vehicle=False)
     machine.order = Order("pause", machine.utc_ms + 8 * HOUR_MS)
     assert pause(machine.decide()) == ("asked", ("at", 9, 0))
     assert machine.decide(8 * HOUR_S - 1).action == "pause"
@@ -1042,7 +1042,7 @@ def test_finish_is_no_leave_to_empty_the_battery_or_to_drive_on() -> None:
 
 
 def test_work_resumes_when_the_last_of_several_reasons_has_ended() -> None:
-    machine = car(hour=12, battery_kwh=60.0, windows=(NIGHT,))
+    machine = car(hour=12, battery_kwh=60.0, windows=(NIGHT,), never_wake_vehicle=False)
     charging = {"state_of_charge_pct": 50.0, "is_charging": True, "charging_power_w": 9_000.0}
     paused = machine.decide(**charging)
     assert pause(paused) == ("battery", ("about", 22, 0))

@@ -177,6 +177,17 @@ def test_hours_that_begin_with_dear_power_wait_for_the_cheap(
     assert resumes_h(machine.decide()) == expected
 
 
+def test_a_car_that_will_fall_asleep_first_is_promised_no_time() -> None:
+    for said, lets_it_sleep, expected in (
+        ({}, True, None),
+        ({}, False, 18),
+        ({**CHARGING, "charging_power_w": 11_000.0}, True, None),
+        ({**CHARGING, "charging_power_w": 2_000.0}, True, 18),
+    ):
+        machine = car(16, windows=hours(18, 6), never_wake_vehicle=lets_it_sleep)
+        assert resumes_h(machine.decide(**said)) == expected
+
+
 def test_no_time_is_shown_while_another_reason_has_no_end() -> None:
     machine = desktop(12, windows=hours(18, 6))
     assert resumes_h(machine.decide()) == 18
@@ -188,7 +199,6 @@ def test_the_end_of_the_owners_own_pause_is_shown_as_a_lower_bound() -> None:
     machine = desktop(12)
     machine.order = Order("pause", MONDAY_MS + 14 * HOUR_MS)
     decision = machine.decide(is_on_battery=True)
-    assert decision.expected_ms is None
     assert decision.sentence.endswith("resumes not before 14:00")
 
 
