@@ -2,6 +2,8 @@
 # Run a p2pfleet worker at boot or every night, from cron (docs/own-machines.md):
 #
 #     sh boot.sh INVITATION_FILE [OPTION OF JOIN]...
+#
+# Where cron's jobs cannot yield to people's programs, the worker pauses while the machine is busy.
 set -eu
 
 PATH="$PATH:$HOME/.local/bin:/usr/local/bin"

@@ -41,7 +41,7 @@ from p2pfleet.config.toml_file import ConfigError, Mistakes, checked, checked_pe
 from p2pfleet.config.work import checked_work
 from p2pfleet.core.errors import suggest, usage_error, uses_keywords
 from p2pfleet.core.model.choice import Choice
-from p2pfleet.core.model.energy import DEFAULT_HEAT, Departure, Preferences
+from p2pfleet.core.model.energy import DEFAULT_HEAT, HOME, Departure, Preferences
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.model.job import Limits
 from p2pfleet.core.model.metering import MeterConfig
@@ -63,6 +63,7 @@ MAX_LISTEN = 16
 MAX_ANNOUNCED = 8
 MAX_SOURCES = 16
 DISK_MB = 10240
+_FLUCTUATING = frozenset({"power_source", "max_price_per_kwh", "max_carbon_g_per_kwh"})
 
 Role = Literal["volunteer", "publisher", "bootstrap"]
 
@@ -130,6 +131,7 @@ class NodeConfig(_PlainKeys, frozen=True):
             downloading them; not settable in a file.
         file: The configuration file that was read, if any.
         gpu_flag: The GPU is on by ``run --gpu``, whatever the file says.
+        competes: The process cannot yield to other programs; not settable in a file.
     """
 
     data_dir: Path
@@ -153,6 +155,7 @@ class NodeConfig(_PlainKeys, frozen=True):
     file: Path | None = None
     devices: DevicesConfig = DevicesConfig()
     gpu_flag: bool = False
+    competes: bool = False
 
     @property
     def upnp_mode(self) -> Literal["auto", "on", "off"]:
@@ -242,6 +245,7 @@ def load_config(
     slots: int | None = None,
     read_sections: SectionReader | None = None,
     sized: bool = False,
+    competes: bool = False,
 ) -> NodeConfig:
     """The configuration in ``file``, overridden by what the other arguments give.
 
@@ -250,8 +254,9 @@ def load_config(
     and memory from :func:`default_settings`. The network comes from ``network``, else from the file
     that the configuration names (relative to itself), else the data folder's ``network.toml``.
     ``bootstrap`` adds addresses, everything else replaces. Without ``read_sections`` the sections
-    about telemetry are passed over. Raises :class:`ConfigError` with every mistake, or
-    :class:`P2pfleetError` when a file is missing or unreadable.
+    about telemetry are passed over. A process that ``competes`` with other programs pauses for them
+    by default. Raises :class:`ConfigError` with every mistake, or :class:`P2pfleetError` when a
+    file is missing or unreadable.
     """
     folder = (data_dir or default_data_dir()).absolute()
     if file is None and (folder / NODE_FILE).exists():
@@ -318,6 +323,8 @@ def load_config(
     section = values.get("energy", {})
     if donates:
         section = _based(section, file, mistakes)
+        if competes:
+            section = _load_pause(section, values.get("worker", False)) | section
     energy, departures = checked_energy(section, values.get("cpu_percent", 100), mistakes)
     if mistakes.found:
         raise ConfigError(
@@ -350,6 +357,7 @@ def load_config(
         devices=devices,
         departures=departures,
         sources=sources,
+        competes=competes,
         meter=meter or MeterConfig(),
         file=None if file is None else file.absolute(),
         **{key: values[key] for key in _PLAIN_KEYS if key in values},
@@ -373,6 +381,18 @@ def _based(section: dict[str, Any], file: Path | None, mistakes: Mistakes) -> di
             "a backup or with the profile",
         )
     return {"based_on": "home", **DEFAULT_HEAT, **section}
+
+
+def _load_pause(section: dict[str, Any], worker: bool) -> dict[str, Any]:
+    """Return the defaults of ``[energy]`` that stand in for a low priority.
+
+    An owner who chose no limits gets none. The workers' profile makes that choice for its users.
+    """
+    if section["based_on"] == "none" and not worker:
+        return {}
+    # A person should not share a core for a minute, but sun and prices need that dwell time.
+    prompt = section["based_on"] == "home" and _FLUCTUATING.isdisjoint(section)
+    return {"max_others_cpu_pct": HOME.max_others_cpu_pct} | ({"dwell_s": 10} if prompt else {})
 
 
 def default_data_dir() -> Path:

@@ -76,6 +76,7 @@ from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.executor import Executor
 from p2pfleet.runtime.power.metering import local_day
+from p2pfleet.runtime.power.priority import priority_view
 from p2pfleet.runtime.reputation_history import history_view, last_changes
 from p2pfleet.runtime.views import (
     ban_view,
@@ -190,6 +191,7 @@ class NodeService:
             "readings": self.machine.controller.readings(),
             "programs_warning": " ".join(programs_warnings(self.machine.config.energy)),
             "heat_warning": "" if "cpu_celsius" in heard_s else " ".join(heat_warning(config)),
+            "priority": priority_view(config.energy) if config.slots else None,
             "meter": self.machine.metering.meter.method,
             "peers": len(node.membership.present()),
             "works_on": [*map(self._with_progress, works_on(node))],

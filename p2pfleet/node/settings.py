@@ -153,6 +153,7 @@ class Settings:
             roles=config.roles,
             slots=None if "slots" in changes else config.slots,
             read_sections=read_sources,
+            competes=config.competes,
         )
         return replace_if_valid(self._file, edited(text, changes, config), load)
 

@@ -75,11 +75,11 @@ def usable_memory(pid: int = 0) -> Memory:
     total, available = host.total, host.available
     for group in _groups(pid, "memory"):
         for limit_file, usage_file, cache_key in _MEMORY_FILES:
-            limit = _number(group / limit_file)
+            limit = linux_number(group / limit_file)
             if limit is not None:
                 stat = _words(group / "memory.stat")
                 cache = int(stat[stat.index(cache_key) + 1]) if cache_key in stat else 0
-                used = max(0, (_number(group / usage_file) or 0) - cache)
+                used = max(0, (linux_number(group / usage_file) or 0) - cache)
                 total, available = min(total, limit), min(available, max(0, limit - used))
     return Memory(total, available)
 
@@ -106,7 +106,7 @@ def _groups(pid: int, controller: str) -> Iterator[Path]:
 
     In a container the mount may show only the container's own group, so some may not exist.
     """
-    for line in _text(PROC / str(pid or "self") / "cgroup").splitlines():
+    for line in linux_text(PROC / str(pid or "self") / "cgroup").splitlines():
         _, controllers, path = line.split(":", 2)
         if not controllers or controller in controllers.split(","):
             root, group = CGROUPS / (controller if controllers else ""), Path(path.lstrip("/"))
@@ -114,7 +114,8 @@ def _groups(pid: int, controller: str) -> Iterator[Path]:
                 yield from (root / one for one in (group, *group.parents))
 
 
-def _text(file: Path) -> str:
+def linux_text(file: Path) -> str:
+    """Read one of Linux's own files. The result is empty if that fails."""
     if sys.platform == "linux":  # elsewhere, any user might create these paths
         with suppress(OSError):
             return os.fsdecode(file.read_bytes())
@@ -122,11 +123,12 @@ def _text(file: Path) -> str:
 
 
 def _words(file: Path) -> list[str]:
-    return _text(file).split()
+    return linux_text(file).split()
 
 
-def _number(file: Path) -> int | None:
-    text = _text(file).strip()
+def linux_number(file: Path) -> int | None:
+    """Read such a file that holds one number."""
+    text = linux_text(file).strip()
     return int(text) if text.isdecimal() else None
 
 

@@ -21,7 +21,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 
-from p2pfleet.system.processes import library_path
+from p2pfleet.system.processes import library_path, lower_priority
 from p2pfleet.system.snaps import snap_folder, snap_name
 
 log = logging.getLogger(__name__)
@@ -277,6 +277,7 @@ else:
             start_new_session=True,
             **user,
         )
+        lower_priority(process.pid)  # 'nice' counts only within the new session
 
         def kill() -> None:
             if process.poll() is None:  # else its number may belong to another group by now

@@ -41,7 +41,10 @@ class CoreTimes(NamedTuple):
 
 
 def usable_core_times() -> CoreTimes:
-    """Return the times of the cores that this process may run on; outside Linux, of all."""
+    """Return the times of the cores that this process may run on; outside Linux, of all.
+
+    On Linux, the time of other programs at idle priority does not count as busy.
+    """
     if sys.platform == "linux":
         # Not from psutil, whose list has no numbers and skips cores that are offline. A container
         # may show renumbered cores; its totals then cover only its own.
@@ -52,7 +55,8 @@ def usable_core_times() -> CoreTimes:
             columns = zip(*(rows[core] for core in cores), strict=True)
             parts = [sum(map(int, one)) / os.sysconf("SC_CLK_TCK") for one in columns]
             user, nice, system, _idle, _iowait, irq, softirq, _steal = parts
-            return CoreTimes(cores, sum(parts), user + nice + system + irq + softirq)
+            busy_s = user + nice + system + irq + softirq - _IDLE_PRIORITY.total_s()
+            return CoreTimes(cores, sum(parts), busy_s)
     times = psutil.cpu_times()
     # Guests are part of user and nice already.
     busy_s = sum(getattr(times, one, 0.0) for one in ("user", "nice", "system", "irq", "softirq"))
@@ -188,13 +192,44 @@ def _family(first: int) -> Iterable[int]:
 
 if sys.platform == "linux":
 
+    class IdlePriorityTime:
+        """Sums the time of other programs' processes under ``SCHED_IDLE`` on this process's cores.
+
+        Nobody waits for those. They include the units of other nodes, and two nodes that counted
+        each other as load would both pause.
+        """
+
+        def __init__(self) -> None:
+            self._lock = threading.Lock()
+            self._seen: dict[int, float] = {}
+            self._total_s = 0.0
+
+        def total_s(self) -> float:
+            """Return the seconds so far. The result never falls."""
+            cores, own, found = os.sched_getaffinity(0), set(_family(os.getpid())), {}
+            with self._lock:
+                for pid in {int(one) for one in os.listdir(PROC) if one.isdecimal()} - own:
+                    with suppress(OSError):
+                        idle = os.sched_getscheduler(pid) == os.SCHED_IDLE
+                        if idle and os.sched_getaffinity(pid) <= cores:
+                            found[pid] = _clock_s(pid)
+                            self._total_s += max(0.0, found[pid] - self._seen.get(pid, 0.0))
+                self._seen = found
+                return self._total_s
+
+    _IDLE_PRIORITY = IdlePriorityTime()
+
+    def _clock_s(process: int) -> float:
+        """Read a process's own time, as with clock_getcpuclockid(3). Raises ``OSError``."""
+        return time.clock_gettime(~process << 3 | 2)
+
     def _used_s(process: int) -> float:
         """Return what a process and the children that it waited for used; 0 if it has ended."""
         with suppress(psutil.Error):
             times = psutil.Process(process).cpu_times()
             return float(times.user + times.system + times.children_user + times.children_system)
         # Where /proc hides what one may not examine (hidepid, systemd's ProtectProc), it hides
-        # children that locked themselves in. Their clock can still be read: clock_getcpuclockid(3).
+        # children that locked themselves in. Their clock can still be read.
         with suppress(OSError, OverflowError):
-            return time.clock_gettime(~process << 3 | 2)
+            return _clock_s(process)
         return 0.0

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
@@ -36,6 +37,7 @@ else:
     _NEEDED: tuple[str, ...] = ()
 
 ALL_CORES_S = 2.0
+_AUTOGROUP_ATTEMPTS: Final = 20
 _MAC_OPEN_FILES: Final = 4096
 _M_TRIM_THRESHOLD: Final = -1  # malloc.h
 _M_MMAP_THRESHOLD: Final = -3
@@ -102,6 +104,13 @@ def lower_priority(pid: int, niceness: int = 19) -> None:
             os.setpriority(
                 os.PRIO_PROCESS, pid, max(niceness, os.getpriority(os.PRIO_PROCESS, pid))
             )
+            # Linux may schedule each session as a group. One that others share is left alone.
+            if sys.platform == "linux" and os.getsid(pid) == pid:
+                for _ in range(_AUTOGROUP_ATTEMPTS):  # it allows one change in 0.1 s
+                    with suppress(BlockingIOError):
+                        Path(f"/proc/{pid}/autogroup").write_bytes(b"%d" % niceness)
+                        break
+                    time.sleep(0.05)
 
 
 async def keep_on_all_cores() -> None:

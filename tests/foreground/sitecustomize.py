@@ -28,6 +28,12 @@ def _patch(machine):
     machine.SandboxConfig = config
 
 
+def _hide_groups(groups):
+    real, wanted = groups.cpu_standing, "P2PFLEET_TEST_REAL_PRIORITY"
+    # In a desktop's session, a worker would pause for the other tests.
+    groups.cpu_standing = lambda: real() if wanted in os.environ else "yields"
+
+
 def _move_records(guard):
     real = guard.cache_folder
     guard.cache_folder = lambda: Path(os.environ.get("P2PFLEET_TEST_RECORDS") or real())
@@ -42,6 +48,7 @@ def _plug_in(telemetry):
 _PATCHES = {
     "p2pfleet.adapters.telemetry.machine": _plug_in,
     "p2pfleet.node.machine": _patch,
+    "p2pfleet.system.linux.cpu_groups": _hide_groups,
     "p2pfleet.tables.outputs.output_guard": _move_records,
     "p2pfleet.adapters.outputs.output_guard": _move_records,  # in release 0.5.0
 }

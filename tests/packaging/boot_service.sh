@@ -15,7 +15,18 @@ mount -t overlay overlay \
     -o "lowerdir=/,upperdir=$folder/layer/upper,workdir=$folder/layer/work" "$root"
 mount -t proc proc "$root/proc"
 mount -t sysfs sysfs "$root/sys"
-mount -t cgroup2 cgroup2 "$root/sys/fs/cgroup"
+if [ -e "$folder/version-1" ]; then
+    # The caller has made groups in these three hierarchies. systemd must learn of no others.
+    mount -t tmpfs -o mode=755 tmpfs "$root/sys/fs/cgroup"
+    mkdir "$root"/sys/fs/cgroup/{unified,systemd,cpu}
+    mount -t cgroup2 cgroup2 "$root/sys/fs/cgroup/unified"
+    mount -t cgroup -o none,name=systemd cgroup "$root/sys/fs/cgroup/systemd"
+    mount -t cgroup -o cpu cgroup "$root/sys/fs/cgroup/cpu"
+    grep -E '^(#|cpu\s)' /proc/cgroups >"$folder/version-1"
+    mount --bind "$folder/version-1" "$root/proc/cgroups"
+else
+    mount -t cgroup2 cgroup2 "$root/sys/fs/cgroup"
+fi
 mount -t tmpfs tmpfs "$root/run"
 mount -t tmpfs -o mode=755 tmpfs "$root/dev"
 for device in null zero full random urandom tty; do

@@ -22,6 +22,12 @@ from tests.support.waiting import wait_until
 
 USER, HOME = "volunteer", "/home/volunteer"
 CGROUPS = [Path(one.mountpoint) for one in psutil.disk_partitions(True) if one.fstype == "cgroup2"]
+VERSION_1 = [
+    path
+    for path in (Path("/sys/fs/cgroup/systemd"), Path("/sys/fs/cgroup/cpu"))
+    if Path("/sys/fs/cgroup/cpu/cpu.shares").exists()
+]
+"""The further hierarchies that systemd needs for CPU weights, if those are not in version 2."""
 _PROGRAMS = (SYSTEMD, "dbus-daemon", "gio")
 _PAM = list(Path("/lib").glob("*/security/pam_systemd.so"))
 
@@ -33,7 +39,8 @@ wants_systemd = pytest.mark.skipif(
 )
 
 # 'systemctl exit 0' shuts the machine down, and it boots again with the same disk.
-_POWER = """echo $$ >"$3/cgroup.procs"; mount -t tmpfs -o size=6g tmpfs "$2/layer"
+_POWER = """for group in "${@:3}"; do echo $$ >"$group/cgroup.procs"; done
+mount -t tmpfs -o size=6g tmpfs "$2/layer"
 while unshare --mount --pid --fork --uts --ipc --cgroup --kill-child bash "$1" "$2"; do :; done"""
 _TARGET = "[Unit]\nWants=multi-user.target\nAfter=multi-user.target\n"
 # These would change the kernel or use the console of the machine that tests.
@@ -57,9 +64,15 @@ _WEAK = (
 
 
 class Booted:
-    """``out`` is the machine's ``/out``. With ``weak``, its user gets no good sandbox."""
+    """``out`` is the machine's ``/out``. With ``weak``, its user gets no good sandbox.
 
-    def __init__(self, net: HostedInternet, machine: Machine, user: str = USER, weak=False) -> None:
+    ``weights`` makes ``CPUWeight=`` work under cgroup version 1 too. ``group`` is then the control
+    group that gives the whole machine its share of the processor.
+    """
+
+    def __init__(
+        self, net: HostedInternet, machine: Machine, user: str = USER, weak=False, weights=False
+    ) -> None:
         self.host, self.out, self._user = machine.host, machine.home / "out", user
         self._limits = _WEAK if weak else ()
         folder, units = machine.home, machine.home / "units"
@@ -72,10 +85,15 @@ class Booted:
         (folder / "places").write_text(f"{wheels.folder().resolve()}\n")
         for name in ("hosts", "resolv.conf", "roots.pem"):
             shutil.copy(net.folder / name, self.out)
-        self._group = CGROUPS[0] / f"p2pfleet-test-{secrets.token_hex(4)}"
-        self._group.mkdir()
+        name, more = f"p2pfleet-test-{secrets.token_hex(4)}", VERSION_1 if weights else []
+        self._groups = [one / name for one in (CGROUPS[0], *more)]
+        self._group, self.group = self._groups[0], self._groups[-1]
+        for one in self._groups:
+            one.mkdir()
+        if more:
+            (folder / "version-1").touch()
         self._power = self.host.popen(
-            ["unshare", "--mount", "sh", "-ec", _POWER, "sh", BOOT, folder, self._group],
+            ["unshare", "--mount", "bash", "-ec", _POWER, "sh", BOOT, folder, *self._groups],
             stdin=subprocess.DEVNULL,
         )
         self._init = 0
@@ -103,8 +121,9 @@ class Booted:
         (self._group / "cgroup.kill").write_text("1")
         self._power.wait()
         wait_until("its end", lambda: "populated 0" in (self._group / "cgroup.events").read_text())
-        for folder, _, _ in os.walk(self._group, topdown=False):
-            Path(folder).rmdir()
+        for group in self._groups:
+            for folder, _, _ in os.walk(group, topdown=False):
+                Path(folder).rmdir()
 
     def reboot(self) -> None:
         subprocess.run(self._inside("systemctl", "exit", "0"), check=False)
@@ -141,9 +160,14 @@ class Booted:
     def fleet(self, arguments: str):
         return json.loads(self.shell(f"p2pfleet {arguments} --json || true"))
 
-    def log_in(self) -> None:
-        """Begin a session that stays open, as a desktop's does."""
-        _output(self._session("exec sleep infinity"))
+    def log_in(self, line: str = "exec sleep infinity") -> None:
+        """Begin a session that stays open while ``line`` runs, as a desktop's does."""
+        _output(self._session(line))
+
+    def cpu_s(self, pid: int) -> float:
+        """Return the processor time of the service or session that a process is in."""
+        path = self.as_root(f"sed -n s,^0::/,,p /proc/{pid}/cgroup").strip()
+        return int((CGROUPS[0] / path / "cpu.stat").read_text().split()[1]) / 1e6
 
     def terminal(self, line: str):
         """Open a terminal that runs ``line``, and hangs up at the end of the block."""

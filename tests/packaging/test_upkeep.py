@@ -84,6 +84,7 @@ def uninstall(pc: Booted, page, choice: str) -> list[str]:
     wait_for(page, "p2pfleet is uninstalled")
     wait_until("every process has ended", lambda: not pc.programs())
     assert "p2pfleet" not in pc.shell("systemctl --user list-units --all; cat .bashrc .profile")
+    assert pc.as_root("ls /var/lib/systemd/linger") == ""
     return pc.as_root(f"find {HOME} -iname '*p2pfleet*' -prune").split()
 
 

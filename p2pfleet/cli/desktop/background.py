@@ -19,13 +19,15 @@ from p2pfleet.system import HAS_NAMESPACES
 from p2pfleet.system.console import has_screen
 from p2pfleet.system.desktop.launcher import MENU, launcher_path
 from p2pfleet.system.files import is_own
+from p2pfleet.system.linux.cpu_groups import in_batch_job
+from p2pfleet.system.linux.lingering import CHANGE
 from p2pfleet.system.processes import is_root
 
 
 def offer_service(output: Output, home: Path) -> bool:
     """Ask, and install and start a service for ``home``. Return whether there now is one."""
     # A container ends with its command, and a service would outlast a cluster's allocation.
-    if HAS_NAMESPACES and (1 in (os.getpid(), os.getppid()) or "SLURM_JOB_ID" in os.environ):
+    if HAS_NAMESPACES and (1 in (os.getpid(), os.getppid()) or in_batch_job()):
         return False
     # Root's own service would fill another account's folder with files that belong to root.
     system = is_root() and (home == STATE_FOLDER or not is_own(home))
@@ -40,6 +42,11 @@ def offer_service(output: Output, home: Path) -> bool:
             )
         if is_root() and not system:
             output.note("The node would run as root. An ordinary account is safer.")
+        if not (at_login or system):
+            lingering = service.lingering_for(load_config(None, data_dir=home))
+            at_login = not lingering.at_boot
+            if lingering.turns_on:
+                output.note(f"Running in the background turns on {CHANGE}")
         when = "whenever you log in" if at_login else "whenever this machine is on"
         if not click.confirm(f"Run in the background, now and {when}?", default=True, err=True):
             return False

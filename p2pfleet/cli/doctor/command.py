@@ -148,6 +148,7 @@ async def _examine(context: CheckContext, frozen: bool) -> tuple[SandboxView, li
         machine.clock(context),
         machine.disk(context),
         *((machine.memory(context), machine.cores(context)) if context.volunteers else ()),
+        *machine.priority(context),
         machine.descriptors(context),
         *membership.project(context),
         *membership.identity(context),

@@ -94,6 +94,19 @@ def cores(context: CheckContext) -> Finding:
     return Finding("cores", "warning", seen, f"Lower slots in node.toml to {usable}.")
 
 
+def priority(context: CheckContext) -> list[Finding]:
+    """Check that a running volunteer gives way. This shell's control group says nothing of that."""
+    if not (context.status and (found := context.status.get("priority"))):
+        return []
+    if found["standing"] != "competes" or found["pauses"]:
+        return [Finding("priority", "ok", found["text"])]
+    advice = (
+        "If people use this machine, set max_others_cpu_pct = 25 under [energy] in node.toml, or "
+        "run the node as a system service (docs/service.md)."
+    )
+    return [Finding("priority", "warning", found["text"], advice)]
+
+
 def _pid(context: CheckContext) -> int:
     """The running node's process, whose limits may differ from this shell's; else 0."""
     return 0 if context.status is None else context.status["pid"]

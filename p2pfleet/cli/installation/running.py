@@ -177,7 +177,7 @@ def stop_everything(ours: Installation, note: Callable[[str], None]) -> list[psu
         P2pfleetError: Something cannot be stopped or removed.
     """
     for service in services(ours).values():
-        service.remove()
+        service.remove(note)
         note("Removed the service")
     # Any remaining service and its launcher belong to another installation.
     if not installed_services() and (launcher := remove_launcher()):

@@ -103,6 +103,8 @@ def status(output: Output, place: DataDir) -> None:
         lines.append(f"{'heat':<10}{heat}")
     if hidden := found.get("programs_warning"):
         lines.append(f"{'programs':<10}{hidden}")
+    if (priority := found.get("priority")) and priority["standing"] == "competes":
+        lines.append(f"{'priority':<10}{priority['text']}")
     if tabs := found.get("devices"):
         own = {"the GPU's browser": tabs["gpu"], "this machine's browser": tabs["browser"]}
         named = [*own.items(), *((one["name"], one) for one in tabs["paired"])]

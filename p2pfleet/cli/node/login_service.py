@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -76,7 +77,7 @@ class LoginService:
             ],
         )
 
-    def remove(self) -> bool:
+    def remove(self, note: Callable[[str], None]) -> bool:
         """Stop the node and remove the service with its log. Return whether there was one."""
         item = self._item
         installed = item.registered() or supervisor.target(self._home) is not None

@@ -39,6 +39,7 @@ from p2pfleet.node.project.transitions import wait_for_folder
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.node.workers.lifetime import Lifetime
 from p2pfleet.system.console import wait_for_end_of_input
+from p2pfleet.system.linux.cpu_groups import cpu_standing
 
 if TYPE_CHECKING:
     from p2pfleet.node.app import RunningNode
@@ -120,6 +121,7 @@ def run(
             slots=slots,
             read_sections=read_sources,
             sized=is_volunteer_profile(file),
+            competes=cpu_standing() == "competes",
         )
         return replace(with_gpu(config), gpu_flag=True) if gpu else config
 
@@ -232,6 +234,7 @@ def run_node(
 
 def _announce(output: Output, config: NodeConfig, node: RunningNode, first: bool) -> None:
     from p2pfleet.node.project.trust import trusted_confinement
+    from p2pfleet.runtime.power.priority import priority_view
 
     peer = peer_text(node.peer)
     roles = ", ".join(config.roles) + (f", units at once: {config.slots}" if config.slots else "")
@@ -240,6 +243,8 @@ def _announce(output: Output, config: NodeConfig, node: RunningNode, first: bool
         output.note(f"listening on {address}")
     for other in node.machine.projects()[1:]:
         output.note(f"also helping {other['name']}, with a share of {other['share']}")
+    if config.slots and config.competes:
+        output.note(priority_view(config.energy)["text"])
     if node.machine.report.backend.in_browser:
         output.note("strangers' jobs run only in a browser's sandbox")
     for key in sorted(map(peer_text, node.machine.trusted)):

@@ -6,6 +6,7 @@ import os
 import shlex
 import shutil
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
@@ -27,7 +28,7 @@ from p2pfleet.cli.node.systemd_unit import (
 )
 from p2pfleet.cli.options import located, with_output
 from p2pfleet.cli.output import Output, exit_codes
-from p2pfleet.config.node_file import DATA_DIR_VARIABLE, NO_PROJECT, load_config
+from p2pfleet.config.node_file import DATA_DIR_VARIABLE, NO_PROJECT, NodeConfig, load_config
 from p2pfleet.config.toml_file import write_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest, usage_error
 from p2pfleet.durable_file import os_errors_explained
@@ -35,7 +36,8 @@ from p2pfleet.installation.layout import stable_python
 from p2pfleet.node.data_dir import DataDir, folder_option, make_folder
 from p2pfleet.node.project.folders import LEFT, home_of, project_folders
 from p2pfleet.node.project.transitions import starting_node
-from p2pfleet.system.files import user_id
+from p2pfleet.system.linux.lingering import Lingering, undo_lingering
+from p2pfleet.system.linux.locked_home import login_lock
 from p2pfleet.system.login import run_tool
 from p2pfleet.system.processes import is_root
 
@@ -87,8 +89,8 @@ class SystemdService:
         _check_privileges(self._system)
         _systemctl(self._system, "stop", UNIT)
 
-    def remove(self) -> bool:
-        """Stop the node and remove the unit. Return whether there was one."""
+    def remove(self, note: Callable[[str], None]) -> bool:
+        """Stop the node, remove the unit and undo its lingering. Return whether there was one."""
         if installed := self._file.exists():
             _check_privileges(self._system)
             _own_unit(self._file)
@@ -97,6 +99,9 @@ class SystemdService:
                 self._file.unlink()
             _systemctl(self._system, "daemon-reload")
             _run("systemctl", _flag(self._system), "reset-failed", UNIT)  # or it may stay listed
+            with os_errors_explained(self._file.parent):
+                if not self._system and (told := undo_lingering()):
+                    note(told)
         return installed
 
 
@@ -176,10 +181,11 @@ def install(
     On Windows this is a task of Task Scheduler, and on macOS a launchd agent. They run the node
     while you are logged in, and need no administrator.
 
-    On Linux it is a systemd unit. A user unit also enables lingering, so that the node runs without
-    a login. A system unit is hardened and runs as the folder's owner, or for /var/lib/p2pfleet
-    under an account of its own. For a system unit, run the command again after changing gpu, slots,
-    memory_mb or total_memory_mb.
+    On Linux it is a systemd unit. From a desktop, a user unit starts at login. Elsewhere, and for a
+    host, the command turns on lingering so that it starts at boot, unless your home folder is
+    locked until you log in. A system unit is hardened and runs as the folder's owner, or for
+    /var/lib/p2pfleet under an account of its own. For a system unit, run the command again after
+    changing gpu, slots, memory_mb or total_memory_mb.
     """
     from p2pfleet.node.telemetry_setup import read_sources
 
@@ -226,18 +232,22 @@ def install_unit(
     file.chmod(0o644 if system else 0o600)  # a user's may hold the password of a proxy
     for arguments in (("daemon-reload",), ("enable", UNIT), ("restart", UNIT)):
         _systemctl(system, *arguments)
-    problem = "" if system else _run("loginctl", "enable-linger")
-    if problem:
-        output.note(
-            f"The node runs only while you are logged in ({problem}). To run it from boot: "
-            f"sudo loginctl enable-linger {user_id()}"
-        )
-    return {**document, "installed": True, "at_boot": not problem}, [
+    with os_errors_explained(file.parent):
+        at_boot, told = (True, "") if system else lingering_for(config).apply()
+    if told:
+        output.note(told)
+    return {**document, "installed": True, "at_boot": at_boot}, [
         f"unit      {file}",
         f"status    p2pfleet status{folder_option(folder)}",
         f"log       {journal(system)}",
         f"remove    p2pfleet service uninstall {_flag(system)}",
     ]
+
+
+def lingering_for(config: NodeConfig) -> Lingering:
+    """Return what installing a user unit for ``config`` would do about lingering."""
+    serves_others = bool(config.page.url) or "bootstrap" in config.roles
+    return Lingering.find((_unit_file(False), config.data_dir, Path(__file__)), serves_others)
 
 
 def has_systemd() -> bool:
@@ -273,9 +283,12 @@ def check_host(folder: Path) -> None:
 @_scope
 @with_output
 def uninstall(output: Output, system: bool | None) -> None:
-    """Stop the service and remove it. The data folder is kept."""
+    """Stop the service and remove it, and any lingering that it turned on.
+
+    The data folder is kept.
+    """
     chosen = _chosen(system)
-    state, removed = chosen.state(), chosen.remove()
+    state, removed = chosen.state(), chosen.remove(output.note)
     output.result(
         {"file": state["file"], "system": state["system"], "removed": removed},
         [f"removed {chosen.name}" if removed else "no service is installed"],
@@ -404,6 +417,12 @@ def _check_visible(python: Path, folder: Path, account: str | None) -> None:
                 f"Keep the data folder and Python outside {', '.join(hidden)}, and install with: "
                 "sudo python3 install.py --prefix /usr/local   Or use a user unit: --user",
             )
+    home = next((one for one in folder.parents if one.parent == Path(_HOMES[0])), None)
+    if home and (lock := login_lock(home, [folder])):
+        raise usage_error(
+            f"A system service cannot read {folder} at boot, because {home} {lock}.",
+            f"Use a user unit (--user, without sudo), or move the folder to {STATE_FOLDER}.",
+        )
 
 
 def _check_privileges(system: bool) -> None:

@@ -25,7 +25,7 @@ _CAPABILITIES = ("CapabilityBoundingSet", "AmbientCapabilities")
 _USER_KEYS = {
     "Description", "Type", "Environment", "ExecStart", "Restart", "RestartSec",
     "RestartPreventExitStatus", "KillMode", "TimeoutStopSec", "OOMPolicy", "Nice", "CPUWeight",
-    "IOSchedulingClass", "TasksMax", "MemoryMax", "UMask", "NoNewPrivileges", "WantedBy",
+    "Slice", "IOSchedulingClass", "TasksMax", "MemoryMax", "UMask", "NoNewPrivileges", "WantedBy",
 }  # fmt: skip
 
 

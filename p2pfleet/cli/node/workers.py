@@ -81,7 +81,7 @@ def show_workers(output: Output, pools: list[Path]) -> None:
     """Print the last report of each worker."""
     document, lines = [], []
     for pool in pools:
-        rows = []
+        rows, competing = [], dict[str, list[str]]()
         for folder in joined_folders(pool):
             report = report_of(folder)
             running = is_running(folder, report)
@@ -95,8 +95,11 @@ def show_workers(output: Output, pools: list[Path]) -> None:
             fields = {"folder": str(folder), "running": running, "state": state}
             document.append(msgspec.structs.asdict(report) | fields)
             rows.append((folder.name, report.machine, report.slots, report.executed, state))
+            if running and report.priority:
+                competing.setdefault(report.priority, []).append(folder.name)
         headings = ("worker", "machine", "slots", "units", "state")
         lines += [f"workers in {pool}", *table(headings, rows)]
+        lines += [f"worker {', '.join(names)}: {text}" for text, names in competing.items()]
     output.result({"workers": document}, lines)
 
 

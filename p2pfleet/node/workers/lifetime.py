@@ -183,10 +183,12 @@ def _too_small(machine: Machine) -> P2pfleetError | None:
 
 def _sample(machine: Machine) -> Sample:
     connected, busy, jobs = False, False, {}
+    # Somebody who uses a worker's machine for a while must not end it in the middle of a job.
+    gives_way = machine.config.worker and machine.controller.decision.reason.code == "others_cpu"
     for one in machine.nodes:
         node = one.driver.node
         connected |= bool(node.membership.present()) and node.roster.member(node.me)
-        busy |= bool(node.under_way and not node.still)
+        busy |= bool(node.under_way and not node.still) or (gives_way and bool(node.jobs))
         for job in node.jobs.values():
             busy |= job.own or bool(job.volunteer and job.volunteer.opening)
             if (results := _results(job)) or job.joined:

@@ -41,6 +41,7 @@ class Report(msgspec.Struct, frozen=True):
     Attributes:
         state: The sentence of ``status``; empty once the worker has stopped.
         jobs: The open jobs, whose data and results may be in the folder.
+        priority: What a worker that cannot yield to other programs does instead.
     """
 
     peer: str = ""
@@ -51,6 +52,7 @@ class Report(msgspec.Struct, frozen=True):
     executed: int = 0
     jobs: int = 0
     at_ms: int = 0
+    priority: str = ""
 
 
 def pool_for(home: Path, network: NetworkFile) -> Path:

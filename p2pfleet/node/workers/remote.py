@@ -20,6 +20,7 @@ from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.machine import Machine
 from p2pfleet.node.project.folders import LEAVING
 from p2pfleet.node.workers.pool import REPORT_S, Report, order_file, report_file
+from p2pfleet.runtime.power.priority import priority_view
 from p2pfleet.system.shared_folders import machine_name
 
 LOOK_S: Final = 2.0
@@ -47,9 +48,11 @@ class RemoteControl:
         machine, node = self._machine, self._machine.nodes[0].driver.node
 
         def report(state: str) -> Report:
+            priority = priority_view(machine.config.energy)
             found = Report(
                 peer_text(node.me), machine_name(), state, "waiting", machine.slots, node.executed,
                 len(node.jobs),
+                priority=priority["text"] if priority["standing"] == "competes" else "",
             )  # fmt: skip
             if node.roster.member(node.me):
                 return replace(found, membership="member")

@@ -201,6 +201,14 @@ class WorkedJob(ForeignJob):
     progress: NotRequired[TaskView]
 
 
+class PriorityView(TypedDict):
+    """A volunteer's standing towards other programs, and whether it ``pauses`` for their load."""
+
+    standing: Literal["yields", "allotted", "competes"]
+    pauses: bool
+    text: str
+
+
 class StateView(TypedDict):
     """What the machine does, for all its projects together.
 
@@ -243,6 +251,7 @@ class Status(TypedDict):
     readings: NotRequired[dict[str, ReadingView]]
     heat_warning: NotRequired[str]
     programs_warning: NotRequired[str]
+    priority: NotRequired[PriorityView | None]
     meter: Method
     peers: int
     works_on: list[WorkedJob]

@@ -153,6 +153,10 @@ class _Limits:
             for number in (signal.SIGXCPU, signal.SIGPROF):
                 signal.signal(number, signal.SIG_DFL)
         if sys.platform == "linux":
+            if terms.idle and os.getsid(0) == os.getpid():
+                from .lockdown import LastInLine
+
+                LastInLine().stand_back()
             with suppress(OSError):
                 for line in Path("/proc/self/status").read_text().splitlines():
                     if line.startswith("VmData:"):

@@ -10,7 +10,7 @@ from p2pfleet.cli.main import cli
 from p2pfleet.cli.node import login_service, service
 from p2pfleet.core.rules.required import Required
 from tests.cli.conftest import document
-from tests.support.cli.machine import TOOL, project, sandbox
+from tests.support.cli.machine import TOOL, headless, project, sandbox
 
 UNIT, AUTOSTART, LAUNCHER = "p2pfleet.service", "p2pfleet-node.desktop", "p2pfleet.desktop"
 
@@ -23,6 +23,7 @@ def join(home, user, tmp_path, monkeypatch):
         (tmp_path / name).chmod(0o755)
     for name, value in {"PATH": tmp_path, "CALLS": tmp_path / "calls", "FAILS": "none"}.items():
         monkeypatch.setenv(name, str(value))
+    headless(monkeypatch, user)
     foreground, link = [], project(tmp_path)
     sandbox(monkeypatch, "A")
     monkeypatch.setattr("p2pfleet.cli.project.join.ask_profile", lambda _: "volunteer")
@@ -74,6 +75,16 @@ def test_the_default_is_a_service_which_serves_again_after_leaving(join, invoke,
 def test_no_other_line_or_answer_installs_anything(join, answers, flags, foreground):
     done = join(answers, *flags.split())
     assert (done.installed, done.foreground) == (set(), foreground)
+
+
+@pytest.mark.parametrize(("desktop", "when"), [("", "this machine is on"), ("KDE", "you log in")])
+def test_the_question_says_whether_lingering_is_turned_on(
+    join, tmp_path, monkeypatch, desktop, when
+):
+    monkeypatch.setenv("XDG_CURRENT_DESKTOP", desktop)
+    before, asked, _ = join("y\n\n").output.partition(f"now and whenever {when}?")
+    assert asked
+    assert ("lingering" in before, (tmp_path / "calls.linger").exists()) == (not desktop,) * 2
 
 
 def test_without_a_user_manager_the_desktop_starts_the_node(join, invoke, home, user, monkeypatch):

@@ -17,7 +17,7 @@ from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import P2pfleetError
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import serving
-from tests.support.cli.machine import TOOL
+from tests.support.cli.machine import TOOL, headless
 
 ANALYZE = shutil.which("systemd-analyze")
 
@@ -34,6 +34,7 @@ def calls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, invoke: Invoke) -> Pa
     monkeypatch.setenv("FAILS", "is-active")
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     monkeypatch.setattr(service, "SYSTEM_UNITS", tmp_path / "system")
+    headless(monkeypatch, tmp_path)
     assert invoke("init").exit_code == 0
     return tmp_path / "calls"
 
@@ -49,11 +50,12 @@ def test_a_user_unit_is_written_started_and_removed(
     done = document(invoke("service", "install", "--user", "--agree", "--json"))
     assert (done["file"], done["unit"], done["at_boot"]) == (str(unit), unit.read_text(), True)
     assert f'Environment="P2PFLEET_DATA_DIR={home}"' in done["unit"]
-    assert "WantedBy=default.target" in done["unit"]
-    assert calls.read_text().splitlines()[-4:] == [
+    assert {"WantedBy=default.target", "Slice=-.slice"} <= set(done["unit"].splitlines())
+    assert calls.read_text().splitlines()[-5:] == [
         "systemctl --user daemon-reload",
         "systemctl --user enable p2pfleet.service",
         "systemctl --user restart p2pfleet.service",
+        f"loginctl show-user {os.getuid()} --property=Linger",
         "loginctl enable-linger",
     ]
     state = document(invoke("service", "status", "--user", "--json"))
@@ -107,7 +109,11 @@ def test_a_system_unit_runs_as_the_folders_owner_and_never_as_root(
     lines = (tmp_path / "system/p2pfleet.service").read_text().splitlines()
     assert {f"User={home.stat().st_uid}", f'ReadWritePaths="{home}"'} <= set(lines)
     assert {"ProtectSystem=strict", "DynamicUser=no"} <= set(lines)
+    assert not any(one.startswith("ProtectProc") for one in lines), "it hides the owner's programs"
     assert calls.read_text().splitlines()[-1] == "systemctl --system restart p2pfleet.service"
+    monkeypatch.setattr(service, "_HOMES", (str(tmp_path.parent),))
+    (tmp_path / ".identity").touch()
+    assert "managed by systemd-homed" in invoke(*install).stderr
 
 
 def test_nothing_is_installed_without_consent_systemd_or_a_free_folder(
@@ -146,10 +152,53 @@ def test_only_a_users_unit_gets_the_shells_proxy(
     assert "proxy" not in unit_text(load_config(None), Path("/python"), system=True)
 
 
-def test_a_refused_linger_is_reported(invoke: Invoke, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_refused_linger_is_reported(invoke: Invoke, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setenv("FAILS", "enable-linger")
     done = invoke("service", "install", "--user", "--agree", "--json")
     assert (document(done)["at_boot"], "sudo loginctl" in done.stderr) == (False, True)
+    (tmp_path / "calls.linger").touch()  # the user follows that advice
+    assert "stays on" in invoke("service", "uninstall").stderr
+
+
+@pytest.mark.parametrize(
+    ("situation", "at_boot", "while_installed", "afterwards", "told"),
+    [
+        ("", True, True, False, "Turned on systemd's lingering"),
+        ("DISPLAY=localhost:10.0", True, True, False, "Turned on"),
+        ("XDG_CURRENT_DESKTOP=XFCE", False, False, False, "while you are logged in"),
+        ("XDG_SESSION_TYPE=wayland", False, False, False, "while you are logged in"),
+        ("XDG_SESSION_TYPE=x11 bootstrap", True, True, False, "Turned on"),
+        ("lingers", True, True, True, ""),
+        ("lingers XDG_SESSION_TYPE=x11", True, True, True, ""),
+        ("locked", False, False, False, "lingering stays off"),
+        ("locked bootstrap", False, False, False, "lingering stays off"),
+        ("locked lingers", False, True, True, "loginctl disable-linger"),
+    ],
+)
+def test_lingering_is_turned_on_only_if_needed_and_safe_and_only_then_undone(
+    invoke, home, tmp_path, monkeypatch, situation, at_boot, while_installed, afterwards, told
+) -> None:
+    lingers = tmp_path / "calls.linger"
+    for word in situation.split():
+        if "=" in word:
+            monkeypatch.setenv(*word.split("="))
+        elif word == "bootstrap":
+            (home / "node.toml").write_text('roles = ["bootstrap"]\n')
+        else:
+            (lingers if word == "lingers" else Path.home() / ".identity").touch()
+    first, again = (invoke("service", "install", "--user", "--agree", "--json") for _ in range(2))
+    assert (document(first)["at_boot"], document(again)["at_boot"]) == (at_boot, at_boot)
+    assert (lingers.exists(), told in first.stderr) == (while_installed, True)
+    removed = invoke("service", "uninstall")
+    assert (lingers.exists(), "ingering" in removed.stderr) == (afterwards, while_installed)
+    assert not list((tmp_path / "config").rglob("p2pfleet*"))
+
+
+def test_lingering_that_cannot_be_undone_is_reported(invoke: Invoke, monkeypatch) -> None:
+    invoke("service", "install", "--user", "--agree")
+    monkeypatch.setenv("FAILS", "disable-linger")
+    done = invoke("service", "uninstall")
+    assert (done.exit_code, "sudo loginctl disable-linger" in done.stderr) == (0, True)
 
 
 @pytest.mark.skipif(ANALYZE is None, reason="wants Debian's package systemd")

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+from unittest.mock import MagicMock
+
 import pytest
 
 from p2pfleet.core.model.ids import JobId
-from p2pfleet.node.workers.lifetime import IdleTimer, OpenJob, Sample
+from p2pfleet.node.workers.lifetime import IdleTimer, OpenJob, Sample, _sample
 
 IDLE = Sample(connected=True, busy=False, executed=0, traffic_bytes=0, jobs={})
 
@@ -36,3 +39,17 @@ def test_a_node_with_a_limit_of_twenty_seconds_ends_at(changes, end_s: int) -> N
         if timer.reached(20) and not timer.awaited:
             break
     assert second == end_s
+
+
+@pytest.mark.parametrize(
+    ("code", "jobs", "busy"),
+    [("others_cpu", 1, True), ("others_cpu", 0, False), ("asked", 1, False)],
+)
+def test_a_pause_for_a_person_does_not_end_a_worker_during_a_job(code, jobs, busy) -> None:
+    machine, one = MagicMock(), MagicMock()
+    machine.nodes, machine.controller.decision.reason.code = [one], code
+    open_job = SimpleNamespace(
+        own=False, volunteer=None, retired=None, joined=False, custody=MagicMock()
+    )
+    one.driver.node.jobs, one.driver.node.under_way = dict.fromkeys(range(jobs), open_job), 0
+    assert _sample(machine).busy is busy

@@ -58,7 +58,19 @@ TOOL = """#!/bin/sh
 shift
 echo "${0##*/} $*" >> "$CALLS"
 case "$*" in *$FAILS*) echo "Access denied" >&2; exit 1;; esac
+case "$1" in
+enable-linger) : >"$CALLS.linger";;
+disable-linger) /bin/rm "$CALLS.linger";;
+show-user) [ -e "$CALLS.linger" ] && echo Linger=yes || echo Linger=no;;
+esac
 """
+
+
+def headless(monkeypatch: pytest.MonkeyPatch, home: Path) -> None:
+    """Make this a login without a desktop, with an ordinary ``home``."""
+    monkeypatch.setenv("HOME", str(home))
+    for name in ("XDG_CURRENT_DESKTOP", "XDG_SESSION_TYPE"):
+        monkeypatch.delenv(name, raising=False)
 
 
 def project(folder: Path, **fields: Any) -> str:
