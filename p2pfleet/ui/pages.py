@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import subprocess
+import time
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -16,7 +17,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
-from p2pfleet.adapters.control.client import NoNode, NotReady
+from p2pfleet.adapters.control.client import ControlClient, NoNode, NotReady
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.jobs.part_messages import split_part_name
 from p2pfleet.local.cars import car_view, script_of
@@ -46,13 +47,14 @@ from p2pfleet.system.console import quote
 from p2pfleet.ui.fleet import Fleet, Member
 from p2pfleet.ui.members import roster
 from p2pfleet.ui.prose import elements
-from p2pfleet.ui.reader import NodeReader
+from p2pfleet.ui.reader import READ_TIMEOUT_S, NodeReader
 
 LIVE_S: Final = 0.8
 DONE_SHOWN: Final = 5
 ENERGY_DAYS: Final = 56
 DOCTOR_EVERY_S: Final = 3600.0
 DOCTOR_TIMEOUT_S: Final = 120.0
+UPTIME_STEP_S: Final = 0.1
 
 
 def status_of(
@@ -215,16 +217,22 @@ def _warnings(status: Status) -> Iterator[str]:
 def _doctor(folder: Path) -> Any:
     """Run the doctor in its own process, so that its imports do not stay in this one."""
     command = [*PROGRAM, "doctor", "--no-gpu", "--json", "--data-dir", str(folder)]
+    began_s = time.monotonic()
     try:
         done = subprocess.run(
             command, stdin=subprocess.DEVNULL, capture_output=True, timeout=DOCTOR_TIMEOUT_S,
             check=False,
         )  # fmt: skip
-        return json.loads(done.stdout)["checks"]
+        checks = json.loads(done.stdout)["checks"]
     except (OSError, subprocess.TimeoutExpired, ValueError, KeyError) as error:
         raise P2pfleetError(
             "The checks did not finish.", f"Run: p2pfleet doctor{folder_option(folder)}"
         ) from error
+    # A restarting node holds its folder without answering, which the doctor takes for a problem.
+    status = STATUS.call_sync(ControlClient(folder, READ_TIMEOUT_S))
+    if status["uptime_s"] + UPTIME_STEP_S < time.monotonic() - began_s:
+        raise P2pfleetError("The node restarted during the checks, so they are repeated.")
+    return checks
 
 
 def network_page(fleet: Fleet, chosen: Member, status: Status | None) -> dict[str, Any]:

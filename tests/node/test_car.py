@@ -198,9 +198,14 @@ def test_every_profile_can_be_set_up_and_every_value_and_rule_has_words(tmp_path
     assert LABELS.keys() == KINDS.keys()
     never_pause = {"max_power_w", "cpu_percent", "dwell_s", "floor_on_mains"}
     own = 'power_source = "solar"\nwindows = [{ start = "22:00", end = "06:00" }]\n'
+    own += 'pause_for_programs = ["kodi"]\n'
     conditions = terms(configured(tmp_path, f"[energy]\n{own}"), "")["conditions"]
-    assert conditions == ["there is a solar surplus", "it is within your hours"]
-    assert RULES.keys() - CONDITIONS.keys() == {*never_pause, "power_source", "windows"}
+    assert conditions == [
+        "there is a solar surplus",
+        "it is within your hours",
+        "kodi is not running",
+    ]
+    assert RULES.keys() - CONDITIONS.keys() == {*never_pause, *tomllib.loads(own)}
 
 
 @pytest.mark.parametrize("profile", PRODUCTS)

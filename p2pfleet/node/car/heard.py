@@ -9,7 +9,7 @@ from p2pfleet.adapters.telemetry.car_search import PRODUCTS
 from p2pfleet.adapters.telemetry.machine import MachineSource
 from p2pfleet.adapters.telemetry.mqtt import MqttSource
 from p2pfleet.config.node_file import NodeConfig
-from p2pfleet.core.model.energy import KINDS, Plan, Sensors, Source, Tariff, hear, plausible
+from p2pfleet.core.model.energy import KINDS, Plan, Sensors, Source, Tariff, Used, hear, plausible
 from p2pfleet.core.rules.energy.battery import PLAN_LAPSES_MS
 from p2pfleet.core.rules.energy.messages import because, duration
 from p2pfleet.core.rules.energy.missing_sensors import HARMLESS
@@ -22,6 +22,7 @@ from p2pfleet.node.car.labels import LABELS, value_text
 from p2pfleet.node.telemetry_setup import OWN_SENSORS, tells
 from p2pfleet.ports.replies.car import ValueView
 from p2pfleet.runtime.clock import SystemClock, local_clock
+from p2pfleet.system.desktop.programs import RunningPrograms
 
 
 class Heard:
@@ -117,8 +118,11 @@ def _verdicts(config: NodeConfig, car: Heard, machine: Heard) -> tuple[Verdict, 
         sensors = hear(sensors, name, values[name], clock.now)
     readings = Readings(sensors, round(energy.stale_after_s * 1000), clock.now)
     kept = PolicyStateFile(config.data_dir).load()
-    past = Past(solar=Solar((surplus_w(readings) or 0.0) >= energy.solar_enable_w))
-    if kept.used.day == day_of(clock.utc_ms, clock):
-        past = Past(solar=past.solar, used=kept.used)
+    listed = energy.pause_for_programs
+    past = Past(
+        solar=Solar((surplus_w(readings) or 0.0) >= energy.solar_enable_w),
+        used=kept.used if kept.used.day == day_of(clock.utc_ms, clock) else Used(),
+        program=next(iter(RunningPrograms().find(listed)), "") if listed else "",
+    )
     trip = first_trip(next_departure(config.departures, clock, PLAN_LAPSES_MS), car.trip)
     return judge(Situation(readings, energy, clock, past, trip, Tariff(), kept.order)).verdicts

@@ -113,6 +113,7 @@ def terms(config: NodeConfig, source: str) -> Terms:
     conditions = [condition(energy, rule) for rule in on]
     conditions += ["there is a solar surplus"] if energy.power_source == "solar" else []
     conditions += ["it is within your hours"] if energy.windows else []
+    conditions += [f"{name} is not running" for name in energy.pause_for_programs]
     return {
         "conditions": conditions,
         "off": [condition(VEHICLE, r) for r in rules if is_on(VEHICLE, r) and r not in on],

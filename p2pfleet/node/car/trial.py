@@ -130,7 +130,7 @@ class Trial:
             view["stage"] = "connecting"
         elif self._several:
             view["stage"] = "choosing"
-        elif self._heard.has_settled(SETTLE_S):
+        elif self._heard.has_settled(SETTLE_S) and self._machine.has_settled(0):
             assert self._telemetry is not None
             state = self._telemetry.state
             view["stage"], view["trouble"] = "reporting", state.trouble

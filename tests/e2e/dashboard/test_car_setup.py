@@ -153,6 +153,7 @@ def test_an_ovms_car_is_set_up_on_a_phone_computes_and_pauses_with_the_right_rea
         check_layout(page, "car-3-saved")
         press(page, "Close")
 
+        expect(page.get_by_role("link", name="health checks")).to_have_count(0)
         car.client.call("configure", dwell_s=0)  # only so that the test need not wait
         for name, change, reason in (
             ("drive", {"driving": True}, "Paused: the car is being driven"),
