@@ -50,6 +50,7 @@ def set_own(old: Path, home: Path) -> None:
     subprocess.run([sys.executable, "-c", OWN, home], cwd=old, check=True)
 
 
+@pytest.mark.long
 def test_a_member_keeps_its_settings_and_becomes_a_car(old: Path, tmp_path: Path) -> None:
     home = tmp_path / "home"
     birds, bees = join(old, home, "birds", "--name", "Ann"), join(old, home, "bees", "--share", "3")
