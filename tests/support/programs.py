@@ -8,6 +8,7 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 
 def unique(name: str) -> str:
@@ -19,8 +20,8 @@ def copy_of_sleep(folder: Path, name: str) -> Path:
 
 
 @contextmanager
-def running(*command: str | Path) -> Iterator[subprocess.Popen[bytes]]:
-    with subprocess.Popen(command, stdin=subprocess.PIPE) as process:
+def running(*command: str | Path, **how: Any) -> Iterator[subprocess.Popen[bytes]]:
+    with subprocess.Popen(command, stdin=subprocess.PIPE, **how) as process:
         try:
             yield process
         finally:

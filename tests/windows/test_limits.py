@@ -3,9 +3,14 @@
 from __future__ import annotations
 
 import json
+import shutil
+import subprocess
+import sys
 
 import pytest
 
+from tests.support.programs import running, unique
+from tests.support.waiting import wait_until
 from tests.windows import wine
 
 pytestmark = pytest.mark.usefixtures("windows")
@@ -153,3 +158,23 @@ def test_the_node_its_sandboxes_and_later_tabs_are_freed_of_power_throttling() -
     """Wine answers the call with an error, so this shows only which processes get it."""
     done = wine.run("-c", ALL_CORES)
     assert done.returncode == 0, done.stderr
+
+
+PROGRAMS = """
+import sys
+from p2pfleet.system.desktop.programs import RunningPrograms, hidden_programs
+print(*RunningPrograms().find(sys.argv[1:]), hidden_programs())
+"""
+
+
+def test_a_windows_program_is_found_by_its_name_there_and_from_linux(tmp_path) -> None:
+    name = unique("A-Long-Game")
+    cmd = next(wine.WINE.parent.parent.glob("*/wine/x86_64-windows/cmd.exe"))
+    game = shutil.copy(cmd, tmp_path / f"{name}.exe")
+    listed = name.lower(), f"{name}.EXE", f"{name}2"
+    with running(wine.WINE, game, env=wine.environment()):
+        find = [sys.executable, "-c", PROGRAMS, *listed]
+        wait_until("it runs", lambda: name in wine.run("-c", PROGRAMS, *listed).stdout)
+        assert wine.run("-c", PROGRAMS, *listed).stdout.split() == list(listed[:2])
+        seen = subprocess.check_output(find, text=True).split()
+        assert [one for one in listed if one in seen] == list(listed[:2])
