@@ -11,8 +11,12 @@ from p2pfleet.core.errors import Advice, P2pfleetError
 from p2pfleet.node.data_dir import DataDir, folder_option
 from p2pfleet.system.console import quote
 
-WITHOUT_NETWORK = ("join", "leave", "network", "project", "verify")
-"""Commands that take ``--data-dir``, but not ``--network``."""
+_WITHOUT_NETWORK = re.compile(r"(join|leave|network|profile|project|telemetry setup|verify)\b")
+
+
+def takes_network(line: str) -> bool:
+    """Whether the command in ``line``, which takes ``--data-dir``, also takes ``--network``."""
+    return not _WITHOUT_NETWORK.match(line)
 
 
 def command(place: DataDir | None, *words: str | Path) -> str:
@@ -21,7 +25,7 @@ def command(place: DataDir | None, *words: str | Path) -> str:
         f"./{word}" if isinstance(word, Path) and str(word).startswith("-") else str(word)
         for word in words
     ]
-    return " ".join(map(quote, ["p2pfleet", *texts])) + _options(place, texts[0])
+    return " ".join(map(quote, ["p2pfleet", *texts])) + _options(place, " ".join(texts[:2]))
 
 
 def rendered(advice: str | Advice, place: DataDir | None) -> str:
@@ -45,6 +49,6 @@ def _options(place: DataDir | None, line: str) -> str:
     words = line.split()
     options = {"--data-dir": folder_option(folder)}
     is_new = not os.path.exists(folder / NETWORK_FILE)
-    if place.network is not None and is_new and words[0] not in WITHOUT_NETWORK:
+    if place.network is not None and is_new and takes_network(line):
         options["--network"] = f" --network {quote(place.network.absolute())}"
     return "".join(text for name, text in options.items() if name not in words)

@@ -102,8 +102,12 @@ def _lines(change: ProfileChange) -> list[str]:
 def _mention_system_service(output: Output, change: ProfileChange) -> None:
     service = service_of(change.config.data_dir)
     if service and service.state()["system"]:
-        advice = "The system service's limits are those of the old profile. As root, run: {}"
-        output.note(suggest(advice, "service install"))
+        output.note(
+            suggest(
+                "The system service's limits are those of the old profile. As root, run: {}",
+                "service install",
+            )
+        )
 
 
 def _confirm(

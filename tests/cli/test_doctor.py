@@ -194,7 +194,7 @@ def test_a_car_without_telemetry_and_a_source_that_fell_silent(invoke: Invoke, h
     invoke("init")
     (found,) = sensors.sensors(patient(home, '[energy]\nbased_on = "vehicle"'))
     assert found.level == "problem"
-    assert "[[telemetry]]" in found.seen
+    assert "p2pfleet telemetry setup" in found.advice
     text = f"{NO_LIMITS}max_cpu_celsius = 80\nstale_after_s = 60"
     fresh = patient(home, text, heard_s={"cpu_celsius": 5.0})
     assert [one.level for one in sensors.sensors(fresh)] == ["ok"]

@@ -12,7 +12,7 @@ import click
 import pytest
 
 import p2pfleet
-from p2pfleet.cli.hints import WITHOUT_NETWORK, command, rendered, without_commands
+from p2pfleet.cli.hints import command, rendered, takes_network, without_commands
 from p2pfleet.cli.main import cli
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.errors import P2pfleetError, suggest
@@ -105,9 +105,7 @@ def test_every_suggestion_is_a_command_that_takes_the_options() -> None:
         assert text.count("{}") == len(commands), where
         for line in commands:
             if line != "project <listing>":
-                needed = {"--data-dir"} | (
-                    set() if line.split()[0] in WITHOUT_NETWORK else {"--network"}
-                )
+                needed = {"--data-dir"} | ({"--network"} if takes_network(line) else set())
                 assert needed <= options_of(re.sub("<.*?>", "", line)), where
 
 

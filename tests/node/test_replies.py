@@ -15,12 +15,6 @@ from msgspec import inspect
 import p2pfleet
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.notes import Note
-from p2pfleet.node.ban_service import BanService
-from p2pfleet.node.jobs.job_control import JobControl
-from p2pfleet.node.jobs.job_service import JobService
-from p2pfleet.node.project.figures.service import FiguresService
-from p2pfleet.node.project.web.host_watch import HostWatch
-from p2pfleet.node.service import NodeService
 from p2pfleet.ports.control import ControlMethod
 from p2pfleet.ports.replies.energy import ENERGY
 from p2pfleet.ports.replies.node import STATUS, WORK
@@ -28,10 +22,9 @@ from p2pfleet.ports.replies.peers import PEERS
 from tests.cli.fake_node import FakeNode
 from tests.compat.conftest import RELEASES
 from tests.compat.released import DATA
-from tests.support.node.methods import METHODS
+from tests.support.node.methods import METHODS, SERVICES
 
 PACKAGE = Path(p2pfleet.__file__).parent
-SERVICES = (NodeService, JobService, JobControl, BanService, FiguresService, HostWatch)
 REPLIES = {
     name: get_type_hints(getattr(service, name))["return"]
     for service in SERVICES

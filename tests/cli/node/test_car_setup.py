@@ -14,6 +14,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 from click.testing import CliRunner, Result
 
@@ -38,7 +39,7 @@ from tests.support.e2e.cars import (  # noqa: F401 (a fixture)
     publishing,
     reporting,
 )
-from tests.support.waiting import PATIENCE_S
+from tests.support.waiting import PATIENCE_S, wait_until
 
 PROFILE = resource_path("nodes", "vehicle", "node.toml").read_text("utf-8")
 DOCUMENTED = {
@@ -371,6 +372,9 @@ def test_a_terminal_hides_the_password_and_ctrl_c_loses_nothing(locked: Garage) 
                 after(words)
                 os.write(ours, f"{answer}\n".encode())
             after("Turn this rule off?")
+            # Python's input() misses a signal that arrives between its prompt and its read.
+            asking = psutil.Process(process.pid)
+            wait_until("it reads", lambda: asking.status() == psutil.STATUS_SLEEPING)
             process.send_signal(signal.SIGINT)
             after("telemetry setup")
             assert process.wait(PATIENCE_S) == ExitCode.INTERRUPTED

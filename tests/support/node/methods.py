@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.node.ban_service import BanService
+from p2pfleet.node.car.service import CarService
 from p2pfleet.node.jobs.job_control import JobControl
 from p2pfleet.node.jobs.job_service import JobService
 from p2pfleet.node.project.figures.service import FiguresService
@@ -12,11 +13,11 @@ from p2pfleet.node.rpc import rpc_methods
 from p2pfleet.node.service import NodeService
 
 JOB = JobId(b"\xab" * 32)
+SERVICES = (
+    NodeService, JobService, JobControl, BanService, FiguresService, HostWatch, CarService,
+)  # fmt: skip
 # Without their fields: a request that passes the checks fails with an AttributeError.
 METHODS = rpc_methods(
-    [
-        object.__new__(one)
-        for one in (NodeService, JobService, JobControl, BanService, FiguresService, HostWatch)
-    ],
+    [object.__new__(one) for one in SERVICES],
     lambda _: JOB,
 )
