@@ -86,4 +86,6 @@ def finish_car(output: Output, home: Path, asks: bool, is_new: bool = False) -> 
 
         set_up_car(output, home)
     elif lacks_data:
-        output.note(suggest("The node stays paused until it has the car's data: {}", CAR_SETUP))
+        output.note(
+            suggest("The node stays paused until it has the car's data: {}", "telemetry setup")
+        )
