@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-# The native sandbox and the emulated network. No other system runs their code.
+# The native sandbox, the emulated network and a desktop's idle time. No other system runs their code.
 LINUX_ONLY = re.compile(
-    r"p2pfleet/(testnet/netns/|local/fork_server|cli/node/systemd_unit|sandbox/"
+    r"p2pfleet/(adapters/telemetry/sensors/(idle|wayland|x11)\.|"
+    r"testnet/netns/|local/fork_server|cli/node/systemd_unit|sandbox/"
     r"(arena|fork_server|forked_child|images|inside/"
     r"(child|escapes|kernel|lockdown|merging|namespaces|self_test|server)))"
 )
