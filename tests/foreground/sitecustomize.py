@@ -1,4 +1,4 @@
-"""Run the sandboxes of every node that a test starts at normal priority.
+"""Run the sandboxes and the browser of every node that a test starts at normal priority.
 
 At idle priority they starve beside other tests. ``tests/conftest.py`` puts this folder on
 ``PYTHONPATH``, so the change reaches nodes however they are started: by a fork, in a network
@@ -28,6 +28,11 @@ def _patch(machine):
     machine.SandboxConfig = config
 
 
+def _keep_session(browsers):
+    real, wanted = browsers.lower_priority, "P2PFLEET_TEST_REAL_PRIORITY"
+    browsers.lower_priority = lambda pid: real(pid) if wanted in os.environ else None
+
+
 def _hide_groups(groups):
     real, wanted = groups.cpu_standing, "P2PFLEET_TEST_REAL_PRIORITY"
     # In a desktop's session, a worker would pause for the other tests.
@@ -48,6 +53,7 @@ def _plug_in(telemetry):
 _PATCHES = {
     "p2pfleet.adapters.telemetry.machine": _plug_in,
     "p2pfleet.node.machine": _patch,
+    "p2pfleet.system.browsers": _keep_session,
     "p2pfleet.system.linux.cpu_groups": _hide_groups,
     "p2pfleet.tables.outputs.output_guard": _move_records,
     "p2pfleet.adapters.outputs.output_guard": _move_records,  # in release 0.5.0

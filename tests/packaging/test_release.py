@@ -244,7 +244,9 @@ def test_make_install_runs_the_demo_without_the_checkout_and_uninstalls(
     with subprocess.Popen(command, env=environment, cwd=tmp_path, stdout=subprocess.PIPE) as ui:
         try:
             with httpx.Client(trust_env=False, timeout=60) as browser:
-                page = browser.get(ui.stdout.readline().decode().strip())
+                page = browser.get(address := ui.stdout.readline().decode().strip())
+                token = httpx.URL(address).params["token"]
+                browser.headers["Authorization"] = f"Bearer {token}"
                 for file in (CHECKOUT / "p2pfleet" / "ui" / "static").iterdir():
                     assert browser.get(page.url.join(file.name)).content == file.read_bytes()
         finally:
