@@ -80,7 +80,9 @@ def _fits(key: str, value: Any, new: Mapping[str, Any], was_car: bool) -> bool:
         return False
     if new.get(_BASE) == "vehicle":
         return not _weakens_car_rule(key, value)
-    return not (was_car and key in _OF_THE_CAR)
+    # A car's rule goes off for lack of a sensor, which an ordinary computer does without.
+    is_turned_off = key in _CAR_RULES and value is False
+    return not (was_car and (key in _OF_THE_CAR or is_turned_off))
 
 
 def _weakens_car_rule(key: str, value: Any) -> bool:

@@ -87,7 +87,7 @@ def on_volunteer(work, model, code, folder):
         spent = sum(cpu_s(pid).values()) - before
         units = sum(job["units"] for job in net.owner.client.call("jobs"))
         executed = volunteer.status()["executed"]
-        # The publisher computes a few units in advance, and need not wait for the volunteer's.
+        # The rate counts only what the volunteer has executed, which may lack a unit.
         assert executed > 0.9 * units, f"the volunteer has computed {executed} of {units} units"
         count *= min(1, executed / units)
         threads = [one.num_threads() for one in volunteer.children()]

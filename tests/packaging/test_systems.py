@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-# The native sandbox, the emulated network and a desktop's idle time. No other system runs their code.
+# The native sandbox, the emulated network and a desktop's idle time. No other system runs them.
 LINUX_ONLY = re.compile(
     r"p2pfleet/(adapters/telemetry/sensors/(idle|wayland|x11)\.|"
     r"testnet/netns/|local/fork_server|cli/node/systemd_unit|sandbox/"

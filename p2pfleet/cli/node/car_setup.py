@@ -128,7 +128,7 @@ def ask(output: Output, config: NodeConfig, given: Given) -> Saved | None:
             "interrupted before the car's set-up was complete.", LATER, ExitCode.INTERRUPTED
         ) from None
     if saved is None:
-        output.note("Nothing was changed. A car does not compute until a source reports on it.")
+        output.note("No source was saved. A car does not compute until a source reports on it.")
         output.note(LATER)
     return saved
 

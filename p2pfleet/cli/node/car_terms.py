@@ -20,8 +20,8 @@ def short_terms(config: NodeConfig, watts: float) -> dict[str, str]:
     most = "with no daily cap" if cap is None else f"at most {cap:g} kWh a day"
     gpu = " The GPU comes on top." if config.devices.gpu else ""
     return {
-        "Car": _when(energy),
-        "Battery": f"{charge} {reach}",
+        "Car": f"{_when(energy)} Missing data pauses it too.",
+        "Battery": f"{charge} {reach} The 12 V battery is not protected.",
         "Cost": f"You pay for about {watts:.0f} W, {most}, {_price(config)}.{gpu}",
     }
 
@@ -96,7 +96,7 @@ def _price(config: NodeConfig) -> str:
     if source == "solar":
         return "from solar surplus"
     if source == "any" or most is None:
-        return "at any price"
+        return "whatever it costs"
     solar = "from solar surplus or " if source == "solar-or-cheap" else ""
     return f"{solar}at up to {_money(config, most)} per kWh"
 

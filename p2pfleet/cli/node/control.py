@@ -172,6 +172,8 @@ def _pause_lines(energy: DecisionView) -> list[str]:
     limits, remedies = energy.get("limits", []), list[str]()
     if energy["code"] in ("unheard", "stale"):
         remedies = [hint for source in energy["sources"] for hint in source.hints.values()]
+        if energy["preference"] in ("pause_on_drive", "only_parked"):  # nothing at all is known
+            remedies.append("run 'p2pfleet telemetry setup' to connect the car or check its source")
         remedies.append("run 'p2pfleet doctor' to see which sensor data is missing")
     shown = energy["sentence"]
     others = [one["text"] for one in limits[1:] if one["text"] not in shown]

@@ -132,7 +132,7 @@ def setup(
         [
             *map(car_setup.value_line, view["values"]),
             *car_setup.result_lines(saved),
-            *(f"To go without that value: --turn-off {one['rule']}" for one in undecided),
+            *(f"{one['text']} To go without it: --turn-off {one['rule']}" for one in undecided),
             said,
         ],
     )

@@ -105,7 +105,11 @@ def outlook(
             f"By the values that the broker has kept, it would compute now. The node first waits "
             f"for a new message from {name}."
         )
-    wait = f", after a wait of {duration(config.energy.dwell_s)}" if config.energy.dwell_s else ""
+    wait = (
+        f", after a wait of up to {duration(config.energy.dwell_s)}"
+        if config.energy.dwell_s
+        else ""
+    )
     return True, f"It would compute now{wait}."
 
 

@@ -286,6 +286,15 @@ async def test_suspended_logging_is_sleep_and_no_fault(garage: Garage) -> None:
 
 
 @in_garage(TeslaMate)
+async def test_suspended_logging_pauses_even_a_car_that_may_be_kept_awake(garage: Garage) -> None:
+    async with garage.node(never_wake_vehicle=False):
+        await garage.computes()
+        garage.device.state = "suspended"
+        await garage.wait(130)
+        assert await garage.wait(600) == {"asleep"}
+
+
+@in_garage(TeslaMate)
 async def test_teslamates_heartbeat_does_not_cover_a_car_that_is_offline(garage: Garage) -> None:
     async with garage.node(never_wake_vehicle=False, pause_on_update=False):
         await garage.computes()

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from p2pfleet.cli.main import cli
 from p2pfleet.cli.node.agreement import AGREEMENT_FILE, may_start
+from p2pfleet.cli.node.control import _pause_lines
 from p2pfleet.config.editing import edited, set_keys
 from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.core.errors import P2pfleetError
@@ -215,6 +216,15 @@ def test_a_running_node_restarts_with_the_new_profile(invoke, home, link, comman
     assert len(node.of("restart")) == 1
 
 
+def test_a_former_car_gets_the_heat_limit_back(invoke, home, link) -> None:
+    invoke("join", link, "--agree", "--profile", "vehicle")
+    choose(home, max_cpu_celsius=False)
+
+    invoke("profile", "volunteer", "--agree", "--drop-car-rules")
+
+    assert config(home).energy.max_cpu_celsius == 85
+
+
 def test_a_former_car_does_not_wait_for_a_cars_data(invoke, home, link) -> None:
     invoke("join", link, "--agree", "--profile", "vehicle")
     choose(home, reserve_range_km=150, pause_on_sentry=True, min_soc_pct=80, daily_kwh_cap=0.3)
@@ -335,7 +345,7 @@ def test_a_cars_terms_have_the_values_in_force(invoke, home, link) -> None:
         "60 %",
         "80 km",
         "1 kWh a day",
-        "any price",
+        "whatever it costs",
     ):
         assert (term in short, term in whole) == (True, True), term
     meter = '\n[meter]\ncurrency = "EUR"\npack_price = 9000.0\npack_kwh = 60.0\n'
@@ -360,3 +370,10 @@ def test_a_car_that_agreed_to_the_released_text_goes_on(invoke, home, link) -> N
     invoke("join", link, "--agree", "--profile", "vehicle")
     (home / AGREEMENT_FILE).write_text('{"version":1,"agreed":true,"by":"terminal","at_ms":1}')
     assert may_start(config(home))
+
+
+def test_status_sends_a_car_without_a_source_to_the_set_up() -> None:
+    paused = {"code": "unheard", "preference": "pause_on_drive", "sentence": "", "sources": []}
+
+    assert "telemetry setup" in _pause_lines(paused)[0]
+    assert "telemetry setup" not in "".join(_pause_lines(paused | {"preference": "wifi_only"}))

@@ -111,10 +111,11 @@ def because(reason: Reason) -> str:
     text = SENTENCES[reason.code]
     if "{" not in text:
         return text
-    silence = "a while" if reason.value is None else duration(reason.value)
+    if reason.code == "stale" and reason.value is None:
+        return f"no recent data on {_missing(reason)}"
     return text.format(
         missing=_missing(reason) if reason.code in ("stale", "unheard") else "",
-        silence=silence,
+        silence=duration(reason.value or 0),
         program=reason.program,
         value=_text(reason, "value", reason.value),
         limit=_text(reason, "limit", reason.limit),

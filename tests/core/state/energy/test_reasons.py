@@ -88,7 +88,7 @@ def test_the_rules_are_named_as_the_dashboard_labels_them() -> None:
 def test_a_retained_value_is_given_no_age() -> None:
     machine = bare(min_soc_pct=60)
     machine.sensors = recall(machine.sensors, "state_of_charge_pct", 80.0, Millis(machine.now))
-    assert machine.decide().sentence == "paused: no data on the battery charge for a while"
+    assert machine.decide().sentence == "paused: no recent data on the battery charge"
 
 
 # ---- absence ---------------------------------------------------------------------------------
