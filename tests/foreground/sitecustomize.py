@@ -29,7 +29,8 @@ def _patch(machine):
 
 
 def _keep_session(browsers):
-    real, wanted = browsers.lower_priority, "P2PFLEET_TEST_REAL_PRIORITY"
+    real = getattr(browsers, "lower_priority", None)  # releases lack it
+    wanted = "P2PFLEET_TEST_REAL_PRIORITY"
     browsers.lower_priority = lambda pid: real(pid) if wanted in os.environ else None
 
 

@@ -223,8 +223,13 @@ def test_the_form_explains_each_failure_and_changes_the_car_during_a_task(
         check_layout(page, "car-kept-rule")
         press(page, "Close")
 
+        def status():
+            with suppress(P2pfleetError):
+                return car.status()
+
         stack.enter_context(reporting(second))
         stack.enter_context(reporting(first))
+        wait_until("it has restarted with its source", lambda: "Battery heat" in str(status()))
         press(page, "Change the source")
         expect(page.get_by_label("Password")).to_have_value("")
         press(page, "Connect")
@@ -232,10 +237,6 @@ def test_the_form_explains_each_failure_and_changes_the_car_during_a_task(
         press(page, "Save")
         expect(page.locator("#toast")).to_contain_text("Saved. It would compute now.")
         press(page, "Close")
-
-        def status():
-            with suppress(P2pfleetError):
-                return car.status()
 
         with local.sandboxes_stopped(car.client):
             job = net.submit(model, local.inputs(tmp_path / "in", 4))
