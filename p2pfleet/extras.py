@@ -19,6 +19,7 @@ PACKAGES = {
         "PIL": "pillow",
         "pip": "pip",
         "pyarrow": "pyarrow",
+        "pypdfium2": "pypdfium2",
         "soundfile": "soundfile",
         "soxr": "soxr",
         "tokenizers": "tokenizers",

@@ -207,7 +207,7 @@ def offers(case: dict[str, Any]) -> Iterator[Any]:
     accepts = sorted([*operators[case["contrib_ops"]], *always])
     yield accepts, case["offered_before_1_7"]
     later = ["in_place", "states", *(["state_ops"] if "contrib_ops" in accepts else [])]
-    accepts = sorted([*accepts, *later, "float_products", "unfused"])
+    accepts = sorted([*accepts, *later, "float_products", "pictures", "unfused"])
     yield accepts, case["accepts"]
     yield any(need not in accepts for need in case["needs"]), case["skips"]
 

@@ -20,7 +20,7 @@ class Completion:
     Attributes:
         text: The answer; ``None`` if the prompt has no result.
         finish_reason: ``"stop"`` if the model or a stop string ended the answer, ``"length"`` if a
-            limit did.
+            limit did. For a picture also ``"loop"``, or ``"blank"`` if it was not computed.
         prompt_tokens: The length of the prompt with its chat template; 0 if it was not sent.
         tokens: The answer's token ids, with the end token or stop string if there is one.
         error: Why the prompt has no result; otherwise ``None``.

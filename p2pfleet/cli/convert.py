@@ -80,9 +80,12 @@ def converter(
 @click.argument("model", metavar="MODEL")
 @click.argument("folder", type=click.Path(path_type=Path))
 @precision_option
+@click.option("--pictures", is_flag=True, help="Add a language model's encoder of pictures.")
 @yes_option
 @with_output
-def convert(output: Output, model: str, folder: Path, precision: str | None, yes: bool) -> None:
+def convert(
+    output: Output, model: str, folder: Path, precision: str | None, pictures: bool, yes: bool
+) -> None:
     """Convert MODEL to ONNX, and check it against its own library.
 
     MODEL is hf:ORG/NAME, the address of its page on the hub, or a folder with model.safetensors.
@@ -94,14 +97,17 @@ def convert(output: Output, model: str, folder: Path, precision: str | None, yes
     """
     from p2pfleet.convert import conversion
     from p2pfleet.models import open_repository
+    from p2pfleet.tasks.medium import PICTURE_ENCODER
 
     folder = folder.expanduser()
     with os_errors_explained(folder):
         if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
             raise usage_error(f"{folder} exists and is not an empty folder.", "Name a new folder.")
-    if precision in (None, "float32"):
+    tower = (lambda: PICTURE_ENCODER) if pictures else None
+    if precision in (None, "float32") or pictures:
         repository = open_repository(model, progress=True)
-        cached = conversion.convert(repository, (), converter(output, yes), precision).onnx.parent
+        found = conversion.convert(repository, (), converter(output, yes), precision, tower)
+        cached = found.onnx.parent
     else:
         cached = conversion.find_model(model, None, converter(output, yes), precision).onnx.parent
     with os_errors_explained(folder):

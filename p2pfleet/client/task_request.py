@@ -29,9 +29,7 @@ from p2pfleet.jobs.usage import RowFolder
 from p2pfleet.tables.inputs.formats.header import parse_header
 from p2pfleet.tables.inputs.row_index import printable
 from p2pfleet.tasks.builder import Cuts, PreparedTask, job_title
-from p2pfleet.tasks.input_medium import input_medium
 from p2pfleet.tasks.input_state import InputState, copied
-from p2pfleet.tasks.medium import PICTURES
 from p2pfleet.tasks.options import TaskOptions, check_count
 from p2pfleet.tasks.row_keys import ModelKey, Reuse
 from p2pfleet.tasks.task import Task, prepare_task
@@ -61,11 +59,11 @@ class TaskSource:
             check_exists(self.items)
         object.__setattr__(self, "items", copied(self.items))
 
-    def encoder(self, column: str | None) -> str:
+    def encoder(self, task: Task) -> str:
         """Return the kind of encoder that the input needs. Raises :class:`P2pfleetError`."""
-        medium, items = input_medium(self.items, column, self.sheet, self.header, self.state.output)
+        kind, items = task.encoder(self.items, self.sheet, self.header, self.state.output)
         object.__setattr__(self, "items", items)
-        return "picture encoder" if medium is PICTURES else "text encoder"
+        return kind
 
 
 def in_parts(request: SubmitRequest) -> bool:
@@ -113,7 +111,7 @@ def start_task(
     converter = dataclasses.replace(
         converter, announce=lambda model: announce(model._replace(tokens=tokens))
     )
-    tower = cache(partial(source.encoder, getattr(task, "column", None)))
+    tower = cache(partial(source.encoder, task))
     found = find_model(source.model, task, converter, source.precision, tower)
     earlier, origin = EarlierTasks(data_dir), _origin(source, output)
     title = request.name or job_title(task.kind, found)

@@ -31,6 +31,8 @@ KINDS = {
 }
 TOWERS = ["picture encoder", "text encoder"]
 """The kinds of a model like CLIP."""
+SEEING_TYPES = ("idefics3", "smolvlm", "qwen3_5")
+"""The language models whose encoder of pictures is converted."""
 RECOGNISER = "a speech recogniser"
 
 _EXTRACTORS = (None, "Wav2Vec2FeatureExtractor", "ASTFeatureExtractor")

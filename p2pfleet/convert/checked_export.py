@@ -46,7 +46,7 @@ def export_checked(
     def checked(trial: bool) -> dict[str, float]:
         shutil.rmtree(work / "miniature", ignore_errors=True)
         settings = {"precision": precision, "builder": not traced.exists(), "trial": trial}
-        run_exporter(checkpoint, converter, python, work, **settings)
+        run_exporter(checkpoint, converter, python, work, sees=checkpoint.sees, **settings)
         return prove(model, probes, status=converter.status)
 
     def attempt() -> dict[str, object]:

@@ -16,6 +16,7 @@ from typing import Any
 from p2pfleet.convert.architectures import (
     KINDS,
     RECOGNISER,
+    SEEING_TYPES,
     TOWERS,
     adapted_architecture,
     architecture,
@@ -39,6 +40,7 @@ from p2pfleet.models.layout import (
 )
 from p2pfleet.models.lora import NAME_BASE, Adapter
 from p2pfleet.models.overlay import flattened
+from p2pfleet.tasks.medium import PICTURE_ENCODER, SEEING_MODELS, TEXT_ENCODER
 
 MODEL_TYPES = Path(__file__).with_name("model_types.txt")
 """The values of ``model_type`` that the pinned release of transformers knows."""
@@ -67,7 +69,8 @@ _OF_MODULES = re.compile(r"modules\.json|.*sentence_.*\.json|\d+_\w+/.*")
 class Checkpoint:
     """A model with safetensors weights, and the first of the ``wanted`` kinds that it can be.
 
-    If it is an encoder of both pictures and texts, ``tower`` returns the kind to take.
+    If it is an encoder of both pictures and texts, ``tower`` returns the kind to take. For a
+    language model, it tells whether the prompts have pictures; see ``Task.encoder``.
 
     Attributes:
         repository: Its files; for an adapter, also those of the base model.
@@ -78,6 +81,8 @@ class Checkpoint:
         assumes_pooling: It is a text encoder that does not state its pooling.
         has_auto_map: It names code of its own, and transformers' classes are used instead.
         has_towers: It encodes both pictures and texts.
+        sees: It is a language model, and gets its encoder of pictures.
+        has_new_head: An adapter replaces its classifier, and does not name the classes.
 
     Raises:
         P2pfleetError: It is none of them, or would run code of its own.
@@ -110,6 +115,8 @@ class Checkpoint:
             raise usage_error(f"{repository.spec} is {what}.", other + self.example())
         if self.has_towers and tower:
             self.kind = tower()
+        self.sees = self.kind == "language model" and tower is not None and self._sees(tower())
+        self.has_new_head = self.kind.endswith("classifier") and self._adapter_lacks_labels()
         states_pooling = self.has_towers or "modules.json" in files
         self.assumes_pooling = self.kind == "text encoder" and not states_pooling
         with self._refusing():
@@ -141,6 +148,23 @@ class Checkpoint:
                     reason = f"{index} names {shard!r:.80}, which is not among its weights"
                     raise Unsupported(reason, RESTORE)
         return [index, *shards]
+
+    def _sees(self, needed: str) -> bool:
+        """Whether the prompts' pictures can be shown. Their paths may also be meant as texts."""
+        config = self._read("config.json")
+        can_see = config.get("model_type") in SEEING_TYPES and "vision_config" in config
+        if needed == PICTURE_ENCODER and not can_see:
+            raise usage_error(
+                f"the input has pictures, but {self.repository.spec} cannot be shown any.",
+                f"Use {SEEING_MODELS}.",
+            )
+        return can_see and needed != TEXT_ENCODER
+
+    def _adapter_lacks_labels(self) -> bool:
+        if self.adapter is None or "config.json" in self.adapter.repository.files:
+            return False
+        saved = self.adapter.config.get("modules_to_save")
+        return bool(saved) or self.adapter.config.get("task_type") == "SEQ_CLS"
 
     def _has_template(self) -> bool:
         in_config = self._read("tokenizer_config.json").get("chat_template")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
 import json
 import os
@@ -34,6 +35,7 @@ from p2pfleet.models.cache import cached, file_sha256, onnx_paths
 from p2pfleet.models.layout import ADAPTER_CONFIG, ADAPTER_WEIGHTS, has_safetensors
 from p2pfleet.models.reading import check_weights
 from p2pfleet.system.files import cache_folder, replace
+from p2pfleet.tasks.medium import PICTURE_ENCODER, TEXT_ENCODER
 
 if TYPE_CHECKING:
     from p2pfleet.tasks.task import Task
@@ -113,8 +115,9 @@ def _find(
     if task is not None:
         for module in task.packages:
             require(module, task.kind)
-    if precision in _ROUNDED and (original := _original(spec, converter)):
-        return convert(original, kinds, converter, precision)
+    sees = LANGUAGE_MODEL in kinds and tower and tower() != TEXT_ENCODER
+    if (precision in _ROUNDED or sees) and (original := _original(spec, converter)):
+        return convert(original, kinds, converter, precision, tower)
 
     def before(repository: Repository, file: str) -> None:
         if kinds:
@@ -160,7 +163,7 @@ def convert(
         kinds: What the model must be, as in ``Task.models``. Empty takes it as it was published.
         converter: Asks before the converter is installed, and shows progress.
         precision: That of a language model's weights; by default float32.
-        tower: Returns the kind to take of a model that encodes both pictures and texts.
+        tower: Returns the encoder that the input needs; see ``Task.encoder``.
 
     Raises:
         P2pfleetError: The model is not supported, the converter cannot be installed, or the result
@@ -168,13 +171,33 @@ def convert(
     """
     checkpoint = Checkpoint(repository, kinds, tower)
     _report_choices(checkpoint, converter)
+    if checkpoint.has_new_head and not kinds:  # a task says so itself, unless it gets labels
+        converter.warn(
+            f"the adapter {repository.spec} does not name its classes, so the labels are those of "
+            "its base model, or numbers. Correct id2label and problem_type in the new config.json."
+        )
+    found = _converted(checkpoint, converter, precision)
+    if checkpoint.has_towers and checkpoint.kind == PICTURE_ENCODER:
+        return dataclasses.replace(found, label_layer=partial(_labels, repository, converter))
+    return dataclasses.replace(found, has_new_head=checkpoint.has_new_head)
+
+
+def _labels(repository: Repository, converter: Converter, texts: Sequence[str]) -> Any:
+    from p2pfleet.convert.label_layer import label_layer
+
+    checkpoint = Checkpoint(repository, [TEXT_ENCODER])
+    return label_layer(checkpoint, _converted(checkpoint, converter, None), texts)
+
+
+def _converted(checkpoint: Checkpoint, converter: Converter, precision: str | None) -> ModelSource:
+    repository = checkpoint.repository
     kind, stored = checkpoint.kind, precision or "float32"
     if kind != LANGUAGE_MODEL and stored != "float32":
         raise usage_error(
             f"{option('precision', stored)} is for language models; {repository.spec} is a {kind}.",
             "Leave the option out.",
         )
-    repository, revision = checkpoint.repository, _revision(checkpoint)
+    revision = _revision(checkpoint)
     config = json.loads(repository.fetch("config.json").read_bytes())
     # Releases up to 0.3.0 converted YaRN's frequencies inexactly, which long texts show.
     again = " yarn" if kind == LANGUAGE_MODEL and "'yarn'" in repr(config) else ""
@@ -182,7 +205,8 @@ def convert(
     if kind == "speech recogniser":  # release 0.4.0 wrote another graph
         again, old = " 2", _folder(kind, revision)
         earlier = ModelSource(old / "model.onnx", repository.name) if _is_whole(old) else None
-    folder = _folder(kind + again if stored == "float32" else f"{kind} {stored}", revision)
+    variant = again if stored == "float32" else f" {stored}"
+    folder = _folder(kind + variant + (" with pictures" if checkpoint.sees else ""), revision)
     if not _is_whole(folder):
         need("models")
         weights, generates = checkpoint.weights(), kind == LANGUAGE_MODEL

@@ -2,8 +2,9 @@
 
 This script is run like ``exporter.py``, in the converter's environment. ``PROBES`` also has the
 settings ``precision``, ``record_only``, ``trial`` (the weights are not there yet), ``builder``
-(whether onnxruntime-genai's may be tried) and ``memory`` (the machine's, in bytes). Beside it, the
-file ``step`` gets the current step, and ``traced`` is made when PyTorch's exporter is used.
+(whether onnxruntime-genai's may be tried), ``sees`` (whether to add the encoder of pictures) and
+``memory`` (the machine's, in bytes). Beside it, the file ``step`` gets the current step, and
+``traced`` is made when PyTorch's exporter is used.
 """
 
 from __future__ import annotations
@@ -20,24 +21,42 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import transformers
+from torch.nn import functional
 
 if TYPE_CHECKING:
     from p2pfleet.convert import exporter, quantiser
-    from p2pfleet.convert.language import decoder_graph, mapped_model, miniature, text_model
+    from p2pfleet.convert.language import (
+        decoder_graph,
+        mapped_model,
+        miniature,
+        picture_graph,
+        picture_probes,
+        text_model,
+    )
 else:
     sys.path.append(str(Path(__file__).parent))
     import exporter
     import quantiser
-    from language import decoder_graph, mapped_model, miniature, text_model
+    from language import (
+        decoder_graph,
+        mapped_model,
+        miniature,
+        picture_graph,
+        picture_probes,
+        text_model,
+    )
 
 ANSWER_TOKENS = 12
 LOSS_TOKENS = 256
 CALIBRATION = Path(__file__).with_name("calibration.txt")
 """A text of mixed kinds. It shares no sentence with the passage on which the loss is measured."""
 CALIBRATION_TOKENS = 512
+PICTURE_TOKENS = 2
+"""The positions that are compared after a picture. Each takes a pass of the encoder."""
 SKETCH_COLUMNS = 4
 LIBRARY_BYTES = 5 * 10**8
 """The memory of PyTorch and transformers themselves."""
+_OF_TOKENS = ("input_ids", "attention_mask")
 
 
 @contextmanager
@@ -57,8 +76,12 @@ def export(
     builder: bool,
     rounding: quantiser.Rounding,
     step: Callable[[str], object] = print,
+    processor: picture_probes.PictureProcessor | None = None,
 ) -> None:
-    """Write model.onnx, with the builder if it may be tried and succeeds, else with PyTorch."""
+    """Write model.onnx, with the builder if it may be tried and succeeds, else with PyTorch.
+
+    With a ``processor``, the model gets its encoder of pictures.
+    """
     graph, shown = None, -1
 
     def progress(share: float) -> None:
@@ -76,7 +99,17 @@ def export(
         library = load(source)  # again, because the builder changes the model
         with refusing(f"no exporter can export its architecture {type(library.model).__name__}"):
             graph = decoder_graph.trace(library)
+    embeddings = picture_graph.embeddings_of(graph[0].graph) if processor else ""
     quantiser.write_model(*graph, rounding, target, progress)
+    if processor:
+        step("writing the encoder of pictures")
+        library = load(source)
+        if missing := library.missing_beside:
+            raise exporter.Refusal(f"its weights lack {len(missing)} tensors, such as {missing[0]}")
+        picture_graph.add_encoder(
+            target, embeddings, library.whole, library.stored, processor.images
+        )
+        exporter.write(target / picture_probes.SETTINGS_FILE, processor.settings)
 
 
 def trial(source: Path, target: Path, probes: Mapping[str, Any]) -> None:
@@ -153,14 +186,31 @@ def load(source: Path) -> mapped_model.MappedModel:
 
 
 def answer(
-    library: mapped_model.MappedModel, rounding: quantiser.Rounding, prompt: list[int], forced: Any
+    library: mapped_model.MappedModel,
+    rounding: quantiser.Rounding,
+    prompt: list[int],
+    forced: Any,
+    pictures: Mapping[str, Any] | None = None,
 ) -> dict[str, Any]:
     """Return the best token, and its sketch, after the prompt and after each ``forced`` token."""
-    logits = library.logits(prompt + forced, len(forced) + 1, rounding).numpy()
+    logits = library.logits(prompt + forced, len(forced) + 1, rounding, pictures=pictures).numpy()
     starts = np.arange(SKETCH_COLUMNS) * logits.shape[1] // SKETCH_COLUMNS
     sketch = np.maximum.reduceat(logits, starts, axis=1) - logits.max(1, keepdims=True)
     best = logits.argmax(1).tolist()
     return {"prompt": prompt, "forced": forced, "best": best, "sketch": sketch.tolist()}
+
+
+def picture_answer(
+    library: mapped_model.MappedModel,
+    rounding: quantiser.Rounding,
+    inputs: Mapping[str, Any],
+    forced: list[int],
+) -> dict[str, Any]:
+    """Return :func:`answer` for the ``inputs`` of a prompt with a picture."""
+    further = {name: one for name, one in inputs.items() if name not in _OF_TOKENS}
+    if (kinds := further.get("mm_token_type_ids")) is not None:
+        further["mm_token_type_ids"] = functional.pad(kinds, (0, len(forced)))
+    return answer(library, rounding, inputs["input_ids"][0].tolist(), forced, further)
 
 
 def end_tokens(source: Path, config: Any) -> list[int]:
@@ -177,6 +227,11 @@ def main(_kind: str, source: Path, target: Path, probes_file: Path) -> None:
     step = probes_file.with_name("step").write_text
     rounding = quantiser.Rounding(probes.get("precision", "float32"))
     tokenizer = exporter.tokenizer_of(source, target)
+    processor = None
+    if probes.get("sees"):
+        with refusing("transformers cannot read the settings for its pictures"):
+            config = text_model.read_config(source)
+            processor = picture_probes.PictureProcessor(source, config, tokenizer)
     if probes.get("trial"):
         step("trying a small copy with random weights")
         trial(source, target, probes)
@@ -187,7 +242,7 @@ def main(_kind: str, source: Path, target: Path, probes_file: Path) -> None:
             step("computing a calibration text with the original weights")
             calibrate(source, tokenizer, rounding)
         try:
-            export(source, target, probes["builder"], rounding, step)
+            export(source, target, probes["builder"], rounding, step, processor)
         except quantiser.Unsuitable as error:
             raise exporter.Refusal(error) from None
     library = load(source)
@@ -213,7 +268,14 @@ def main(_kind: str, source: Path, target: Path, probes_file: Path) -> None:
     check: exporter.Check = {"task": "generate", "probes": "prompts"}
     check["options"] = {"max_tokens": ANSWER_TOKENS}
     check |= {"answers": answers, "end_tokens": end_tokens(source, config)}
-    exporter.write(probes_file.with_name("checks.json"), [check])
+    checks = [check]
+    if processor:
+        step("computing two pictures with transformers")
+        given = map(processor.inputs, probes["questioned"].values())
+        seen = [picture_answer(library, rounding, one, passage[1:PICTURE_TOKENS]) for one in given]
+        options = check["options"] | processor.options() | {"prompt": picture_probes.QUESTION}
+        checks.append(check | {"probes": "questioned", "options": options, "answers": seen})
+    exporter.write(probes_file.with_name("checks.json"), checks)
 
 
 if __name__ == "__main__":

@@ -243,6 +243,7 @@ def pair_scores(source: Path, probes: Mapping[str, Any]) -> list[Check]:
 
 def text_classifier(source: Path, target: Path, probes: Mapping[str, Any]) -> list[Check]:
     """Convert a model that labels a text or scores a pair."""
+    state_padding(source, target)
     model = load(transformers.AutoModelForSequenceClassification, source)
     tokenizer = tokenizer_of(source, target)
     pairs = [tuple(one) for one in probes["pairs"].values()]
@@ -263,6 +264,25 @@ def text_classifier(source: Path, target: Path, probes: Mapping[str, Any]) -> li
     if not probes.get("record_only"):
         export_text(model, tokenizer, "logits", target)
     return checks
+
+
+def state_padding(source: Path, target: Path) -> None:
+    """Name the padding token of a classifier on a decoder, which reads the token before it.
+
+    peft never saves it. Training scripts take the tokenizer's own, or else its end token.
+    """
+    config = transformers.AutoConfig.from_pretrained(source, trust_remote_code=False)
+    if getattr(config.get_text_config(), "pad_token_id", None) is not None:
+        return
+    tokenizer = transformers.AutoTokenizer.from_pretrained(source, trust_remote_code=False)
+    if (token := tokenizer.pad_token or tokenizer.eos_token) is None:
+        return
+    added = {"pad_token_id": tokenizer.convert_tokens_to_ids(token)}, {"pad_token": token}
+    for folder in (source, target):
+        for name, values in zip(("config.json", "tokenizer_config.json"), added, strict=True):
+            stated = json.loads((folder / name).read_bytes()) if (folder / name).exists() else {}
+            stated.get("text_config", stated).update(values)
+            write(folder / name, stated)
 
 
 def is_cross_encoder(source: Path, config: Any) -> bool:

@@ -21,7 +21,7 @@ from p2pfleet.tasks.model_config import interpreting
 
 SETTINGS = (
     "chat_template.jinja", "config.json", "genai_config.json", "generation_config.json",
-    "special_tokens_map.json", "tokenizer.json", "tokenizer_config.json",
+    "pictures.json", "special_tokens_map.json", "tokenizer.json", "tokenizer_config.json",
 )  # fmt: skip
 _EXACT = (onnx.TensorProto.FLOAT, onnx.TensorProto.INT64, onnx.TensorProto.BOOL)
 _LOSS_TOKENS, _MIN_MATRIX = 256, 256

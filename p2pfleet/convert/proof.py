@@ -7,6 +7,7 @@ import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cache
+from itertools import islice
 from math import inf
 from pathlib import Path
 from typing import Any
@@ -79,7 +80,13 @@ def write_probes(path: Path, **settings: object) -> None:
         patches = Image.fromarray(random.integers(0, 256, (9, 11, 3), np.uint8))
         pictures[name] = str(path.with_name(f"picture{number}.png"))
         patches.resize(size, Image.Resampling.NEAREST).save(pictures[name])
-    probes = {"texts": TEXTS, "pairs": PAIRS, "prompts": PROMPTS, "pictures": pictures}
+    probes: dict[str, object] = {
+        "texts": TEXTS,
+        "pairs": PAIRS,
+        "prompts": PROMPTS,
+        "pictures": pictures,
+    }
+    probes["questioned"] = dict(islice(pictures.items(), 2))  # of a language model
     more = {"longest": DEFAULT_MAX_TOKENS, "passage": PASSAGE, **settings}
     path.write_text(json.dumps(probes | more), "utf-8")
 
@@ -115,7 +122,7 @@ def prove(
     for check in json.loads(probes_file.with_name("checks.json").read_bytes()):
         named = probes[check["probes"]]
         with tempfile.TemporaryDirectory(dir=probes_file.parent) as folder, _refusal_as_mismatch():
-            rows = _run(model, check, list(named.values()), Path(folder))
+            rows = run_task(model, check, list(named.values()), Path(folder))
             for at, (name, (about, inputs, found)) in enumerate(zip(named, rows, strict=True)):
                 status("comparing the converted model with its own library")
                 if "answers" in check and check["answers"][at] is None:  # beyond its context
@@ -155,7 +162,7 @@ def _refusal_as_mismatch() -> Iterator[None]:
 _Arrays = Mapping[str, Array]
 
 
-def _run(
+def run_task(
     model: ModelSource, check: Mapping[str, Any], rows: list[Any], folder: Path
 ) -> Iterator[tuple[Mapping[str, Any], _Arrays, Any]]:
     """Do as a job would. Yield each row's task, its unit's inputs, and its output or its fault.

@@ -10,6 +10,7 @@ from typing import Any
 import onnx
 
 from p2pfleet.convert.quantiser import MOST_UNROUNDED
+from p2pfleet.sandbox.inside.generation.names import SEEN
 
 _INTEGERS = (onnx.TensorProto.UINT8, onnx.TensorProto.INT8)
 _PACKED = {"MatMulNBits": 1, "GatherBlockQuantized": 0}
@@ -25,7 +26,7 @@ def left_in_float32(path: Path) -> str:
     """Describe the float32 weights of a rounded decoder if they are a large share, else return "".
 
     Weights are the matrices that a product reads, wholly or in part, or that tokens index. Masks
-    and tables of positions are not.
+    and tables of positions are not, and neither is an encoder of pictures.
     """
     graphs = list(_graphs(onnx.load(path, load_external_data=False).graph))
     nodes = [node for graph in graphs for node in graph.node]
@@ -59,5 +60,6 @@ def left_in_float32(path: Path) -> str:
 
 def _graphs(graph: Any) -> Iterator[Any]:
     yield graph
-    for attribute in (one for node in graph.node for one in node.attribute if one.HasField("g")):
+    nodes = (node for node in graph.node if SEEN not in node.output)
+    for attribute in (one for node in nodes for one in node.attribute if one.HasField("g")):
         yield from _graphs(attribute.g)

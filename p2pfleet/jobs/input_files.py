@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.tables.inputs.formats.opening import uncompressed_name
 
 INPUT_SUFFIXES = (".npz", ".npy", ".safetensors", ".parquet")
 TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl", ".ndjson", ".arrow", ".feather")
@@ -137,7 +138,7 @@ def _meant(path: Path, select: Select = list) -> list[Path]:
 def _is_table(file: Path, suffixes: tuple[str, ...]) -> bool:
     # Hidden files include the "._name" companions that macOS writes on foreign file systems.
     # Excel puts "~$name" beside a workbook while it is open.
-    name = file.name.lower().removesuffix(".gz")
+    name = uncompressed_name(file.name)
     return name.endswith(suffixes) and not name.startswith((".", "~$"))
 
 

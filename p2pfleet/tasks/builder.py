@@ -340,6 +340,11 @@ class JobBuilder:
             if not medium.windowed:
                 self.progress(self._input.done.items + len(chunk.items))
 
+    @property
+    def source(self) -> object:
+        """The user's input, to choose its medium before :meth:`read`."""
+        return self._input.source
+
     def reread(self) -> Iterator[list[object]]:
         """Yield the items of all rows during :meth:`read`; none of an iterator or for a sample."""
         done = 0

@@ -15,12 +15,13 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from p2pfleet.core.errors import option, usage_error
+from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.extras import require
+from p2pfleet.tables.inputs.formats.table import listed
 from p2pfleet.tables.inputs.row_index import OutputRows, ResultColumns, TaskResults, printable
 from p2pfleet.tasks.builder import JobBuilder
 from p2pfleet.tasks.class_scores import class_labels, class_logits, listed_labels
-from p2pfleet.tasks.medium import PICTURES, SOUNDS
+from p2pfleet.tasks.medium import PICTURE_ENCODER, PICTURES, SOUNDS
 from p2pfleet.tasks.model_config import read_json
 from p2pfleet.tasks.options import ClassifyOptions
 from p2pfleet.tasks.pictures.pixel_range import parse_range
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
     from p2pfleet.tasks.graph import Graph
 
 OUTPUT = "scores"
+PICTURE_TEMPLATE = "This is a photo of {}."
 
 
 @register
@@ -59,21 +61,20 @@ class Classify(ClassifyOptions, Task):
         if self.labels is not None:
             object.__setattr__(self, "labels", _own_labels(self.labels))
             self._hypotheses()
-        elif self.template is not None or self.multi_label:
-            given = option("multi_label" if self.multi_label else "template")
-            raise usage_error(
-                f"{given} applies only with {option('labels')}.", "Give your labels, or omit it."
-            )
+            object.__setattr__(self, "models", (*self.models, PICTURE_ENCODER))
+        elif self.template is not None:
+            raise _needs_labels("template")
         if self.pair is not None:
-            self._check_pairs()
+            self._check_pairs(has_hypotheses=False)
 
-    def _hypotheses(self) -> list[str]:
-        return hypotheses(self.labels or (), TEMPLATE if self.template is None else self.template)
+    def _hypotheses(self, usual: str = TEMPLATE) -> list[str]:
+        return hypotheses(self.labels or (), usual if self.template is None else self.template)
 
-    def _check_pairs(self) -> None:
-        if self.labels or self.chunk:
+    def _check_pairs(self, has_hypotheses: bool) -> None:
+        if has_hypotheses or self.chunk:
+            given = option("labels" if has_hypotheses else "chunk")
             raise usage_error(
-                f"{option('labels' if self.labels else 'chunk')} does not apply to pairs of texts.",
+                f"{given} does not apply to pairs of texts.",
                 "Omit it, or give one text per row.",
             )
 
@@ -82,43 +83,86 @@ class Classify(ClassifyOptions, Task):
         graph = job.graph()
         medium = graph.medium()
         medium.check_options(graph.name, self)
+        # The labels of a new head are the names of its classes.
+        own = bool(self.labels) and not job.model.has_new_head
+        if self.multi_label and not (job.model.has_new_head or (own and medium is not SOUNDS)):
+            raise _needs_labels("multi_label")
         if medium is SOUNDS:
+            medium.check_options(graph.name, self, "template")
             self._prepare_sound(graph, job)
             return
         if medium is PICTURES:
             require("PIL", "reading pictures")
             from p2pfleet.tasks.pictures.encoder import PictureEncoder
 
-            medium.check_options(graph.name, self, "labels")
             pictures = PictureEncoder(graph, job, self)
-            self._store(job, _extend(graph, job))
+            self._store(job, self._match(graph, job) if own else self._extend(graph, job))
             pictures.write(graph)
             return
+        if own and graph.output("text_embeds"):
+            raise usage_error(
+                f"{graph.name} compares labels with pictures, but the input has texts.",
+                "Give pictures, or use an entailment (NLI) model.",
+            )
         check_no_modules(job.model)
         second = {} if self.pair is None else {"pair": self.pair}
         rows, has_pairs = _with_pairs(job.read({"column": self.column, **second}))
         if has_pairs := has_pairs or bool(second):
-            self._check_pairs()
+            self._check_pairs(own)
         texts: TextEncoder
-        if self.labels:
-            labels = list(self.labels)
+        if own:
+            labels = list(self.labels or ())
             score_labels(graph, job.model, OUTPUT, len(labels), self.multi_label)
             texts = HypothesisEncoder(graph, job.model, self.max_tokens, self._hypotheses())
         elif has_pairs:
             prompt = default_prompt(job.model)
             texts = TextEncoder(graph, job.model, self.max_tokens, prompt, pairs="LongestFirst")
-            labels = _extend(graph, job)
+            labels = self._extend(graph, job)
         else:
             texts = TextEncoder(graph, job.model, self.max_tokens)
-            labels = _extend(graph, job)
+            labels = self._extend(graph, job)
             _check_single_texts(job, labels)
         self._store(job, labels)
         job.write_batches(graph, texts, split_documents(rows, texts) if self.chunk else rows)
 
+    def _extend(self, graph: Graph, job: JobBuilder) -> list[str]:
+        labels = _extend(graph, job, names=self.labels or (), multi_label=self.multi_label)
+        if job.model.has_new_head and not self.labels:
+            job.assumptions.append(
+                f"the adapter does not name its classes, so the labels are assumed to be "
+                f"{listed(labels)}. Give them in the order of training with {option('labels')}, "
+                f"and add {option('multi_label', True)} if a row can have several."
+            )
+        return labels
+
+    def _match(self, graph: Graph, job: JobBuilder) -> list[str]:
+        """Score each picture's vector against those of the labels, as CLIP and SigLIP do."""
+        vectors = graph.output("image_embeds")
+        if job.model.label_layer is None or vectors is None:
+            raise usage_error(
+                f"{graph.name} cannot compare pictures with your labels.",
+                f"Omit {option('labels')}, or name an original model of CLIP or SigLIP, such as "
+                "hf:google/siglip2-base-patch16-224.",
+            )
+        matrix, bias = job.model.label_layer(self._hypotheses(PICTURE_TEMPLATE))
+        if self.multi_label and bias is None:
+            raise usage_error(
+                f"{graph.name} can only rank labels against each other.",
+                f"Omit {option('multi_label', True)}, or use SigLIP.",
+            )
+        unit = graph.add("LpNormalization", graph.cast(vectors.name), axis=1)
+        logits = graph.add("MatMul", unit, graph.constant(matrix))
+        if self.multi_label:
+            scores = graph.add("Sigmoid", graph.add("Add", logits, graph.constant(bias)))
+        else:
+            scores = graph.add("Softmax", logits, axis=1)
+        graph.finish(scores, OUTPUT, vectors, matrix.shape[1])
+        return list(self.labels or ())
+
     def _prepare_sound(self, graph: Graph, job: JobBuilder) -> None:
         sound, beside = WaveformEncoder(graph, job, self), job.model.file("labels.txt")
-        listed = self.labels or ([str(beside)] if beside else [])
-        self._store(job, _extend(graph, job, sound=True, listed=listed))
+        names = self.labels or ([str(beside)] if beside else [])
+        self._store(job, _extend(graph, job, True, names, self.multi_label))
         job.about["min_score"] = float(self.min_score or 0)
         sound.write(graph)
 
@@ -141,6 +185,13 @@ class Classify(ClassifyOptions, Task):
                 OUTPUT, columns, len(labels), splits=True, not_finite=NOT_FINITE_SOUND
             )
         return TaskResults(OUTPUT, partial(_best, labels, about.get("top", 1)), len(labels))
+
+
+def _needs_labels(name: str) -> P2pfleetError:
+    return usage_error(
+        f"{option(name)} applies only with {option('labels')} for texts or pictures.",
+        "Give your labels, or omit it.",
+    )
 
 
 def _own_labels(given: object) -> tuple[str, ...]:
@@ -179,7 +230,11 @@ def _best(labels: Sequence[str], top: int, rows: OutputRows) -> ResultColumns:
 
 
 def _extend(
-    graph: Graph, job: JobBuilder, sound: bool = False, listed: Sequence[str] = ()
+    graph: Graph,
+    job: JobBuilder,
+    sound: bool = False,
+    names: Sequence[str] = (),
+    multi_label: bool = False,
 ) -> list[str]:
     """Make ``scores`` [rows, classes] the graph's only output, and return the labels.
 
@@ -198,8 +253,8 @@ def _extend(
             f"config.json of {graph.name} has the unknown problem_type {problem!r:.80}.",
             "Set it to single_label_classification or multi_label_classification.",
         )
-    if listed:
-        labels = listed_labels(graph, logits, listed)
+    if names:
+        labels = listed_labels(graph, logits, names)
     else:
         labels = class_labels(graph, job.model, logits, job.notes)
     scores = graph.cast(logits.name)
@@ -215,7 +270,7 @@ def _extend(
                 "several sounds can occur at once, so each class gets a sigmoid. For a softmax, "
                 "set problem_type to single_label_classification in a config.json beside the model"
             )
-        if len(labels) == 1 or problem == "multi_label_classification":
+        if len(labels) == 1 or multi_label or problem == "multi_label_classification":
             scores = graph.add("Sigmoid", scores)
         else:
             scores = graph.add("Softmax", scores, axis=1)

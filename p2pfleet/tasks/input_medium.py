@@ -32,20 +32,12 @@ def input_medium(
     Raises:
         P2pfleetError: It cannot be read, or is a table with a column of each medium.
     """
-    start = source
-    if is_table(source):
-        if isinstance(source, Iterator):
-            raise usage_error(
-                "cannot tell whether a table has texts or pictures if it can be read only once.",
-                "Pass the result of its read_all(), or the values of one column.",
-            )
-    elif isinstance(source, Iterable) and not isinstance(source, Sized):
-        rest, taken = iter(source), []
-        for item in rest:  # the next item may replace this one's file
-            taken.append(item)
-            if not is_missing(item):
-                break
-        start, source = iter(taken), chain(taken, rest)
+    if is_table(source) and isinstance(source, Iterator):
+        raise usage_error(
+            "cannot tell whether a table has texts or pictures if it can be read only once.",
+            "Pass the result of its read_all(), or the values of one column.",
+        )
+    start, source = beginning(source)
 
     def read(medium: Medium) -> tuple[list[object], Sequence[str]]:
         found, columns = resolved(start, medium, column is not None, output), {"column": column}
@@ -75,6 +67,18 @@ def input_medium(
             f"Choose one with {option('column')}.",
         )
     return PICTURES, source
+
+
+def beginning(source: object) -> tuple[object, object]:
+    """Return a source to look at, and one that then still has all rows."""
+    if is_table(source) or not isinstance(source, Iterable) or isinstance(source, Sized):
+        return source, source
+    rest, taken = iter(source), []
+    for item in rest:  # the next item may replace this one's file
+        taken.append(item)
+        if not is_missing(item):
+            break
+    return iter(taken), chain(taken, rest)
 
 
 def _are_pictures(items: Sequence[object]) -> bool:

@@ -114,7 +114,8 @@ class InputState:
     def watch(self, chunk: Chunk, medium: Medium) -> None:
         """Record the states of the files that the rows name, before they are read."""
         if medium.in_files or chunk.of_files:
-            paths = (one for one in chunk.items if isinstance(one, str | os.PathLike))
+            files = (getattr(one, "source", one) for one in chunk.items)  # of a page
+            paths = (one for one in files if isinstance(one, str | os.PathLike))
             self._add((os.fsdecode(one), file_state(one)) for one in paths)
 
     def changes(self) -> list[str]:

@@ -20,6 +20,7 @@ from p2pfleet.tables.inputs.file_state import InputFile
 from p2pfleet.tables.inputs.formats import is_table
 from p2pfleet.tables.inputs.formats.opening import FOLDER_FORMATS, table_suffix
 from p2pfleet.tasks.medium import Medium
+from p2pfleet.tasks.skipped_tables import UNREAD_REMEDY, check_no_log, is_settings, is_unread_table
 
 _DIGITS = re.compile(r"([0-9]{1,18})")
 
@@ -91,6 +92,9 @@ class Listing:
                 found.append(path)
         firsts = [one if isinstance(one, Path) else one[0] / one[1][0] for one in found]
         tables = list(filter(_has_rows, firsts))
+        check_no_log(one for one in found if isinstance(one, Path))
+        if not tables and (unread := list(filter(is_unread_table, firsts))):
+            raise usage_error(f"these tables cannot be read: {some(unread)}.", UNREAD_REMEDY)
         if tables and (others := set(firsts).difference(tables)):
             for other in sorted(others):
                 check_exists(other)
@@ -136,6 +140,10 @@ class Listing:
         ]
         if (self.by_column or not found) and (tables := self._tables(folder, rest)):
             found, rest = tables, [one for one in (*found, *rest) if not _has_rows(one)]
+            if unread := [folder / one for one in rest if is_unread_table(one)]:
+                self.warnings.append(
+                    f"tables that cannot be read are skipped: {some(unread)}. {UNREAD_REMEDY}"
+                )
         elif not found:
             raise usage_error(
                 f"the folder {folder} has no file that this model can read.",
@@ -166,11 +174,12 @@ class Listing:
         kinds = ([one for one in tables if table_suffix(one) in kind] for kind in FOLDER_FORMATS)
         chosen = next(filter(None, kinds), tables)
         if others := set(tables).difference(chosen):
-            are_settings = all(one.suffix == ".json" for one in others)
+            are_settings = all(is_settings(one, chosen[0]) for one in others)
             (self.notes if are_settings else self.warnings).append(
                 f"tables in another format than {paths[chosen[0]]} are skipped: {some(others)}. "
                 "To read them, name each file."
             )
+        check_no_log(paths)
         return [paths[one] for one in chosen]
 
 

@@ -1,8 +1,9 @@
 """The media that a model can take. Their decoders are in ``text``, ``pictures`` and ``sound``."""
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from dataclasses import dataclass
+from typing import Any
 
 from p2pfleet.core.errors import option, usage_error, uses_keywords
 from p2pfleet.core.model import amounts
@@ -27,6 +28,12 @@ SOUND_SUFFIXES = (
     ".eac3", ".ec3", ".dts", ".ogv", ".spx", ".weba", ".3g2", ".3ga", ".ape", ".ra", ".rm",
 )  # fmt: skip
 CHUNK_TEXTS = 256
+PICTURE_ENCODER, TEXT_ENCODER, EITHER_ENCODER = "picture encoder", "text encoder", "either encoder"
+"""What an input needs of a model. The last is for prompts with the paths of pictures."""
+SEEING_MODELS = (
+    "a model of the families Idefics3, SmolVLM or Qwen3.5, such as "
+    "hf:HuggingFaceTB/SmolVLM-256M-Instruct"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +52,7 @@ class Medium:
         sample: How many runs of consecutive items an estimate reads, and the items in each.
         windowed: An item becomes several rows, whose reader reports the progress.
         ignores: Options of other media that are accepted and have no effect.
+        split: Turns chunks into ones with an item for each page.
     """
 
     plural: str
@@ -58,6 +66,7 @@ class Medium:
     sample: tuple[int, int] = (32, 4)
     windowed: bool = False
     ignores: tuple[str, ...] = ()
+    split: Callable[[Generator[Any]], Generator[Any]] | None = None
 
     def check_options(self, model: str, task: TaskOptions, *refused: str) -> None:
         """Raise :class:`P2pfleetError` for an option of another medium, or a ``refused`` one."""

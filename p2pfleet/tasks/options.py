@@ -133,13 +133,14 @@ class ClassifyOptions(MediaOptions):
         RESULTS, "Number of labels for each row (default: 1, or all that reach --min-score).", "N",
         check_count)] = None
     labels: Annotated[str | Sequence[str] | None, Option(
-        RESULTS, "For text: choose among your own labels, with an entailment (NLI) model. For "
-        "sound: a text or CSV file with the model's labels.", "A,B,...")] = None
+        RESULTS, "Choose among your own labels, with an entailment (NLI) model for text, or "
+        "CLIP or SigLIP for pictures. For an adapter: its classes. For sound: a text or CSV file "
+        "with the model's labels.", "A,B,...")] = None
     template: Annotated[str | None, Option(
-        FOR_TEXT, "The hypothesis for each of --labels (default: 'This example is {}.').",
-        "TEXT")] = None
+        RESULTS, "The sentence for each of --labels (default: 'This example is {}.', or for "
+        "pictures 'This is a photo of {}.').", "TEXT")] = None
     multi_label: Annotated[bool, Option(
-        FOR_TEXT, "Score each of --labels independently of the others.")] = False
+        RESULTS, "Score each of --labels, or each class of an adapter, independently.")] = False
     pair: Annotated[str | None, Option(
         FOR_TEXT, "The column of second texts, for a model that takes pairs.", "NAME")] = None
     min_score: Annotated[float | None, Option(
@@ -196,8 +197,8 @@ class GenerateOptions(TaskOptions):
     think: Annotated[bool | None, Option(
         RESULTS, "Switch a model's thinking on, which adds a column 'reasoning', or off.")] = None
     max_tokens: Annotated[int | None, Option(
-        RESULTS, "The longest answer (default: a batch request's own limit, 2048 with --think, "
-        "or 256; more for a schema with many fields).", "N")] = None
+        RESULTS, "The longest answer (default: a batch request's own limit, 4096 for a picture, "
+        "2048 with --think, or 256; more for a schema with many fields).", "N")] = None
     stop: Annotated[str | Sequence[str], Option(
         RESULTS, "End an answer before this text. May be repeated.", "TEXT")] = ()
     temperature: Annotated[float | None, Option(
@@ -210,3 +211,18 @@ class GenerateOptions(TaskOptions):
     n: Annotated[int | None, Option(
         SAMPLING, "Answers per prompt, each in its own row (default: a batch request's own n, or "
         "1).", "N")] = None
+    pictures: Annotated[bool | None, Option(
+        FOR_PICTURES, "Prepare the model for pictures, or take their paths as text (default: as "
+        "the first rows suggest).")] = None
+    longest_side: Annotated[int | None, Option(
+        FOR_PICTURES, "Scale pictures down to this size. It is faster, but loses small print "
+        "(default: the model's).", "PIXELS", check_count)] = None
+    greys: Annotated[int | None, Option(
+        FOR_PICTURES, "Send pictures in N shades of grey. 16 shrinks a scan most, but may lose "
+        "faint ink.", "N",
+        lambda value: None if value in range(2, 257) else "Give 2 to 256.")] = None
+    rotate: Annotated[int, Option(
+        FOR_PICTURES, "Turn each picture clockwise by 90, 180 or 270 degrees.", "DEGREES",
+        lambda value: None if value in (0, 90, 180, 270) else "Give 90, 180 or 270.")] = 0
+    skip_blank: Annotated[bool, Option(
+        FOR_PICTURES, "Show blank pages to the model too.", flag="--no-skip-blank")] = True

@@ -51,6 +51,7 @@ class Chunk:
     An item is a row's value, or a tuple of values if the task reads several columns, or a
     :class:`BadItem` if the row is already known to be unusable. ``read`` names the columns that
     the items come from. ``numbers`` has each item's row in the input, if a row has several items.
+    A relative path in a cell starts at ``folder``, or else at the current one.
     """
 
     items: list[object]
@@ -59,6 +60,7 @@ class Chunk:
     of_files: bool = False
     read: Sequence[str] = ()
     numbers: Sequence[int] = ()
+    folder: Path = Path()
 
     def name(self, at: int, row: int) -> str:
         """Name the item ``at``, which is number ``row`` of the input from 0, for a message."""
@@ -313,7 +315,7 @@ class _TableReader:
                 for name in names
             ]
             if self.medium.in_files:
-                cells = [[_file(cell, folder) for cell in column] for column in cells]
+                cells = [[cell_file(cell, folder) for cell in column] for column in cells]
             items: list[object] = list(zip(*cells, strict=True)) or [()] * rows.num_rows
             if not self._as_tuples:
                 values = cells[0] if len(names) == 1 else items
@@ -321,7 +323,7 @@ class _TableReader:
             for at in range(rows.num_rows):
                 if fault := batch.fault(start + at, names):
                     items[at] = BadItem(fault)
-            yield Chunk(items, rows, table.name, read=names)
+            yield Chunk(items, rows, table.name, read=names, folder=folder)
 
 
 def is_batch_file(table: Table) -> bool:
@@ -364,7 +366,7 @@ def _shown(schema: pa.Schema) -> str:
     return ", ".join(repr(name[:80]) for name in schema.names[:40])
 
 
-def _file(cell: object, folder: Path) -> object:
+def cell_file(cell: object, folder: Path) -> object:
     """Resolve a cell: a path beside the table or from here, bytes, or the hub's struct."""
     if isinstance(cell, dict):
         cell = cell.get("bytes") or cell.get("path")

@@ -13,8 +13,10 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.models import ModelSource, resolve_model
 from p2pfleet.tables.inputs.row_index import TaskResults
 from p2pfleet.tasks.builder import Cuts, FindMark, JobBuilder, PlanReuse, PreparedTask
+from p2pfleet.tasks.input_medium import input_medium
 from p2pfleet.tasks.input_state import InputState
 from p2pfleet.tasks.long_rows import LongRows
+from p2pfleet.tasks.medium import PICTURE_ENCODER, PICTURES, TEXT_ENCODER
 from p2pfleet.tasks.model_file import LinkStored
 from p2pfleet.tasks.task_input import TaskInput
 
@@ -40,6 +42,17 @@ class Task(Protocol):
             About how many tokens of a row a language model has to keep, if the task knows.
         """
         return None
+
+    def encoder(
+        self, source: object, sheet: str | None, header: int | str | None, output: Path | None
+    ) -> tuple[str, object]:
+        """Say which encoder the input needs, of a model that takes both pictures and texts.
+
+        Returns:
+            One of the encoders in ``medium``, and a source that still has all rows.
+        """
+        medium, source = input_medium(source, getattr(self, "column", None), sheet, header, output)
+        return PICTURE_ENCODER if medium is PICTURES else TEXT_ENCODER, source
 
     def prepare(self, job: JobBuilder) -> None:
         """Write the model and the units through ``job``, or raise :class:`P2pfleetError`."""

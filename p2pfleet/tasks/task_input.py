@@ -77,6 +77,8 @@ class TaskInput:
         stored = isinstance(self.source, str | os.PathLike | Sized)
         if stored and not isinstance(self.source, Iterator):
             no_cells: dict[str, Any] = {} if self.medium.in_files else {"choose": lambda table: []}
+            if self.medium.split:  # the named cells may be documents
+                no_cells["choose"] = lambda table: sum(map(table.find, self._names), list[str]())
             yield from self._open([], names=self._names, **no_cells)
 
     @property
@@ -91,7 +93,8 @@ class TaskInput:
     def size(self) -> Size | None:
         """The size of the input up to the limit; ``None`` for an iterator, or if reading fails."""
         source, size = self.source, Size()
-        if isinstance(source, Sized) and not isinstance(source, str | list | tuple):
+        is_counted = isinstance(source, Sized) and not (self.medium.split and self._names)
+        if is_counted and isinstance(source, Sized) and not isinstance(source, str | list | tuple):
             # Its items may be costly to make, as those of a data set are.
             count = min(len(source), self.limit or len(source))
             return None if self.medium.windowed else Size(count, count)
@@ -106,7 +109,8 @@ class TaskInput:
         source: Any = self._pinned
         if self._is_iterator and self.limit:  # a further item would be lost, or never come
             source = (item for _, item in zip(range(self.limit), source, strict=False))
-        return read_source(source, self._columns, notes, **how)
+        chunks = read_source(source, self._columns, notes, **how)
+        return self.medium.split(chunks) if self.medium.split else chunks
 
     @cached_property
     def _pinned(self) -> object:
@@ -132,7 +136,7 @@ class TaskInput:
             with suppress(P2pfleetError):  # damage after the limit is left to a full run
                 if not (room or self._is_iterator or next(chunks, None)):
                     return
-        noun = "file" if chunk.of_files else "row"
+        noun = "file" if chunk.of_files and not self.medium.split else "row"
         rows = f"{noun} is" if self.limit == 1 else f"{self.limit:,} {noun}s are"
         self.state.left_out = f"only the first {rows} taken ({option('limit', self.limit)})"
 

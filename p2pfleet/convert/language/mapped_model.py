@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -56,7 +56,9 @@ class MappedModel:
     else in float32. Unless it :func:`is_mappable`, all weights are loaded instead.
 
     Attributes:
-        missing: The weights that the files lack.
+        whole: The model with its other parts, such as an encoder of pictures.
+        missing: The weights of ``model`` that the files lack.
+        missing_beside: Those of the other parts.
         unused: The tensors of the files that the model does not use.
     """
 
@@ -85,13 +87,15 @@ class MappedModel:
 
     def _load(self, config: Any, tensors: dict[str, Any]) -> None:
         options = {"dtype": torch.float32, "attn_implementation": "eager"}
-        self._whole, info = text_model.model_class(config).from_pretrained(
+        self.whole, info = text_model.model_class(config).from_pretrained(
             None, config=config, state_dict=tensors, output_loading_info=True, **options
         )
-        self.model = text_model.language_model(self._whole.eval())
+        self.model = text_model.language_model(self.whole.eval())
         used = set(map(id, self.model.state_dict(keep_vars=True).values()))
-        named = self._whole.state_dict(keep_vars=True)
+        named = self.whole.state_dict(keep_vars=True)
         self.missing = sorted(name for name in info["missing_keys"] if id(named[name]) in used)
+        self.missing_beside = sorted({*info["missing_keys"]} - {*self.missing})
+        self._beside = {id(one) for one in named.values()} - used
         self.unused = sorted(info["unexpected_keys"])
 
     def _stands_in(self, weight: Any) -> bool:
@@ -124,12 +128,17 @@ class MappedModel:
         last: int,
         rounding: quantiser.Rounding,
         observe: Callable[[Array, Array], None] = lambda rows, inputs: None,
+        pictures: Mapping[str, Any] | None = None,
     ) -> Any:
-        """Return the logits of the ``last`` tokens, and let ``observe`` see each product."""
-        keeps = self._whole._supports_logits_to_keep()
+        """Return the logits of the ``last`` tokens, and let ``observe`` see each product.
+
+        ``pictures`` has the further inputs for the pictures among the tokens.
+        """
+        keeps = self.whole._supports_logits_to_keep()
         options = {"use_cache": False} | ({"logits_to_keep": last} if keeps else {})
+        options |= pictures or {}
         with self.computing(rounding, observe, ids):
-            return self._whole(input_ids=torch.tensor([ids]), **options).logits[0, -last:]
+            return self.whole(input_ids=torch.tensor([ids]), **options).logits[0, -last:]
 
     def computing(
         self,
@@ -145,7 +154,8 @@ class MappedModel:
         def product(given: Any, weight: Any, bias: Any = None) -> Any:
             rows = as_array(self.stored(weight))
             observe(rows, as_array(given))
-            values = rounding.of_product(rows.shape, len(table)).values
+            own = quantiser.Rounding("float32") if id(weight) in self._beside else rounding
+            values = own.of_product(rows.shape, len(table)).values
             tiles = (values(rows[at : at + TILE_ROWS]) for at in range(0, len(rows), TILE_ROWS))
             found = torch.cat([given @ torch.from_numpy(tile).T for tile in tiles], -1)
             return found if bias is None else found + bias

@@ -45,6 +45,8 @@ FLOAT_PRODUCTS = "float_products"
 """The model asks that products with its quantised weights do not round their activations."""
 UNFUSED = "unfused"
 """The model asks that its DequantizeLinear operators are not fused with others."""
+PICTURES = "pictures"
+"""Some prompts have pictures, for an encoder within the model."""
 CLASS = "class "
 """The start of a need that only volunteers of one numeric class accept."""
 
@@ -55,7 +57,7 @@ _BEFORE_1_7 = frozenset(
     | {FEW_LOGITS, LONG_ROPE, MASKS, MASKS_2}
 )
 """The needs that older nodes know. Never add one: they reject an offer of more than 16."""
-EVERY_NEED = _BEFORE_1_7 | {FLOAT_PRODUCTS, IN_PLACE, STATE_OPS, STATES, UNFUSED}
+EVERY_NEED = _BEFORE_1_7 | {FLOAT_PRODUCTS, IN_PLACE, PICTURES, STATE_OPS, STATES, UNFUSED}
 """The needs that this version knows. ``CLASS`` stands for the need of a node's own class."""
 ENGINE_NEEDS = frozenset({STATE_OPS, WEIGHTS})
 """Those that a native back end meets only with a recent onnxruntime."""

@@ -20,6 +20,7 @@ from p2pfleet.core.model.needs import (
     FULL_OPTIMIZATION,
     GENERATION,
     MANY_TENSORS,
+    PICTURES,
     STATE_OPS,
     STATES,
     UNFUSED,
@@ -33,7 +34,7 @@ ACCEPTS: Final = frozenset(
 )
 OWN_ACCEPTS: Final = ACCEPTS | {WEIGHTS}
 """The needs that a node's own browser meets."""
-GPU_ACCEPTS: Final = EVERY_NEED - {ALL_CONTRIB_OPS, CLASS, STATE_OPS, STATES}
+GPU_ACCEPTS: Final = EVERY_NEED - {ALL_CONTRIB_OPS, CLASS, PICTURES, STATE_OPS, STATES}
 """Those that it meets with a GPU that has passed the probe."""
 MODEL_MAX_BYTES: Final = 2**30
 """The engine holds a model twice while it loads, in an address space of 4 GiB."""

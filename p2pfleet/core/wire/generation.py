@@ -14,6 +14,7 @@ from p2pfleet.core.wire.tensors import Tensor, decode_bundle, encode_bundle
 TOKEN_BYTES = 4
 """A sequence of tokens, and so a draft, is little-endian int32 without a header."""
 _OPTIONAL_INPUTS = ((), ("mask",), ("sampling", "stops"), ("sampling", "stops", "mask"))
+_OPTIONAL_INPUTS_WITH_PICTURES = [("tiles", "pixels", *rest) for rest in _OPTIONAL_INPUTS]
 
 
 class UnitDecoding(NamedTuple):
@@ -24,12 +25,29 @@ class UnitDecoding(NamedTuple):
     stops: Sequence[Sequence[int]] = ()
 
 
+class PackedTile(NamedTuple):
+    """A part of a picture, which stands for ``tokens`` of a prompt from the index ``first``.
+
+    Attributes:
+        grid: The tokens in a line, if their positions form a grid; otherwise 0.
+        shape: The height, the width and the channels.
+        data: The compressed pixels.
+    """
+
+    first: int
+    tokens: int
+    grid: int
+    shape: tuple[int, ...]
+    data: bytes
+
+
 def prompt_bundle(
     tokens: Sequence[int],
     max_tokens: int = TOKENS_MAX,
     stream: int = 0,
     own: UnitDecoding | None = None,
     mask: int | None = None,
+    tiles: Sequence[PackedTile] = (),
 ) -> bytes:
     """Return the input of a unit.
 
@@ -39,12 +57,18 @@ def prompt_bundle(
         stream: Selects the sampling noise. Equal prompts with equal streams get equal answers.
         own: A job with such a unit has the need ``unit_decoding``.
         mask: The number of one of the job's masks. Such a job has the need ``masks``.
+        tiles: Its pictures. Such a job has the need ``pictures``.
     """
     tensors = [
         _integers("prompt", tokens),
         Tensor("max_tokens", "int32", (), struct.pack("<i", max_tokens)),
         Tensor("stream", "int64", (), struct.pack("<q", stream)),
     ]
+    if tiles:
+        table = b"".join(struct.pack("<7i", *one[:3], *one.shape, len(one.data)) for one in tiles)
+        pixels = b"".join(one.data for one in tiles)
+        tensors.append(Tensor("tiles", "int32", (len(tiles), 7), table))
+        tensors.append(Tensor("pixels", "uint8", (len(pixels),), pixels))
     if own is not None:
         stops = [token for sequence in own.stops for token in (*sequence, -1)]
         tensors += _integers("sampling", own[:2]), _integers("stops", stops)
@@ -67,7 +91,8 @@ def with_draft(inputs: bytes, draft: bytes, gap_ppm: int, skippable: float = 0) 
         tensors = decode_bundle(inputs, len(inputs))
     except Malformed:
         return inputs
-    is_unit = len(tensors) >= 3 and tuple(one.name for one in tensors[3:]) in _OPTIONAL_INPUTS
+    names = tuple(one.name for one in tensors[3:])
+    is_unit = len(tensors) >= 3 and names in (*_OPTIONAL_INPUTS, *_OPTIONAL_INPUTS_WITH_PICTURES)
     added: list[Tensor] = []
     if is_unit and skippable and tensors[-1].name == "mask":
         added.append(Tensor("skippable", "float64", (), struct.pack("<d", skippable)))

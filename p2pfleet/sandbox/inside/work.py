@@ -13,6 +13,7 @@ Credit is based on this count, so it depends on neither the machine nor onnxrunt
   ONNX's own Attention.
 
 A Loop or Scan body counts once, an If as its costlier branch, and a local function at every call.
+A decoder's encoder of pictures counts only if a tile is given.
 An output with a data-dependent shape (NonZero) counts as the operator's largest input; see
 ``shapes``. The model must be admitted first, which bounds the work. Counts saturate at 2**53-1.
 """
@@ -35,6 +36,7 @@ from .admission.onnx_graph import (
 )
 from .admission.protobuf import BadMessage, Buffer, Wire
 from .admission.refusal import Refusal
+from .generation.names import PIXELS, SEEN
 from .shapes.call import Call
 from .shapes.guess import NOTHING, SCALAR, Guess, guess_of
 from .shapes.rules import operations, outputs_of
@@ -62,7 +64,8 @@ def counted_graph(
     wire: Wire, model: OnnxModel, given: Mapping[bytes, Guess]
 ) -> tuple[int, list[Guess]]:
     """The operations of a whole model, without a bound, and what is known of its outputs."""
-    counting = _Counting(wire, {one.key: one for one in model.functions})
+    idle = b"" if PIXELS.encode() in given else SEEN.encode()
+    counting = _Counting(wire, {one.key: one for one in model.functions}, idle)
     return counting.graph(model.graph, _Names(None), given, {})
 
 
@@ -105,8 +108,9 @@ class _Names:
 
 
 class _Counting:
-    def __init__(self, wire: Wire, functions: dict[FunctionKey, Function]) -> None:
+    def __init__(self, wire: Wire, functions: dict[FunctionKey, Function], idle: bytes) -> None:
         self._wire = wire
+        self._idle = idle
         self._functions = functions
 
     def graph(
@@ -127,9 +131,10 @@ class _Counting:
         for node in graph.nodes:
             inputs = [names[self._wire.copy(*span)] for span in node.inputs]
             work, outputs = self._node(node, inputs, names, parameters)
-            total += work
             for span, guess in zip(node.outputs, outputs, strict=False):
-                names[self._wire.copy(*span)] = guess
+                names[name := self._wire.copy(*span)] = guess
+                work = 0 if name and name == self._idle else work
+            total += work
         return total, [names[value.name] for value in graph.outputs]
 
     def _node(

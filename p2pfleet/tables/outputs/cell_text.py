@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from base64 import b64encode
+from decimal import Decimal
 
 import msgspec
 import pyarrow as pa
@@ -105,10 +106,18 @@ def _float_text(array: pa.Array) -> pa.Array:
     if pa.types.is_float16(array.type):
         array = array.cast(pa.float32())
     text = array.cast(pa.string())
+    # Arrow gives an exponent from 1e10 on, although a double holds every digit up to 1e16.
+    if pc.any(is_long := pc.ends_with(pc.utf8_slice_codeunits(text, 0, -1), "e+1")).as_py():
+        digits = (_with_digits(one) for one in text.filter(is_long).to_pylist())
+        text = pc.replace_with_mask(text, is_long.fill_null(False), pa.array(digits, pa.string()))
     integral = pc.ascii_is_decimal(pc.ascii_ltrim(text, "-"))
     if not pc.any(integral).as_py():
         return text
     return pc.if_else(integral, pc.binary_join_element_wise(text, ".0", ""), text)
+
+
+def _with_digits(number: str) -> str:
+    return f"{Decimal(number):f}" if abs(float(number)) < 1e16 else number
 
 
 def _strict(text: str | None) -> str | None:

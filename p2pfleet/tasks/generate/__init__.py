@@ -1,25 +1,27 @@
 """The task ``generate``: prompts become tokens on the publisher, one unit for each answer.
 
 ``requests`` reads prompts and OpenAI batch files, with ``prompt_template`` and ``formats``.
-``tokenizer`` applies the model's chat template, whose switch ``thinking`` sets. ``units``
-writes the job. ``answers`` decodes the results, for ``fields`` and ``responses``.
+``tokenizer`` applies the model's chat template, whose switch ``thinking`` sets, and ``pictures``
+adds those. ``units`` writes the job. ``answers`` decodes the results, for ``fields`` and
+``responses``.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
-from contextlib import closing
+from collections.abc import Generator, Iterator, Mapping
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from p2pfleet.core.errors import option, usage_error
+from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.core.model.decoding import TOKENS_MAX
+from p2pfleet.extras import require
 from p2pfleet.tables.inputs.formats import is_table
-from p2pfleet.tables.inputs.formats.table import add_note
+from p2pfleet.tables.inputs.formats.table import add_note, matching
 from p2pfleet.tables.inputs.row_index import TaskResults
 from p2pfleet.tasks.builder import JobBuilder
 from p2pfleet.tasks.generate.answers import (
@@ -33,6 +35,8 @@ from p2pfleet.tasks.generate.answers import (
 )
 from p2pfleet.tasks.generate.fields import ANSWER, fields_of
 from p2pfleet.tasks.generate.formats import AnswerFormat, option_format
+from p2pfleet.tasks.generate.pictures.cells import PictureCells, is_picture
+from p2pfleet.tasks.generate.pictures.pages import PICTURE_FILES, SHORT_CHUNKS, WITH_PAGES
 from p2pfleet.tasks.generate.prompt_template import PromptTemplate
 from p2pfleet.tasks.generate.requests import (
     RANGES,
@@ -46,8 +50,10 @@ from p2pfleet.tasks.generate.settings import ModelSettings
 from p2pfleet.tasks.generate.thinking import TAGS, Thinking
 from p2pfleet.tasks.generate.tokenizer import PromptEncoder
 from p2pfleet.tasks.generate.units import DEFAULT_ANSWER_TOKENS, DEFAULT_THINKING_TOKENS, UnitWriter
+from p2pfleet.tasks.input_medium import beginning
+from p2pfleet.tasks.listing import Listing, resolved
 from p2pfleet.tasks.long_rows import usual_tokens
-from p2pfleet.tasks.medium import CHUNK_TEXTS
+from p2pfleet.tasks.medium import CHUNK_TEXTS, PICTURE_ENCODER, TEXT_ENCODER, TEXTS, Medium
 from p2pfleet.tasks.openai_batch import (
     CHAT,
     CHOICE,
@@ -58,9 +64,12 @@ from p2pfleet.tasks.openai_batch import (
     response_lines,
 )
 from p2pfleet.tasks.options import GenerateOptions
-from p2pfleet.tasks.sources import BadItem, read_source
+from p2pfleet.tasks.sources import BadItem, names_a_column, read_source
 from p2pfleet.tasks.task import Task, register
 from p2pfleet.tasks.text.encoder import read_text_file
+
+if TYPE_CHECKING:
+    from p2pfleet.tasks.generate.pictures.sight import Sight
 
 __all__ = ["DEFAULT_ANSWER_TOKENS", "Generate"]
 
@@ -121,24 +130,63 @@ class Generate(GenerateOptions, Task):
         is_stored = isinstance(source, str | os.PathLike | list | tuple)
         if not is_stored and not (is_table(source) and hasattr(source, "__len__")):
             return None
-        lengths: list[int] = []
-        reader, columns = self._reader((), []), {"column": self.column}
-        chunks = read_source(
-            source, columns, [], choose=reader.column, sheet=sheet, header=header,
-            names=reader.names,
-        )  # fmt: skip
-        with closing(chunks):
-            for chunk in islice(chunks, CHECKED_REQUESTS // CHUNK_TEXTS + 1):
-                lengths += (n for one in reader.read(chunk) for n in self._lengths(one))
-                if reader.batch is None:
-                    break
-                if reader.batch.endpoint == RESPONSES and (self.n or 1) > 1:
-                    raise usage_error(
-                        f"{option('n')} does not apply to {RESPONSES}, which has one answer.",
-                        "Leave it out, or repeat the requests.",
-                    )
+        lengths = [n for one in self._first(source, sheet, header)[0] for n in self._lengths(one)]
         most = usual_tokens(lengths or [0])
         return max((one for one in lengths if one <= most), default=None)
+
+    def encoder(
+        self, source: object, sheet: str | None, header: int | str | None, output: Path | None
+    ) -> tuple[str, object]:
+        """Say whether the first prompts have pictures; see :meth:`Task.encoder`."""
+        if is_table(source) and isinstance(source, Iterator):
+            return PICTURE_ENCODER if self.pictures else TEXT_ENCODER, source
+        start, source = beginning(source)
+        requests, reader = self._first(start, sheet, header)
+        with closing(requests):
+            any(reader.pictures.encoder == PICTURE_ENCODER for _ in requests)
+        return reader.pictures.encoder, source
+
+    def _first(
+        self, source: object, sheet: str | None, header: int | str | None
+    ) -> tuple[Generator[Request], RequestReader]:
+        """Return the first requests, and their reader."""
+        reader = self._reader((), [], PictureCells("", self.pictures, []))
+        medium = self._picture_files(source, reader) or TEXTS
+        how: dict[str, Any] = {"choose": reader.column, "sheet": sheet, "header": header}
+
+        def read() -> Generator[Request]:
+            columns = {"column": self.column}
+            chunks = read_source(source, columns, [], medium=medium, names=reader.names, **how)
+            with closing(chunks):
+                for chunk in islice(chunks, CHECKED_REQUESTS // CHUNK_TEXTS + 1):
+                    yield from reader.read(chunk)
+                    if reader.batch is None:
+                        break
+                    if reader.batch.endpoint == RESPONSES and (self.n or 1) > 1:
+                        raise usage_error(
+                            f"{option('n')} does not apply to {RESPONSES}, which has one answer.",
+                            "Leave it out, or repeat the requests.",
+                        )
+
+        return read(), reader
+
+    def _picture_files(self, source: object, reader: RequestReader) -> Medium | None:
+        """Return that medium if the input is files of pictures, and the prompt names no text.
+
+        Without a prompt, a folder's texts or tables come first.
+        """
+        by_column = names_a_column({"column": self.column}, reader.names)
+        if matching("text", reader.names):
+            return None
+        if self._prompt is None:
+            with suppress(P2pfleetError):
+                if isinstance(found := resolved(source, TEXTS, by_column), Listing):
+                    _ = found.groups
+                return None
+        with suppress(P2pfleetError):
+            if isinstance(found := resolved(source, PICTURE_FILES, by_column), Listing):
+                return PICTURE_FILES if is_picture(next(found.files())[1]) else None
+        return None
 
     def _lengths(self, request: Request) -> Iterator[int]:
         """Estimate the tokens of each prompt with its answer, without the model's tokenizer."""
@@ -149,26 +197,40 @@ class Generate(GenerateOptions, Task):
                 size = sum(len(one["content"].encode(errors="replace")) for one in messages)
                 yield min(TOKENS_MAX, size // BYTES_A_TOKEN + limit)
 
-    def _reader(self, own_stop: tuple[str, ...], notes: list[str]) -> RequestReader:
+    def _reader(
+        self, own_stop: tuple[str, ...], notes: list[str], pictures: PictureCells
+    ) -> RequestReader:
         """Return a new reader. ``own_stop`` has the model's stop strings."""
         options = {name: getattr(self, name) for name in (*RANGES, "think")}
         stop = checked_stops(self.stop, option("stop")) or (() if self._format else own_stop)
         options.update(stop=stop, n=self.n and int(self.n), format=self._format)
-        template = None if self._prompt is None else PromptTemplate(self._prompt)
-        return RequestReader(self.column, template, self.system, options, notes)
+        template = None if self._prompt is None else PromptTemplate(self._prompt, pictures)
+        return RequestReader(self.column, template, self.system, options, notes, pictures)
 
     def prepare(self, job: JobBuilder) -> None:
         """Write one unit for each answer, and set the job's decoding. The model stays as it is."""
+        with ExitStack() as closings:
+            sight = None
+            if job.model.file("pictures.json") is not None:
+                require("PIL", "reading pictures")
+                from p2pfleet.tasks.generate.pictures.sight import Sight
+
+                sight = closings.enter_context(closing(Sight(job.model, self)))
+            self._write(job, sight)
+
+    def _write(self, job: JobBuilder, sight: Sight | None) -> None:
         settings = ModelSettings(job.model)
-        reader = self._reader(settings.stop, job.notes)
-        writer = None
-        for chunk in job.read({"column": self.column}, choose=reader.column, names=reader.names):
+        pictures = PictureCells("" if sight else job.model.name, self.pictures, job.warnings)
+        reader, writer = self._reader(settings.stop, job.notes, pictures), None
+        usual = TEXTS if sight is None else SHORT_CHUNKS if self.pictures is False else WITH_PAGES
+        medium, columns = self._picture_files(job.source, reader) or usual, {"column": self.column}
+        for chunk in job.read(columns, medium, choose=reader.column, names=reader.names):
             requests = list(reader.read(chunk))
             for form in filter(None, dict.fromkeys(one.format for one in requests)):
                 for text in form.plan.notes:
                     add_note(job.notes, text)
             if writer is None:
-                writer = self._writer(job, reader, settings)
+                writer = self._writer(job, reader, settings, sight)
             writer.write(chunk, requests)
         if writer is not None:
             writer.finish()
@@ -193,7 +255,7 @@ class Generate(GenerateOptions, Task):
             )
 
     def _writer(
-        self, job: JobBuilder, reader: RequestReader, settings: ModelSettings
+        self, job: JobBuilder, reader: RequestReader, settings: ModelSettings, sight: Sight | None
     ) -> UnitWriter:
         """Describe the job and return its writer, once the first requests have been read."""
         job.about.update(model=job.model.name, batch_file=bool(reader.batch))
@@ -232,7 +294,9 @@ class Generate(GenerateOptions, Task):
                 if one.key not in (None, one.column)
             )
         remark = partial(self._remark, job, reader, settings)
-        return UnitWriter(job, encoder, thinking, self.max_tokens, self.seed, self.hint, remark)
+        return UnitWriter(
+            job, encoder, thinking, self.max_tokens, self.seed, self.hint, remark, sight
+        )
 
     @staticmethod
     def results(about: Mapping[str, Any]) -> TaskResults:

@@ -18,6 +18,7 @@ import numpy as np
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError, option
 from p2pfleet.extras import require
+from p2pfleet.sandbox.inside.generation.pictures import loop_period
 from p2pfleet.tables.inputs import Array
 from p2pfleet.tables.inputs.row_index import (
     ROW_DOUBT,
@@ -47,12 +48,28 @@ _CUT = (
     f"a text has reached its maxLength and may be cut short (see {CUT_FIELDS}). Raise maxLength, "
     "or ask for a shorter text in the prompt. For a code of fixed length, give a pattern."
 )
-DOUBTS = {_UNLIKELY: 0.1, _CUT: 0.0}
+BLANK, LOOP = "blank", "loop"
+"""Further reasons for the end of an answer to a picture."""
+_OF_PICTURES = {
+    BLANK: f"the picture is blank and was not shown to the model (see {FINISH_REASON}).",
+    LOOP: f"the model fell into a loop and was stopped, so the answer lacks its end (see "
+    f"{FINISH_REASON}). Check whether the picture is upright and legible.",
+    "length": f"the token limit cut the answer to a picture (see {FINISH_REASON}). If the answer "
+    "is right so far, raise the limit.",
+}
+DOUBTS = {_UNLIKELY: 0.1, _CUT: 0.0, **dict.fromkeys(_OF_PICTURES.values(), 0.0)}
 OPENED, ASKED = "opened", "asked"
 """A row's ``thinking``: its prompt ends within the reasoning, or the model may open one."""
 CONTEXT, REQUEST = "context", "request"
 """A row's ``limit``, unless the task's option sets it."""
-USUAL = {"stop": (), "continues": False, "format": None, "thinking": "", "limit": ""}
+USUAL: dict[str, Any] = {
+    "stop": (),
+    "continues": False,
+    "format": None,
+    "thinking": "",
+    "limit": "",
+}
+USUAL |= {"sees": False, "blank": False}
 """What decoding a row needs, unless the row's data or else the task's description has it."""
 
 
@@ -69,12 +86,15 @@ class Answer(NamedTuple):
     error: str | None = None
     choices_share: float | None = None
     cut_fields: tuple[str, ...] = ()
+    sees: bool = False
 
     @property
     def doubt(self) -> str | None:
         """Which of ``DOUBTS`` applies."""
         if self.choices_share is not None and self.choices_share < LOW_SHARE:
             return _UNLIKELY
+        if self.sees and self.finish_reason in _OF_PICTURES and not self.error:
+            return _OF_PICTURES[self.finish_reason]
         return _CUT if self.cut_fields else None
 
 
@@ -82,17 +102,19 @@ class Detokenizer:
     """Turns tokens into text, and finds stop strings in it.
 
     An answer that ``continues`` a text is decoded after a word. Alone, a SentencePiece tokenizer
-    would drop its first space.
+    would drop its first space. With ``keeps_tags``, special tokens are part of every text: a model
+    that reads pages separates a table's cells with them.
     """
 
-    def __init__(self, tokenizer: Any) -> None:
-        self._tokenizer = tokenizer
+    def __init__(self, tokenizer: Any, keeps_tags: bool = False) -> None:
+        self._tokenizer, self._keeps_tags = tokenizer, keeps_tags
         added = tokenizer.get_added_tokens_decoder().values()
         self._special = names_pattern(one.content for one in added if one.special)
 
     def decode(self, tokens: Sequence[int], continues: bool, special: bool = False) -> str:
         """Return the text, with special tokens only if ``special``."""
         before, word = self._word if continues else ([], "")
+        special |= self._keeps_tags
         text: str = self._tokenizer.decode([*before, *tokens], skip_special_tokens=not special)
         return text.removeprefix(word)
 
@@ -118,7 +140,7 @@ class Detokenizer:
         return min(texts(count), key=len), count
 
     def _before(self, stop: str, tokens: Sequence[int], continues: bool) -> str | None:
-        special = bool(self._special.search(stop))
+        special = not self._keeps_tags and bool(self._special.search(stop))
         text, found, _ = self.decode(tokens, continues, special).partition(stop)
         if not found:
             return None
@@ -163,7 +185,7 @@ class AnswerDecoder:
         self._version = about.get("masks", 1)
         self._can_cut = about.get("can_cut", False)
         self._has_text = not self._fields or bool(about["batch_file"])
-        self._text = Detokenizer(self._tokenizer)
+        self._text, self._tagged = (Detokenizer(self._tokenizer, one) for one in (False, True))
 
     def fault(self, answer: Array) -> str:
         """Return why ``answer`` cannot be decoded; empty if it can."""
@@ -210,16 +232,23 @@ class AnswerDecoder:
         """Decode one row's output, and check it against its schema or choices."""
         value, data, shares = row
         tokens, own = value.tolist(), self._usual | json.loads(data or "{}")
+        if own["blank"]:
+            return Answer([], BLANK, None, 0, None if self._fields else "", sees=True)
         ended = not self._ends.isdisjoint(tokens[-1:])
-        words = tokens[: len(tokens) - ended]
+        words, spelling = tokens[: len(tokens) - ended], self._tagged if own["sees"] else self._text
+        if period := loop_period(words) if own["sees"] and not ended else 0:
+            words = _without_repeats(words, period)
         reasoning, start, rest = self._reasoning(words, own)
-        text, count = self._text.decode(words[start:], own["continues"]), len(tokens)
-        if cut := self._text.cut(words[start:], own["stop"], own["continues"]):
+        text, count = spelling.decode(words[start:], own["continues"]), len(tokens)
+        if cut := spelling.cut(words[start:], own["stop"], own["continues"]):
             text, count = cut[0], start + cut[1]
-        answer = Answer(tokens[:count], "stop" if ended or cut else "length", reasoning, start)
+        reason = "stop" if ended or cut else LOOP if period else "length"
+        answer = Answer(tokens[:count], reason, reasoning, start, sees=own["sees"])
         form = own["format"] and _format(own["format"][0], tuple(own["format"][1]))
         try:
-            if not ended and not cut and (form or rest is None):
+            if reason == LOOP and (form or rest is None):
+                raise BadItem(f"the model fell into a loop and was stopped, at {text[-40:]!r}")
+            if reason == "length" and (form or rest is None):
                 raise BadItem(_cut_off(count, own["limit"], text if rest is not None else None))
             if rest is None:
                 raise BadItem("the model ended within its reasoning, without an answer")
@@ -257,6 +286,14 @@ class AnswerDecoder:
         if count:
             text, _, rest = self._text.decode(tokens[:count], False, True).rpartition(closing)
         return text.lstrip().removeprefix(opening).strip(), count or len(tokens), rest
+
+
+def _without_repeats(tokens: list[int], period: int) -> list[int]:
+    """Keep the first round of the loop in which ``tokens`` end."""
+    end = len(tokens)
+    while end > period and tokens[end - 1] == tokens[end - 1 - period]:
+        end -= 1
+    return tokens[:end]
 
 
 @lru_cache(256)

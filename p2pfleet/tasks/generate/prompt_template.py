@@ -2,27 +2,25 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING
-
-import numpy as np
+from pathlib import Path
+from typing import Any
 
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.tables.inputs.formats.table import Table, listed, matching
+from p2pfleet.tasks.generate.pictures.cells import Illustrated, Picture, PictureCells
 from p2pfleet.tasks.sources import BadItem, Chunk
 from p2pfleet.tasks.text.encoder import text_of
-
-if TYPE_CHECKING:
-    import pyarrow as pa
 
 _BRACES = re.compile(r"\{\{[^{}]*\}\}|\{[^{}]*\}|[{}]")
 _DOUBLED_BRACES = re.compile(r"\{\{|\}\}|\{[^{}]*\}|[{}]")
 _EXAMPLE = re.compile(r"""^[\s.…]*$|["“”„\n]|^\s*['‘]""")
 """Between braces, this is no mistyped name but an example of JSON."""
 _LATER_CHARACTERS_MAX = 500
+_SHOWN_CHARACTERS = 300
+_IMAGE = "image"
 
 
 class PromptTemplate:
@@ -30,12 +28,14 @@ class PromptTemplate:
 
     Doubled braces stand for single ones, as in Python. A text with an example of JSON in single
     braces is taken as it was typed. An item that is a text or a file has the name ``text``.
+    A picture has the name ``image``, and comes first if the text does not name it.
 
     Attributes:
         mentions: What may be the names of columns in the text.
     """
 
-    def __init__(self, text: str) -> None:
+    def __init__(self, text: str, pictures: PictureCells) -> None:
+        self._pictures, self._first = pictures, ""
         self.mentions: list[str] = re.findall(r"\{([^{}]+)\}", text)
         self._gaps = 0
         self._text, self._format = text, ""
@@ -50,19 +50,17 @@ class PromptTemplate:
 
     def fill(self, chunk: Chunk) -> Iterator[str | BadItem]:
         """Yield the prompt of each row, or its fault."""
-        if self._format not in ("", "records"):
-            rows = zip(*(_cells(chunk.columns, name) for name in self._names), strict=True)
-            for item, values in zip(chunk.items, rows, strict=True):
-                yield item if isinstance(item, BadItem) else self._joined(values)
-            return
-        for item in chunk.items:
-            try:
-                yield item if isinstance(item, BadItem) else self._of_item(item)
-            except BadItem as fault:
-                yield fault
+        usable = [at for at, item in enumerate(chunk.items) if not isinstance(item, BadItem)]
+        rows = dict(zip(usable, self._rows(chunk, usable), strict=True))
+        for at, item in enumerate(chunk.items):
+            values = rows.get(at, [item])
+            fault = next((one for one in values if isinstance(one, BadItem)), None)
+            yield fault or self._joined(values)
 
     def notes(self, finished: bool = True) -> Iterator[str]:
         """Say what the user may want to change. Counts wait until all rows are ``finished``."""
+        if self._first:
+            yield f"the first prompt is {self._first}"
         if self._gaps and finished:
             yield f"an empty cell leaves a gap in {self._gaps:,} of the prompts"
         if (later := sum(map(len, self._texts[1:]))) > _LATER_CHARACTERS_MAX:
@@ -71,21 +69,80 @@ class PromptTemplate:
                 "each row; before that column they would be computed once"
             )
 
-    def _of_item(self, item: object) -> str | BadItem:
-        if self._format and isinstance(item, tuple):
-            return self._joined(list(map(_value_text, item)))
-        named = item if isinstance(item, Mapping) else {"text": text_of(item)}
-        row = {str(name): value for name, value in named.items()}
+    def _rows(self, chunk: Chunk, usable: Sequence[int]) -> Iterator[Sequence[Any]]:
+        """Yield the texts, pictures or faults for the names, in each ``usable`` row."""
+        from p2pfleet.tasks.generate.cell_words import column_texts, value_text
+
+        items: list[Any] = [chunk.items[at] for at in usable]
+        if not self._format:
+            yield from self._of_items(items, chunk.folder)
+            return
+        columns = []
+        for place, name in enumerate(self._names):
+            cells = [item[place] for item in items]
+            pictures = self._pictures.column(name, cells, chunk.folder)
+            if self._format == "records" or all(pictures):
+                texts = [one or value_text(cell) for one, cell in zip(pictures, cells, strict=True)]
+            else:
+                every = column_texts(chunk.columns[name], chunk.columns.field(name))
+                texts = [one or every[at] for one, at in zip(pictures, usable, strict=True)]
+            columns.append(texts)
+        yield from zip(*columns, strict=True)
+
+    def _of_items(self, items: Sequence[object], folder: Path) -> Iterator[Sequence[Any]]:
+        plain = [None if isinstance(one, Mapping) else one for one in items]
+        pictures = self._pictures.column("the input", plain, folder)
+        for item, picture in zip(items, pictures, strict=True):
+            try:
+                if isinstance(item, Mapping):
+                    yield self._of_record({str(name): one for name, one in item.items()}, folder)
+                elif picture is None:
+                    yield self._of_record({"text": text_of(item)}, None)
+                else:
+                    yield self._of_picture(picture)
+            except BadItem as fault:
+                yield [fault]
+
+    def _of_record(self, row: Mapping[str, object], folder: Path | None) -> list[Any]:
+        """Without a ``folder``, the values are known to be texts."""
+        from p2pfleet.tasks.generate.cell_words import value_text
+
         if not self._names:
             self._parse(list(row), "the first item")
-        return self._joined([_value_text(row.get(name)) for name in self._names])
+        cells = [(name, row.get(name)) for name in self._names]
+        return [
+            (folder and self._pictures.column(name, [cell], folder)[0]) or value_text(cell)
+            for name, cell in cells
+        ]
 
-    def _joined(self, values: Sequence[str]) -> str | BadItem:
-        filled = [bool(value.strip()) for value in values]
+    def _of_picture(self, picture: Picture | BadItem) -> list[Picture | BadItem]:
+        if not self._names:
+            names = [_IMAGE, "text"]
+            if not any(matching(one, names) for one in self.mentions):
+                self._text = f"{{{_IMAGE}}}{self._text}"
+            self._parse(names, "a picture")
+        return [picture] * len(self._names)
+
+    def _joined(self, values: Sequence[str | Picture]) -> str | BadItem:
+        filled = [isinstance(value, Picture) or bool(value.strip()) for value in values]
         if not any(filled):
             return BadItem(f"there is no value in {listed(list(dict.fromkeys(self._names)))}")
         self._gaps += not all(filled)
-        return "".join(map("".join, zip(self._texts, [*values, ""], strict=True)))
+        parts: list[Any] = [self._texts[0]]
+        for value, text in zip(values, self._texts[1:], strict=True):
+            space = " " * isinstance(value, Picture)  # that only sets its name apart
+            parts[-1:] = parts[-1].rstrip(space), value, text.lstrip(space)
+        if not self._first:
+            whole = "".join("[picture]" if isinstance(one, Picture) else one for one in parts)
+            half = _SHOWN_CHARACTERS // 2
+            self._first = repr(
+                whole if len(whole) <= 2 * half else f"{whole[:half]} ... {whole[-half:]}"
+            )
+        return (
+            Illustrated(parts)
+            if any(isinstance(one, Picture) for one in values)
+            else "".join(parts)
+        )
 
     def _parse(self, columns: Sequence[str], source: str) -> None:
         def is_name(piece: str) -> bool:
@@ -121,30 +178,3 @@ class PromptTemplate:
             )
         texts[-1] += self._text[end:]
         self._texts, self._names = texts, names
-
-
-def _cells(columns: pa.RecordBatch, name: str) -> list[str]:
-    """Return a column as text. Typed values lose the zeros that only their type added."""
-    import pyarrow as pa
-    import pyarrow.compute as pc
-
-    from p2pfleet.tables.outputs.cell_text import plain_text
-    from p2pfleet.tables.outputs.periods import with_periods
-
-    column = with_periods(columns[name], columns.field(name))
-    text = plain_text(column)
-    if pa.types.is_floating(column.type):
-        text = pc.replace_substring_regex(text, r"\.0$|^nan$", "")
-    elif pa.types.is_timestamp(column.type) or pa.types.is_time(column.type):
-        text = pc.replace_substring_regex(text, r" 00:00:00(\.0+)?$|\.0+$", "")
-    cells: list[str] = text.fill_null("").to_pylist()
-    return cells
-
-
-def _value_text(value: object) -> str:
-    value = value.tolist() if isinstance(value, np.ndarray) else value
-    if isinstance(value, list | tuple | dict):
-        return json.dumps(value, ensure_ascii=False, default=str)
-    text = str(value)
-    is_missing = not isinstance(value, str) and text in ("None", "nan", "NaT", "<NA>")
-    return "" if is_missing else text

@@ -14,6 +14,7 @@ from p2pfleet.core.errors import option, usage_error
 from p2pfleet.core.model.decoding import TEMPERATURE_MAX, TOKENS_MAX
 from p2pfleet.tables.inputs.formats.table import Table, add_note
 from p2pfleet.tasks.generate.formats import AnswerFormat, response_format
+from p2pfleet.tasks.generate.pictures.cells import Illustrated, Picture, PictureCells, pictures_in
 from p2pfleet.tasks.generate.prompt_template import PromptTemplate
 from p2pfleet.tasks.generate.thinking import SWITCHES, switched
 from p2pfleet.tasks.openai_batch import (
@@ -102,7 +103,9 @@ class RequestReader:
         system: str,
         options: Mapping[str, Any],
         notes: list[str],
+        pictures: PictureCells,
     ) -> None:
+        self.pictures = pictures
         self.batch: BatchReader | None = None
         self.stated = {key for key, value in options.items() if value is not None}
         self._column, self._system, self._notes = column, system, notes
@@ -133,6 +136,9 @@ class RequestReader:
         if asked is None and not (table.find("prompt") or table.find("messages")):
             return None
         name = table.column(asked or ("prompt" if table.find("prompt") else "messages"))
+        for other in (one for word in ("image", "images") for one in table.find(word)):
+            if other != name:
+                self.pictures.left_out(other)
         kind = table.schema.field(name).type
         self._as_json = name.lower() == "messages" or isinstance(kind, pa.JsonType)
         if asked is None and len(table.schema) > 1:
@@ -146,6 +152,8 @@ class RequestReader:
             P2pfleetError: A request of a batch file asks for something that is not supported.
         """
         if self.batch is None:
+            if self.template is None:
+                self.pictures.unused(next(iter(chunk.read), "the input"), chunk.items, chunk.folder)
             for item in chunk.items if self.template is None else self.template.fill(chunk):
                 yield replace(self.usual, prompts=[self._prompt(item, self._as_json)])
             return
@@ -196,10 +204,10 @@ class RequestReader:
 
     def _messages(self, item: object) -> Messages:
         if isinstance(item, list | tuple | np.ndarray):
-            messages = [_message(one) for one in item]
+            messages = [_message(one, self.pictures) for one in item]
         else:
-            messages = [{"role": "user", "content": text_of(item)}]
-        if not any(one["content"].strip() for one in messages):
+            messages = [{"role": "user", "content": _checked(item)}]
+        if not (any(one["content"].strip() for one in messages) or pictures_in(messages)):
             raise BadItem("the messages are empty")
         if sum(len(text) for one in messages for text in one.values()) > MAX_CHARACTERS:
             raise BadItem(f"the messages have more than {MAX_CHARACTERS:,} characters")
@@ -276,7 +284,7 @@ def checked_stops(value: Any, subject: str) -> tuple[str, ...]:
     return tuple(stops)
 
 
-def _message(message: object) -> dict[str, str]:
+def _message(message: object, pictures: PictureCells) -> dict[str, str]:
     if not isinstance(message, Mapping):
         raise BadItem("a message must be an object with a role and a content")
     role, content = message.get("role"), message.get("content")
@@ -288,7 +296,9 @@ def _message(message: object) -> dict[str, str]:
         if key not in ("role", "content", "type", "id", "status", "name", "phase") and value:
             raise BadItem(f"the field {key!r:.40} of a message is not supported")
     if isinstance(content, list):
-        content = "\n".join(map(_part, content))
+        content = _content([_part(one, pictures) for one in content])
+        if isinstance(content, Illustrated) and role != "user":
+            raise BadItem("only a message of the user can have a picture")
     if not isinstance(content, str):
         raise BadItem("the content of a message must be a text")
     if not isinstance(name := message.get("name") or "", str):
@@ -297,8 +307,26 @@ def _message(message: object) -> dict[str, str]:
     return {**found, "name": text_of(name)} if name.strip() else found
 
 
-def _part(part: object) -> str:
-    kind, text = (part.get("type"), part.get("text")) if isinstance(part, Mapping) else (None, None)
+def _checked(item: object) -> str:
+    """A picture needs no text beside it."""
+    return item if isinstance(item, Illustrated) and not item.strip() else text_of(item)
+
+
+def _content(parts: Sequence[str | Picture]) -> str:
+    if not any(isinstance(one, Picture) for one in parts):
+        return "\n".join(map(str, parts))
+    follow_text = (isinstance(one, str) for one in (None, *parts))
+    pairs = zip(parts, follow_text, strict=False)
+    return Illustrated(
+        f"\n{one}" if after and isinstance(one, str) else one for one, after in pairs
+    )
+
+
+def _part(part: object, pictures: PictureCells) -> str | Picture:
+    given = part if isinstance(part, Mapping) else {}
+    kind, text = given.get("type"), given.get("text")
+    if kind in ("image", "image_url", "input_image"):
+        return pictures.part(given)
     if kind not in ("text", "input_text", "output_text") or not isinstance(text, str):
-        raise BadItem(f"content of the type {kind!r:.40} is not supported, only text")
+        raise BadItem(f"content of the type {kind!r:.40} is not supported, only text and pictures")
     return text

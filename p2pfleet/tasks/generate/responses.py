@@ -8,9 +8,11 @@ from typing import Any
 
 from p2pfleet.tables.inputs.row_index import ROW_DATA
 from p2pfleet.tasks.generate.answers import (
+    BLANK,
     COMPLETION_TOKENS,
     CUT_FIELDS,
     FINISH_REASON,
+    LOOP,
     REASONING,
     REASONING_TOKENS,
 )
@@ -30,7 +32,7 @@ def response_body(about: Mapping[str, Any], rows: list[Row], name: str, created:
         if about.get("tags") and row[REASONING] is not None:
             message["reasoning_content"] = row[REASONING]  # as vLLM and DeepSeek name it
         answer = {"message": message} if is_chat else {"text": row[ANSWER]}
-        end = {"logprobs": None, FINISH_REASON: row[FINISH_REASON]}
+        end = {"logprobs": None, FINISH_REASON: _reason(row)}
         choices.append({"index": index, **answer, **end, **_cut(row)})
     n = json.loads(rows[0][ROW_DATA] or "{}").get("n", about.get("n", 1))
     usage = {
@@ -47,12 +49,18 @@ def response_body(about: Mapping[str, Any], rows: list[Row], name: str, created:
     }
 
 
+def _reason(row: Row) -> str:
+    """Return the nearest reason that OpenAI's clients accept."""
+    reason: str = row[FINISH_REASON]
+    return {BLANK: "stop", LOOP: "length"}.get(reason, reason)
+
+
 def _cut(row: Row) -> Row:
     return {CUT_FIELDS: row[CUT_FIELDS]} if row.get(CUT_FIELDS) else {}
 
 
 def _response(model: str, row: Row, name: str, created: int) -> Row:
-    is_whole = row[FINISH_REASON] == "stop"
+    is_whole = _reason(row) == "stop"
     status = "completed" if is_whole else "incomplete"
     text = {"type": "output_text", "text": row[ANSWER], "annotations": []}
     output = [

@@ -17,6 +17,7 @@ from p2pfleet.models import ModelSource
 from p2pfleet.models.cache import cached
 from p2pfleet.models.generation.long_texts import usable_context
 from p2pfleet.tasks.generate.answers import names_pattern
+from p2pfleet.tasks.generate.pictures.cells import Illustrated, pictures_in
 from p2pfleet.tasks.generate.stops import StopSpeller
 from p2pfleet.tasks.masks import Masks
 from p2pfleet.tasks.model_config import (
@@ -151,8 +152,8 @@ class PromptEncoder:
         if self.template is None:
             return [
                 _tokens(self._tokenizer, one[0]["content"], add_special_tokens=True)
-                if [message["role"] for message in one] == ["user"]
-                else BadItem("without a chat template, a prompt is one message of the user")
+                if [message["role"] for message in one] == ["user"] and not pictures_in(one)
+                else BadItem("without a chat template, a prompt is one text of the user")
                 for one, _ in conversations
             ]
         hidden = [
@@ -193,8 +194,18 @@ class PromptEncoder:
             return BadItem("the chat template drops the assistant's last message")
         return before if after.startswith(" ") else before.rstrip()
 
-    def _hidden(self, message: dict[str, str]) -> dict[str, str]:
-        return {key: text if key == "role" else self._hide(text) for key, text in message.items()}
+    def _hidden(self, message: dict[str, str]) -> dict[str, Any]:
+        found: dict[str, Any] = {
+            key: text if key == "role" else self._hide(text) for key, text in message.items()
+        }
+        if isinstance(content := message["content"], Illustrated):
+            found["content"] = [
+                {"type": "text", "text": self._hide(one)}
+                if isinstance(one, str)
+                else {"type": "image"}
+                for one in content.parts
+            ]
+        return found
 
     def _hide(self, text: str) -> str:
         """Disguise the special tokens in a message, to tell them from the template's own."""

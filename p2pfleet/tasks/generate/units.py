@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from p2pfleet.core.errors import anew_option
 from p2pfleet.core.model.amounts import PROMPTS
@@ -21,6 +21,7 @@ from p2pfleet.tables.inputs.row_index import ROW_DATA
 from p2pfleet.tasks.builder import SAME_INPUT, JobBuilder, RowLocation
 from p2pfleet.tasks.generate.answers import ASKED, CONTEXT, OPENED, REQUEST, USUAL
 from p2pfleet.tasks.generate.formats import AnswerFormat
+from p2pfleet.tasks.generate.pictures.cells import Shown, pictures_in
 from p2pfleet.tasks.generate.requests import Request
 from p2pfleet.tasks.generate.thinking import Thinking, switched
 from p2pfleet.tasks.generate.tokenizer import PromptEncoder
@@ -31,7 +32,14 @@ from p2pfleet.tasks.sources import BadItem, Chunk
 from p2pfleet.tasks.task_input import Size
 from p2pfleet.tasks.text.chat_template import Conversation, Messages
 
-DEFAULT_ANSWER_TOKENS, DEFAULT_THINKING_TOKENS = 256, 2_048
+if TYPE_CHECKING:
+    from p2pfleet.tasks.generate.pictures.sight import Sight
+
+DEFAULT_ANSWER_TOKENS, DEFAULT_THINKING_TOKENS, DEFAULT_PICTURE_TOKENS = 256, 2_048, 4_096
+PICTURE_BYTES = 2**19
+"""What a waiting picture counts for. Loading it takes longer than starting the template."""
+PICTURE_ANSWERS = 64
+"""A picture fills a part like so many answers, so that volunteers start after a few pages."""
 ENCODED_ROWS, ENCODED_BYTES = 4_096, 4 * 2**20
 _STREAM_STEP = 0x9E3779B97F4A7C15
 """Keeps the streams of a request's answers apart from those of other rows and small seeds."""
@@ -53,6 +61,11 @@ def _key(tokens: list[int], settings: list[object], noise: object, limit: int | 
     return key_of(json.dumps([tokens, [limit, *settings], noise]).encode())
 
 
+def _stand_in(request: Request) -> Request:
+    """Every row with a result has a unit. Blank pages share one of a single token."""
+    return replace(request, max_tokens=1, format=None, stop=())
+
+
 class UnitWriter:
     """Writes one row for each answer. ``max_tokens``, ``seed`` and ``hint`` are the task's options.
 
@@ -71,8 +84,9 @@ class UnitWriter:
         seed: int,
         hint: bool,
         remark: Callable[[bool], None],
+        sight: Sight | None = None,
     ) -> None:
-        self._sampled, self._remark = False, remark
+        self._sampled, self._remark, self._sight = False, remark, sight
         self._job, self._encoder, self._max_tokens, self._seed = job, encoder, max_tokens, seed
         self._thinking, self._hint = thinking, hint and encoder.template is not None
         self._sampling: tuple[int, int] | None = None
@@ -97,6 +111,7 @@ class UnitWriter:
                 if not isinstance(messages, BadItem):
                     self._prompts.append(self._prompt(request, messages))
                     self._size += sum(len(one["content"]) for one in messages)
+                    self._size += PICTURE_BYTES * len(pictures_in(messages))
         rows = sum(len(requests) for _, requests in self._waiting)
         if rows >= min(self._requests, ENCODED_ROWS) or self._size >= ENCODED_BYTES:
             self._flush()
@@ -151,9 +166,10 @@ class UnitWriter:
                 try:
                     if isinstance(prompt, BadItem):
                         raise prompt
-                    tokens, reading = self._finished(request, *next(encoded))
-                    answers += self._units(request, tokens, reading, streams)
-                    length, data = len(tokens), self._data(reading)
+                    shown, reading = self._finished(request, *next(encoded))
+                    asked = _stand_in(request) if reading["blank"] else request
+                    answers += self._units(asked, shown, reading, streams)
+                    length, data = 0 if reading["blank"] else len(shown.tokens), self._data(reading)
                 except BadItem as fault:
                     answers.append((fault.with_traceback(None), request.n))
                 own[PROMPT_TOKENS] += [length] * request.n
@@ -164,7 +180,8 @@ class UnitWriter:
             job.cut(FIRST_PART_ANSWERS, read, job.count, self._describe)
             job.long_rows.most = job.long_rows.most or usual_tokens([one.tokens for one in units])
         limits = [unit.unlimited for unit in units]
-        keys = job.look_up([unit.key for unit in units], len(units), limits)
+        weight = len(units) * (PICTURE_ANSWERS if self._sight else 1)
+        keys = job.look_up([unit.key for unit in units], weight, limits)
         later, uses = {}, Counter[bytes]()
         for key, rows in zip(
             keys, (n for one, n in answers if isinstance(one, _Unit)), strict=True
@@ -223,7 +240,7 @@ class UnitWriter:
 
     def _finished(
         self, request: Request, prompt: _Prompt, tokens: list[int] | BadItem
-    ) -> tuple[list[int], dict[str, Any]]:
+    ) -> tuple[Shown, dict[str, Any]]:
         """Return a prompt's final tokens, and how its answers are read. Raises :class:`BadItem`."""
         if isinstance(tokens, BadItem):
             raise tokens
@@ -241,13 +258,23 @@ class UnitWriter:
                 thinking = ASKED
             elif not end.rstrip().endswith(closing):  # a mask cannot wait for the model to begin
                 tokens, thinking = tokens + encoder.tokens_of(f"{opening}\n"), OPENED
-        if len(tokens) >= encoder.context:
+        shown: Shown | None = Shown(tokens)
+        if pictures := pictures_in(prompt.conversation.messages):
+            assert self._sight is not None  # or the reader has refused them
+            # One of the choices may be the answer for a blank page.
+            may_skip = not (form and form.choices)
+            shown = self._sight.show(tokens, pictures, encoder.tokens_of, may_skip)
+        if shown is None:
+            return Shown([0]), USUAL | {"n": request.n, "blank": True}
+        if len(shown.tokens) >= encoder.context:
             raise BadItem(
-                f"the prompt has {len(tokens):,} tokens, which leaves no room for an answer in the "
-                f"model's context of {encoder.context:,}"
+                f"the prompt has {len(shown.tokens):,} tokens, which leaves no room for an answer "
+                f"in the model's context of {encoder.context:,}"
             )
         self._continued += begun
-        return tokens, {
+        return shown, {
+            "blank": False,
+            "sees": bool(pictures),
             "stop": request.stop,
             "continues": begun or encoder.template is None,
             "n": request.n,
@@ -256,13 +283,14 @@ class UnitWriter:
         }
 
     def _units(
-        self, request: Request, tokens: list[int], reading: dict[str, Any], streams: Iterator[int]
+        self, request: Request, shown: Shown, reading: dict[str, Any], streams: Iterator[int]
     ) -> Sequence[tuple[_Unit, int]]:
         """Return the units of one prompt, each with the number of answers that it gives."""
-        encoder, thinks = self._encoder, bool(reading["thinking"])
+        encoder, tokens, thinks = self._encoder, shown.tokens, bool(reading["thinking"])
         mask = self._mask(request, thinks)
         most = None if mask is None else encoder.masks.most_tokens(mask)
         default = DEFAULT_THINKING_TOKENS if thinks else DEFAULT_ANSWER_TOKENS
+        default = DEFAULT_PICTURE_TOKENS if shown.tiles else default
         default = max(default, request.format.plan.key_tokens if request.format else 0)
         limits = filter(None, (request.max_tokens, self._max_tokens))
         asked = int(min(limits, default=default))
@@ -288,11 +316,12 @@ class UnitWriter:
         # The bundle is no key: it depends on other rows, and has a stream that may not matter.
         allowed = b"" if mask is None else encoder.masks.digests[mask]
         settings = [shared, encoder.end_tokens, stops, allowed.hex()]
+        settings += [shown.digest] if shown.tiles else []
         units = []
         for stream in islice(streams, request.n // shared):
             noise = [*sampling, int(self._seed), stream] if sampling[0] else []
             key = partial(_key, tokens, settings, noise)
-            bundle = prompt_bundle(tokens, limit, stream, own, mask=mask)
+            bundle = prompt_bundle(tokens, limit, stream, own, mask, shown.tiles)
             unlimited = Unlimited(key(None), limit, key)
             units.append((_Unit(bundle, key(limit), unlimited, len(tokens) + limit), shared))
         return units

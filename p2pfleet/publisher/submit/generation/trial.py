@@ -21,7 +21,7 @@ from p2pfleet.core.model.decoding import DRAFT_TOKENS_MAX, Decoding
 from p2pfleet.core.model.ids import Cid, sha256
 from p2pfleet.core.model.job import Exact, RunOptions
 from p2pfleet.core.model.memory import CacheSize
-from p2pfleet.core.model.needs import IN_PLACE, MASKS, UNIT_DECODING
+from p2pfleet.core.model.needs import IN_PLACE, MASKS, PICTURES, UNIT_DECODING
 from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.rules.terms import LEASE_BATCHES, Load
 from p2pfleet.core.wire.generation import TOKEN_BYTES, draft_of, prompt_bundle, with_draft
@@ -34,6 +34,7 @@ from p2pfleet.publisher.submit.fitting_bench import FittingBench
 from p2pfleet.publisher.submit.generation.batching import prompts_per_batch
 from p2pfleet.publisher.submit.generation.findings import Findings, StoredTrial, StoredTrials
 from p2pfleet.publisher.submit.generation.memory import needed_memory
+from p2pfleet.publisher.submit.generation.pictures import Pictures
 from p2pfleet.publisher.submit.generation.timing import Pace, trial_tokens, usual_rows
 from p2pfleet.publisher.submit.items import Sample, Samples
 from p2pfleet.publisher.submit.limits import CPU, MEMORY, Usage, shortfall
@@ -85,7 +86,7 @@ class Prompts(Samples):
         self.name = ""
         self.needs: tuple[str, ...] = ()
         self.tokens: list[int] = []
-        self.common = np.empty(0)
+        self.common, self.pictures = np.empty(0), Pictures()
 
     def add(self, sample: Sample) -> None:
         """Consider the next unit. Raises :class:`P2pfleetError` if it is not a valid prompt."""
@@ -100,9 +101,14 @@ class Prompts(Samples):
                 f"The prompt {sample.name} is empty, has a negative token id, or allows no answer.",
                 "Give each prompt at least one token, and a max_tokens of at least 1.",
             )
-        if "sampling" in arrays:
-            self.needs = (UNIT_DECODING,)
+        needs = {"sampling": UNIT_DECODING, "tiles": PICTURES}
+        self.needs = tuple(
+            one for name, one in needs.items() if name in arrays or one in self.needs
+        )
         common = self.common[: len(prompt)] if self.count else prompt.copy()
+        if "tiles" in arrays:  # the placeholders are equal, but the pictures are not
+            self.pictures.add(arrays["tiles"])
+            common = common[: arrays["tiles"][0, 0]]
         self.common = common[np.logical_and.accumulate(common == prompt[: len(common)])]
         self.count += 1
         self.total += len(prompt) + limit
@@ -226,7 +232,11 @@ class GenerationTrial(Trial):
                 self.work = await bench.count(prompt_bundle([0] * (prompts.total // prompts.count)))
                 shared = len(prompts.common) if prompts.count > 1 else 0
                 shared_work = shared and await bench.count(prompt_bundle([0] * shared))
+                if prompts.pictures.tokens:
+                    self.work += await prompts.pictures.work(bench) // prompts.count
+            encoder_bytes = await self._try_pictures()
             self.findings = found = await self._short_trial() or await self._recall_or_run()
+            bench.usage |= Usage(encoder_bytes, 0, 0)
         except ExecutionFault as fault:
             problem, remedy = explained(fault, bench)
             if fault.kind == "model":
@@ -247,6 +257,18 @@ class GenerationTrial(Trial):
             self.work -= shared_work - shared_work // prompts.count
         self._estimate(found.pace)
         self.first = Execution(found.output, self.first_us, self.first_us // 1000)
+
+    async def _try_pictures(self) -> int:
+        """Measure the encoder, and return the memory that it needs beside the longest text."""
+        bench, pictures, trials, key = self._bench, self.prompts.pictures, None, ""
+        if not pictures.tokens:
+            return 0
+        if self._stored is not None:
+            trials, model = self._stored
+            key = await trio.to_thread.run_sync(trial_key, bench, model, self._own_class)
+        cache = self.prompts.longest_text * self._cache.token_bytes if self._cache else 0
+        # The child has the pixels in the unit, as a tensor and in its tiles.
+        return await pictures.measure(bench, trials, key) + cache + 3 * pictures.most_bytes
 
     async def _short_trial(self) -> Findings | None:
         """Recall or make a short trial. Return ``None`` if the longest text must be measured."""
@@ -364,8 +386,9 @@ class GenerationTrial(Trial):
         text, answer = prompts.total // prompts.count, prompts.total_answers // prompts.count
         rows = usual_rows(prompts.count, text, pace.weights_bytes) if grouped else 1
         read = text - answer - (len(prompts.common) if grouped and prompts.count > 1 else 0)
-        self.first_us = pace.usual_us(read, answer, rows)
-        pass_us = (read + answer) * pace.token_us
+        encoder_us = round(prompts.pictures.tokens * prompts.pictures.token_us / prompts.count)
+        self.first_us = encoder_us + pace.usual_us(read, answer, rows)
+        pass_us = encoder_us + (read + answer) * pace.token_us
         steps_us = answer * pace.step_us / (GROUP_GAIN if grouped else 1)
         self.slowest_us = max(round(pass_us + steps_us), self._worst_us // WORST_TIMES)
 
@@ -373,6 +396,7 @@ class GenerationTrial(Trial):
         """Record the most that a unit can use."""
         bench, prompts, limits = self._bench, self.prompts, limits_of(self._request)
         self._worst_us = pace.worst_us(prompts.longest_text, prompts.longest_answer)
+        self._worst_us += round(prompts.pictures.most_tokens * prompts.pictures.token_us)
         cpu_ms, usual_ms = self._worst_us // 1000, CPU.usual * CPU.scale
         if cpu_ms > usual_ms and not CPU.given(self._request):
             # Most answers end early, and no volunteer would take the job with a higher limit.

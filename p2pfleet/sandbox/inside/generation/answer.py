@@ -10,6 +10,7 @@ import numpy as np
 from ..units import ModelError
 from .choices import ChoiceTree, Tokens
 from .masks import Mask
+from .pictures import loop_period
 from .sampling import SKETCH_COLUMNS, Array, Sampling, sketch
 from .whole_choices import ChoiceScores
 
@@ -26,6 +27,7 @@ class Answer:
         mask: Restricts the tokens.
         has_probabilities: The job has masks, so there is a third output: empty without choices.
         skippable: As in :class:`ChoiceScores`.
+        shift: For a prompt with pictures, ``shift_after`` it; otherwise ``None``.
         tokens: The tokens so far, with the end token if there was one.
         sketch: One row for each token.
         unforced: How many tokens have followed the last forced one.
@@ -41,6 +43,7 @@ class Answer:
     mask: Mask | None = None
     has_probabilities: bool = False
     skippable: float = 0
+    shift: int | None = None
     tokens: list[int] = field(default_factory=list, init=False)
     sketch: list[Array] = field(default_factory=list, init=False)
     unforced: int = field(default=0, init=False)
@@ -58,10 +61,12 @@ class Answer:
 
     @property
     def ended(self) -> bool:
-        """Whether it has reached its limit, an end token or a stop."""
+        """Whether it has reached its limit, an end token or a stop, or with pictures a loop."""
         if not (tokens := self.tokens):
             return False
         if len(tokens) >= self.limit or (last := tokens[-1]) in self.ends:
+            return True
+        if self.shift is not None and loop_period(tokens):
             return True
         return any(one[-1] == last and tuple(tokens[-len(one) :]) == one for one in self.stops)
 

@@ -39,7 +39,7 @@ class GroupCache(Protocol):
     def remove(self, row: int) -> None:
         """Remove a row. The last one takes its place."""
 
-    def step(self, tokens: Sequence[int]) -> Array:
+    def step(self, tokens: Sequence[int], shifts: Sequence[int] = ()) -> Array:
         """Append one token to each row, and return the logits, ``[rows, 1, vocabulary]``."""
 
 
@@ -114,12 +114,12 @@ class SharedCache(_Rows):
                 self._engine.copy(Place(buffer, row), Place(buffer, last), used, one.axis)
         super().remove(row)
 
-    def step(self, tokens: Sequence[int]) -> Array:
+    def step(self, tokens: Sequence[int], shifts: Sequence[int] = ()) -> Array:
         """Run the model on the buffers in place."""
         self._make_room(self._lengths)
         if (rows := len(tokens)) not in self._bound:
             self._bound = {rows: self._engine.in_place(self._buffers, rows)}
-        feeds = self._layout.feeds([[token] for token in tokens], (), self._grown())
+        feeds = self._layout.feeds([[token] for token in tokens], (), self._grown(), shifts=shifts)
         return self._bound[rows](feeds)
 
     def _make_room(self, filled: Sequence[int]) -> None:
@@ -162,12 +162,14 @@ class PaddedCache(_Rows):
         fill_gap(self._sources, row)
         self._past = []
 
-    def step(self, tokens: Sequence[int]) -> Array:
+    def step(self, tokens: Sequence[int], shifts: Sequence[int] = ()) -> Array:
         """Run the model on the padded rows."""
         layout = self._layout
         past = self._past or [self._packed(at) for at in range(len(layout.caches))]
         self._sources = []
-        feeds = layout.feeds([[token] for token in tokens], past, self._grown()[:, ::-1])
+        feeds = layout.feeds(
+            [[token] for token in tokens], past, self._grown()[:, ::-1], shifts=shifts
+        )
         logits, self._past = extend(self._engine, self._engine.run, past, feeds), past
         self._sources = [(self._past, row) for row in range(len(tokens))]
         return logits

@@ -6,8 +6,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-import numpy as np
-
 from ..bundle import Entry
 from ..terms import ChildLimits
 from ..units import ModelError, Spec, UnitModel
@@ -17,8 +15,9 @@ from .group import Group
 from .loop import Reader
 from .mask_format import MASKS_KEY, VERSION_2
 from .masks import read_masks, sequences
-from .names import FEW_LOGITS
+from .names import FEW_LOGITS, PIXELS
 from .packer import Packer
+from .pictures import PICTURE_INPUTS, shift_after, with_pictures
 from .sampling import SKETCH_COLUMNS, Sampling
 
 INPUTS = (
@@ -83,11 +82,10 @@ class Decoder(UnitModel):
         return self._engine.clock_ns()
 
     def call_shapes(self, unit: list[Any]) -> list[Any]:
-        """Return the shapes of one pass over the whole prompt."""
+        """Return the shapes of one pass over the whole prompt, and of any tile in ``unit``."""
         (length,) = dict(unit).get("prompt", (1,))
-        empty = [one.empty for one in self._layout.caches]
-        feeds = self._layout.feeds([[0] * length], empty, np.ones((1, length), np.int64))
-        return [(name, array.shape) for name, array in feeds.items()]
+        shapes = [(name, one.shape) for name, one in self._layout.first_feeds(length).items()]
+        return shapes + [(name, shape) for name, shape in unit if name == PIXELS]
 
     def join(self, number: int, bundle: memoryview) -> None:
         """Add the unit with the input ``bundle`` to the group."""
@@ -100,6 +98,7 @@ class Decoder(UnitModel):
         names = {one.name for one in entries}
         unit = (
             INPUTS
+            + (PICTURE_INPUTS if "tiles" in names and self._layout.sees else ())
             + (OWN_INPUTS if "sampling" in names else ())
             + ((MASK_INPUT,) if "mask" in names else ())
             + ((SKIPPABLE_INPUT,) if "skippable" in names else ())
@@ -113,6 +112,10 @@ class Decoder(UnitModel):
             raise ModelError(
                 "input", "a prompt needs at least one token, none negative, and max_tokens >= 1"
             )
+        shift = None
+        if "tiles" in feeds:
+            prompt = with_pictures(prompt, feeds["tiles"], feeds["pixels"], self._layout.has_planes)
+            shift = shift_after(prompt)
         temperature, top_p, stops = self._temperature, self._top_p, frozenset[tuple[int, ...]]()
         if "sampling" in feeds:
             temperature, top_p = (one / 10**6 for one in feeds["sampling"].tolist())
@@ -130,7 +133,7 @@ class Decoder(UnitModel):
         draft = feeds["draft"].tolist() if "draft" in feeds else []
         gap, skippable = (float(feeds.get(name, 0)) for name in ("gap", "skippable"))
         masking = mask, bool(self._masks), skippable
-        return Answer(prompt, limit, sampling, self._ends, draft, gap, stops, *masking)
+        return Answer(prompt, limit, sampling, self._ends, draft, gap, stops, *masking, shift)
 
     def _call(self, feeds: dict[str, Any]) -> list[Any]:
         answer = self._answer(feeds)

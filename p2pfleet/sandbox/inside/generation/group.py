@@ -185,6 +185,7 @@ class Group:
         # An unknown token would fail the call of all rows.
         return (
             new <= UNREAD_SHARE * rows
+            and answer.shift is None
             and self._reader.lends_prefix
             and not self._reader.is_long(answer)
             and max(answer.prompt) < self._reader.vocabulary
@@ -230,7 +231,9 @@ class Group:
     def _step(self) -> None:
         assert self._cache is not None
         try:
-            logits = self._cache.step([answer.token(self._fed[n]) for n, answer in self._rows])
+            tokens = [answer.token(self._fed[n]) for n, answer in self._rows]
+            shifts = [answer.shift or 0 for _, answer in self._rows]
+            logits = self._cache.step(tokens, shifts if any(shifts) else ())
             pairs = [(*each, row) for each, (row,) in zip(self._rows, logits, strict=True)]
         except Exception:
             self._restart()

@@ -21,6 +21,7 @@ from .names import (
     ADDED,
     BIAS,
     GROUPING,
+    IS_PICTURE,
     KEPT,
     LENGTHS,
     LOGITS_AT,
@@ -30,8 +31,11 @@ from .names import (
     PAST,
     PATH_INPUTS,
     PATHS,
+    PIXELS,
     PLACES,
     POSITIONS,
+    ROWS,
+    SEEN,
     SHARED,
     SHORT_TOKENS,
     STARTS,
@@ -39,6 +43,7 @@ from .names import (
     TREE_TOKENS,
     present_of,
 )
+from .pictures import Seen, position_offsets
 
 Array = np.ndarray[Any, Any]
 Shapes = Callable[[], Mapping[str, tuple[int, ...]]]
@@ -75,6 +80,8 @@ class Layout:
         token_bytes: The size of the cache for one position.
         state_bytes: The size of a text's states.
         needs_states: Whether only volunteers that accept ``states`` know this layout.
+        has_planes: A position has three parts: time, height and width.
+        sees: The model has an encoder of pictures.
         short_tokens: A longer text is computed with other rotary factors, from its first token.
         tree_tokens: The most slots of a cache with tree attention; 0 if the model has none.
     """
@@ -100,9 +107,8 @@ class Layout:
         states = [_state(spec) for spec in inputs if spec.name.startswith(STATES)]
         self.caches += states
         self.state_bytes = sum(one.empty.nbytes for one in states)
-        # Models that also take pictures have a position in time, height and width.
-        self._planes = any(one.name == "position_ids" and len(one.shape) == 3 for one in inputs)
-        self.needs_states = bool(states) or self._planes
+        self.has_planes = any(one.name == "position_ids" and len(one.shape) == 3 for one in inputs)
+        self.needs_states = bool(states) or self.has_planes
         self.outputs = ["logits", *(present_of(one.name) for one in self.caches)]
         self.appends = not states and any(one.name.startswith(ADDED) for one in outputs)
         if self.appends:
@@ -117,6 +123,9 @@ class Layout:
         # An operator could rely on integers, such as indices, not changing while it runs.
         if not all(one.empty.dtype.kind == "f" for one in self.caches):
             self.grouping = ""
+        self.sees = {PIXELS, ROWS, IS_PICTURE} <= {*optional} and any(
+            one.name == SEEN for one in outputs
+        )
         self._skips_logits = LOGITS_FROM in optional
         stated = metadata.get(SHORT_TOKENS, "")
         self._switches = LONG in optional and re.fullmatch("[0-9]{1,9}", stated) is not None
@@ -144,6 +153,7 @@ class Layout:
         mask: Array,
         logits: int = 0,
         long: bool = False,
+        shifts: Sequence[int] = (),
     ) -> dict[str, Array]:
         """Return the inputs that append a row of ``tokens`` to each text.
 
@@ -152,8 +162,11 @@ class Layout:
             mask: For each text, which positions hold a cached or a new token.
             logits: If not 0, only this many of the last tokens need logits.
             long: The text is longer than ``short_tokens``, even if this part of it is not.
+            shifts: ``shift_after`` each cached text. A picture's tokens need it, and their rows.
         """
-        rows, new = len(tokens), len(tokens[0])
+        rows, new, given = len(tokens), len(tokens[0]), tokens
+        if shifts:
+            tokens = [[0 if isinstance(one, Seen) else one for one in row] for row in given]
         values = {
             "input_ids": np.array(tokens),
             "attention_mask": mask,
@@ -168,11 +181,30 @@ class Layout:
             values[LENGTHS] = np.full((rows, 1, 1), new)
         feeds = self._declared(values)
         feeds.update(zip((one.name for one in self.caches), past, strict=False))
+        if shifts:
+            self._place_pictures(feeds, given, shifts)
         if logits and self._skips_logits:
             feeds[LOGITS_FROM] = np.array([new - logits], np.int64)
         if self._switches:
             feeds[LONG] = np.array(long or mask.shape[1] > self.short_tokens)
         return feeds
+
+    def _place_pictures(
+        self, feeds: dict[str, Array], tokens: Sequence[Sequence[int]], shifts: Sequence[int]
+    ) -> None:
+        if self.has_planes:
+            offsets = np.array(list(map(position_offsets, tokens, shifts)))
+            feeds["position_ids"] += offsets.transpose(2, 0, 1)
+        if seen := [one for row in tokens for one in row if isinstance(one, Seen)]:
+            is_picture = np.array([[isinstance(one, Seen) for one in row] for row in tokens])
+            found = np.array([one.tile.rows[one.row] for one in seen])  # type: ignore[index]
+            feeds[ROWS] = np.zeros((*is_picture.shape, found.shape[1]), np.float32)
+            feeds[ROWS][is_picture], feeds[IS_PICTURE] = found, is_picture[..., None]
+
+    def first_feeds(self, length: int) -> dict[str, Array]:
+        """Return the inputs of one pass over any text of this ``length``."""
+        empty = [one.empty for one in self.caches]
+        return self.feeds([[0] * length], empty, np.ones((1, length), np.int64))
 
     def tree_feeds(
         self, tokens: Sequence[int], positions: Array, bias: Array, logits_at: Sequence[int]
@@ -192,7 +224,7 @@ class Layout:
 
     def _declared(self, values: dict[str, Array]) -> dict[str, Array]:
         """Return the values that the model takes, in its types and shapes."""
-        if self._planes:
+        if self.has_planes:
             values["position_ids"] = np.stack([values["position_ids"]] * 3)
         return {
             name: values[name].astype(to) for name, to in self._dtypes.items() if name in values

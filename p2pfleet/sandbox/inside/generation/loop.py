@@ -12,7 +12,8 @@ from ..units import ModelError
 from .answer import Answer
 from .caches import Run, extend, resize, width_for
 from .engine import Engine
-from .names import SHARED
+from .names import PIXELS, SEEN, SHARED
+from .pictures import Seen, shift_after
 from .sampling import SKETCH_COLUMNS
 
 Array = np.ndarray[Any, Any]
@@ -165,6 +166,19 @@ class Reader:
         pairs = zip(self._layout.caches, self.past, strict=True)
         self._saved[purpose] = self.length, [array.copy() for one, array in pairs if not one.axis]
 
+    def _encode(self, tokens: Sequence[int]) -> None:
+        """Give the tiles of ``tokens`` their rows. The encoder runs beside a text of one token."""
+        for tile in (one.tile for one in tokens if isinstance(one, Seen)):
+            if tile.rows is None:
+                feeds = self._layout.first_feeds(1) | {PIXELS: tile.pixels()}
+                (rows,) = self._engine.run([SEEN], feeds)
+                if rows.ndim != 2 or len(rows) != tile.count:
+                    shape = list(rows.shape)
+                    raise ModelError(
+                        "input", f"a tile of {tile.count} tokens gives {shape} numbers"
+                    )
+                tile.rows, tile.packed = rows.copy(), b""
+
     def _run_in_place(self, names: list[str], feeds: dict[str, Array]) -> list[Array]:
         past = [feeds.pop(one.name) for one in self._layout.caches]
         return [self._engine.in_place(past, 1)(feeds), *past]
@@ -187,12 +201,14 @@ class Reader:
             chunk, count = tokens[start:end], end - max(start, first)
             mask = np.ones((1, len(self._text) + len(chunk)), np.int64)
             last = max(1, count) if fast or self._few_logits else 0
+            shifts = [shift_after(self._text)] if self._layout.sees else []
+            self._encode(chunk if shifts else ())
             with self._changing():
                 if self.in_place and self.past[0].shape[2] != width:
                     resize(self._engine, self.past, 1, width, [self.length] if self._text else ())
                 if self._layout.state_bytes and self._text and len(chunk) > 1:
                     self._save(_CHUNK)
-                feeds = self._layout.feeds([chunk], self.past, mask, last, self.long)
+                feeds = self._layout.feeds([chunk], self.past, mask, last, self.long, shifts)
                 logits = extend(self._engine, self._run, self.past, feeds)
             self._text += chunk
             # Some exports return only the last row, which is enough without a draft.

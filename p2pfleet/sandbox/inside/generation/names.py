@@ -24,6 +24,10 @@ PATH_INPUTS = PATHS, LENGTHS, PLACES, STARTS, KEPT = (
     "p2pfleet.paths", "p2pfleet.lengths", "p2pfleet.places", "p2pfleet.starts", "p2pfleet.kept",
 )  # fmt: skip
 """Its further inputs if it has states (``protocol/generation.md``, *States in a tree*)."""
+PIXELS, SEEN = "p2pfleet.pixels", "p2pfleet.seen"
+"""In a model that sees, the encoder's input, which has a default, and its output."""
+ROWS, IS_PICTURE = "p2pfleet.rows", "p2pfleet.is_picture"
+"""Its inputs, with defaults, that put the encoder's rows in place of some tokens' embeddings."""
 
 
 def present_of(past: str) -> str:

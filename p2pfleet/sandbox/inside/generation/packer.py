@@ -65,6 +65,8 @@ class Packer:
         """Whether :meth:`advance` is the way to continue ``answer``."""
         if self._most < LEAST_CALL_TOKENS or len(answer.prompt) + answer.limit >= self.slots:
             return False
+        if answer.shift is not None:  # its pictures take far longer than a tree could save
+            return False
         if answer.complete:
             return bool(answer.wanted(1))
         is_free = answer.unforced >= FREE_TEXT_TOKENS and not answer.rest_of_draft()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -23,6 +24,7 @@ _DELIMITED = (".csv", ".tsv", ".tab")
 _JSON = (".jsonl", ".ndjson", ".json")
 _BINARY = (".parquet", ".arrow", ".arrows", ".feather")
 _EXCEL = (".xlsx", ".xlsm")
+TEXT_FORMATS = (*_DELIMITED, *_JSON)
 FOLDER_FORMATS = (_BINARY, (*_DELIMITED, ".jsonl", ".ndjson"), _EXCEL, (".json",))
 """A folder's tables are those of the first group that it has. Others are often their exports."""
 _OTHER_WORKBOOKS = (".xls", ".xlsb", ".ods", ".numbers")
@@ -33,8 +35,13 @@ _SAVE_AS = 'save it as "Excel Workbook (.xlsx)" or "CSV UTF-8".'
 
 
 def table_suffix(path: Path | InputFile) -> str:
-    """Return the suffix in lower case, looking past ``.gz``."""
-    return Path(path.name.lower().removesuffix(".gz")).suffix
+    """Return the suffix in lower case, looking past that of gzip or zstd."""
+    return Path(uncompressed_name(path.name)).suffix
+
+
+def uncompressed_name(name: str) -> str:
+    """Return a file's name in lower case, without the suffix of a compression that is read."""
+    return re.sub(r"\.(gz|zstd?)$", "", name.lower())
 
 
 def is_table(source: object) -> bool:

@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from pathlib import Path
 
 import pyarrow as pa
 
+from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.tables.inputs.carried import OF_SEVERAL
 from p2pfleet.tables.inputs.column_metadata import LABEL, PANDAS, mark
 from p2pfleet.tables.inputs.file_state import InputFile
-from p2pfleet.tables.inputs.formats.opening import FOLDER_FORMATS, open_table, table_suffix
+from p2pfleet.tables.inputs.formats.opening import (
+    FOLDER_FORMATS,
+    TEXT_FORMATS,
+    open_table,
+    table_suffix,
+)
 from p2pfleet.tables.inputs.formats.table import Table, TableBatch
+from p2pfleet.tables.inputs.formats.text import is_empty
 from p2pfleet.tables.inputs.row_index import printable
 
 
@@ -30,8 +37,20 @@ def open_tables(
     """
     index, spellings = _row_labels(files), dict[str, str]()
     for name, path in files:
-        with hold(path) as file, open_table(file, sheet, header, names) as table:
-            yield path, _part(table, printable(name), index, spellings)
+        with hold(path) as file:
+            if _is_empty(file):  # jobs that write shards leave some empty
+                continue
+            with open_table(file, sheet, header, names) as table:
+                yield path, _part(table, printable(name), index, spellings)
+
+
+def _is_empty(file: Path | InputFile) -> bool:
+    """An empty Parquet file or workbook is damaged, and opening it says so."""
+    if table_suffix(file) not in TEXT_FORMATS:
+        return False
+    with suppress(P2pfleetError):  # such as a workbook under another name
+        return is_empty(InputFile.of(file) if isinstance(file, Path) else file)
+    return False
 
 
 def _row_labels(files: Sequence[tuple[str, Path]]) -> pa.Field | None:

@@ -13,7 +13,7 @@ import re
 import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import IO, cast
+from typing import IO, Any
 
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.tables.inputs.file_state import InputFile
@@ -25,6 +25,8 @@ FENCE = re.compile(r"```\w*\s*")
 """A Markdown code fence, as left by copying a table from a page."""
 
 _GZIP_MAGIC = b"\x1f\x8b"
+_ZSTD_MAGIC = re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")
+"""A frame, or a skippable one, with which pzstd begins."""
 _SNIFF_BYTES = 4_096
 _MARKS = (
     (codecs.BOM_UTF32_LE, "utf-32"),
@@ -112,14 +114,11 @@ def check_width(path: InputFile, columns: int) -> None:
 
 @contextmanager
 def open_text_file(path: InputFile, notes: list[str]) -> Iterator[TextFile]:
-    """Open a text file, which may be compressed with gzip. Raises :class:`P2pfleetError`."""
+    """Open a text file, which may be compressed. Raises :class:`P2pfleetError`."""
     with path.open() as file:
         try:
-            compressed = file.read(len(_GZIP_MAGIC)) == _GZIP_MAGIC
-            file.seek(0)
-            raw = cast("IO[bytes]", gzip.GzipFile(fileobj=file)) if compressed else file
-            encoding = _encoding(path, raw.read(_SNIFF_BYTES))
-            raw.seek(0)
+            raw = io.BufferedReader(_uncompressed(file), 2**16)
+            encoding = _encoding(path, raw.peek(_SNIFF_BYTES)[:_SNIFF_BYTES])
             errors = "surrogateescape" if encoding == "utf-8-sig" else "surrogatepass"
             with io.TextIOWrapper(raw, encoding, errors, newline="") as stream:
                 yield TextFile(path, stream, notes)
@@ -127,6 +126,25 @@ def open_text_file(path: InputFile, notes: list[str]) -> Iterator[TextFile]:
             raise P2pfleetError(
                 f"{path} is damaged: {str(error)[:200]}.", "Save or download it again."
             ) from error
+
+
+def is_empty(path: InputFile) -> bool:
+    """Whether a text file has no row: only spaces, or an empty list."""
+    with open_text_file(path, []) as file:
+        start = file.read(_SNIFF_BYTES)
+    return len(start) < _SNIFF_BYTES and "".join(start.split()) in ("", "[]", '""')
+
+
+def _uncompressed(file: IO[bytes]) -> Any:
+    start = file.read(4)
+    file.seek(0)
+    if start.startswith(_GZIP_MAGIC):
+        return io.BufferedReader(gzip.GzipFile(fileobj=file))
+    if _ZSTD_MAGIC.match(start):
+        import pyarrow as pa
+
+        return pa.CompressedInputStream(file, "zstd")
+    return file
 
 
 def _encoding(path: InputFile, start: bytes) -> str:
