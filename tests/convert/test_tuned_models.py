@@ -15,11 +15,16 @@ import soundfile
 from huggingface_hub import constants
 from PIL import Image
 
-from p2pfleet import P2pfleetError
+from p2pfleet import Client, P2pfleetError
 from p2pfleet.convert import Converter, find_model, proof
 from p2pfleet.models import lora
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.rerank import Rerank
+from p2pfleet.tasks.task import prepare_task
+from tests.e2e.small_network import small_network
+from tests.generation.networks import volunteer
+from tests.generation.seeing import pixels
+from tests.support.models.processors import here, older_cpu  # noqa: F401
 from tests.tasks.tiny import run
 
 pytestmark = pytest.mark.long
@@ -113,6 +118,55 @@ def test_both_towers_equal_their_library(library, name):
     if is_real:
         texts, seen = (one / np.linalg.norm(one, axis=1, keepdims=True) for one in ours)
         assert (seen @ texts.T).argmax(1).tolist() == [0, 1]
+
+
+@pytest.mark.parametrize("name", ["clip", "google/siglip-base-patch16-224"])
+def test_own_labels_for_pictures_get_the_scores_of_the_library(library, name):
+    pictures, labels = ["red.png", "blue.png"], ["a red square", "a blue square", "a dog"]
+    for file in pictures:
+        picture = Image.new("RGB", (224, 224), "white")
+        picture.paste(Path(file).stem, (50, 50, 170, 170))
+        picture.save(file)
+    shares, alone = map(
+        np.array, library("picture_labels", model=name, texts=labels, pictures=pictures)
+    )
+    words = "classify", name if name == "clip" else f"hf:{name}", pictures
+    given = "--labels", ",".join(labels)
+    assert command(*words, "label", *given) == [labels[at] for at in shares.argmax(1)]
+    assert command(*words, "score", *given) == pytest.approx(shares.max(1), abs=1e-3)
+    if name != "clip":
+        found = command(*words, "score", *given, "--multi-label")
+        assert found == pytest.approx(alone.max(1), abs=1e-3)
+
+
+def test_a_new_head_on_a_decoder_gets_its_labels_from_the_user_or_a_warning(library):
+    logits = np.array(library("new_head", texts=TEXTS[:3]))
+    model = find_model("stance", Classify(), Converter())
+    (assumed,) = prepare_task(Classify(), model, TEXTS[:3], Path()).assumptions
+    assert "assumed to be 'negative', 'neutral', 'positive'" in assumed
+    words, given = ("classify", "stance", TEXTS[:3]), ("--labels", "for,against,none")
+    assert command(*words, "label", *given) == [given[1].split(",")[at] for at in logits.argmax(1)]
+    found = command(*words, "score", *given, "--multi-label")
+    assert found == pytest.approx(1 / (1 + np.exp(-logits.max(1))), abs=1e-4)
+
+
+@here
+def test_qwen3_5_sees_pictures_of_two_shapes_on_two_numeric_classes(library, older_cpu, tmp_path):  # noqa: F811
+    for seed, size in enumerate([(420, 200), (150, 500), (90, 90)]):
+        Image.fromarray(pixels(seed)).resize(size).save(f"{seed}.png")
+    pairs = [("0.png", "1.png"), ("1.png", "0.png"), ("2.png", "1.png"), ("0.png", "2.png")]
+    expected, rows = library("seeing", pictures=pairs), [{"a": a, "b": b} for a, b in pairs]
+    assert len(set(map(tuple, expected))) == len(pairs)
+    with small_network(tmp_path / "net") as net:
+        honest = volunteer(net), volunteer(net, package=older_cpu)
+        assert len({one.status()["sandbox"]["numeric_class"] for one in honest}) == 2
+        place = net.folder / "network.toml", net.owner.data_dir
+        with Client(*place, quorum=2, own_cores=0, audit=1.0) as client:
+            found = client.generate("qwen", rows, prompt="{a} or {b}", max_tokens=24)
+            assert [list(one.tokens) for one in found] == expected
+            assert [net.records()[one.peer] for one in honest] == [(4, 0)] * 2
+            client.generate("qwen", rows, prompt="{a} or {b}", choices=["x", "y"], precision="int8")
+        assert [net.records()[one.peer][1] for one in honest] == [0, 0]
 
 
 def test_a_causal_reranker_equals_its_library_also_when_truncated(library):

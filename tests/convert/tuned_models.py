@@ -243,6 +243,75 @@ def siglip():
     ]
 
 
+def picture_labels():
+    """Return the probabilities of the labels for each picture, and the sigmoids of their logits."""
+    if ROWS["model"] == "clip":
+        clip()
+    name = "clip/0_CLIPModel" if ROWS["model"] == "clip" else ROWS["model"]
+    model = transformers.AutoModel.from_pretrained(name, dtype=torch.float32)
+    pictures = list(map(import_module("PIL.Image").open, ROWS["pictures"]))
+    texts = [f"this is a photo of {one}." for one in ROWS["texts"]]
+    padding = {"padding": True} if "clip" in name else {"padding": "max_length", "max_length": 64}
+    processor = transformers.AutoProcessor.from_pretrained(name)
+    logits = model(**processor(pictures, texts, return_tensors="pt", **padding)).logits_per_image
+    return logits.softmax(1).tolist(), logits.sigmoid().tolist()
+
+
+def new_head():
+    """Adapt a classifier on a decoder, without a padding token, and return its logits."""
+    labels = {"id2label": {0: "negative", 1: "neutral", 2: "positive"}, "pad_token_id": None}
+    save("base", "Qwen3ForSequenceClassification", DECODER | labels)
+    base = transformers.AutoModelForSequenceClassification.from_pretrained("base").float()
+    config = peft.LoraConfig(task_type="SEQ_CLS", init_lora_weights=False)
+    (model := peft.get_peft_model(base, config).eval()).save_pretrained("stance")
+    tokenizer = transformers.AutoTokenizer.from_pretrained("base")
+    return [
+        model(**tokenizer(one, return_tensors="pt")).logits[0].tolist() for one in ROWS["texts"]
+    ]
+
+
+def seeing():
+    """Write a Qwen3.5 that sees, and return its greedy answer to each list of pictures."""
+    names = ["<|vision_start|>", "<|image_pad|>", "<|vision_end|>", "<|video_pad|>"]
+    text = DECODER | {
+        "layer_types": ["linear_attention", "full_attention"], "head_dim": 256, "hidden_size": 64,
+        "tie_word_embeddings": False, "vocab_size": 272, "linear_num_key_heads": 2,
+        "linear_num_value_heads": 2,
+    }  # fmt: skip
+    vision = {"depth": 2, "hidden_size": 32, "intermediate_size": 48, "num_heads": 2}
+    keys = "vision_start_token_id", "image_token_id", "vision_end_token_id", "video_token_id"
+    save("base", *QWEN)
+    tokenizer = transformers.AutoTokenizer.from_pretrained("base")
+    tokenizer.add_tokens(names, special_tokens=True)
+    settings = dict(zip(keys, tokenizer.convert_tokens_to_ids(names), strict=True))
+    text["vocab_size"] = len(tokenizer)
+    settings |= {"text_config": text, "vision_config": vision | {"out_hidden_size": 64}}
+    save("qwen", HYBRID[0], settings)
+    tokenizer.chat_template = (
+        "{% for m in messages %}{{ m.role }}:{% if m.content is string %}{{ m.content }}{% else %}"
+        "{% for p in m.content %}{{ p.text or '<|vision_start|><|image_pad|><|vision_end|>' }}"
+        "{% endfor %}{% endif %}{% endfor %}answer:"
+    )
+    tokenizer.save_pretrained("qwen")
+    images = {"image_processor_type": "Qwen2VLImageProcessorFast", "patch_size": 16}
+    images |= {"size": {"shortest_edge": 65536, "longest_edge": 2**24}, "merge_size": 2}
+    images |= {"processor_class": "Qwen3VLProcessor", "image_mean": [0.5] * 3}
+    Path("qwen/preprocessor_config.json").write_text(json.dumps(images))
+    processor = transformers.AutoProcessor.from_pretrained("qwen")
+    processor.image_processor = transformers.AutoImageProcessor.from_pretrained(
+        "qwen", backend="pil"
+    )
+    model, found = getattr(transformers, HYBRID[0]).from_pretrained("qwen", dtype=torch.float32), []
+    for first, second in ROWS["pictures"]:
+        parts = [{"type": "image"}, {"type": "text", "text": "or"}, {"type": "image"}]
+        chat = tokenizer.apply_chat_template([{"role": "user", "content": parts}], tokenize=False)
+        pictures = list(map(import_module("PIL.Image").open, (first, second)))
+        given = processor(text=chat, images=pictures, return_tensors="pt")
+        tokens = model.generate(**given, max_new_tokens=24, do_sample=False)
+        found.append(tokens[0, given["input_ids"].shape[1] :].tolist())
+    return found
+
+
 def reranker():
     save("qwen", *QWEN)
     Path("qwen/chat_template.jinja").write_text(TEMPLATE)

@@ -125,7 +125,7 @@ def test_rows_that_outgrow_the_memory_wait_and_keep_their_answers(
     decoding, sizes = Decoding(150, temperature_ppm=temperature), []
     for kind in (SharedCache, PaddedCache):
 
-        def step(cache, tokens, real=kind.step):
+        def step(cache, tokens, shifts=(), real=kind.step):
             logits = real(cache, tokens)
             held = cache._buffers if layout == "genai" else cache._past
             sizes.append(held[0].shape[0] * held[0].shape[2] / cache._tokens)

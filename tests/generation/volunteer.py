@@ -21,7 +21,7 @@ import trio
 from msgspec.structs import replace
 
 from p2pfleet.cli.main import main
-from p2pfleet.core.wire.generation import draft_of, with_draft
+from p2pfleet.core.wire.generation import draft_of, prompt_bundle, with_draft
 from p2pfleet.core.wire.tensors import Tensor, decode_bundle, encode_bundle
 from p2pfleet.models.generation.decoder import store_decoder
 from p2pfleet.node import machine
@@ -34,6 +34,8 @@ from p2pfleet.sandbox.inside.generation.mask_format import MASKS_KEY
 from p2pfleet.sandbox.inside.generation.sampling import sketch
 from p2pfleet.tables.inputs import arrays_from_bundle
 from tests.generation.masked import CHOICES, CHOSEN, ENDS, SCHEMA, spelled, with_masks
+from tests.generation.seeing import pixels
+from tests.generation.seeing import unit as unit_of
 from tests.generation.tiny import Plain, decoder
 
 honest_child = NativeCalls.child
@@ -96,6 +98,9 @@ async def run(kind, sandboxed, inputs):
         return Execution(answer(given["draft"], guess), 1, 1)
     if kind == "no-mask":
         inputs = encode_bundle(decode_bundle(inputs, len(inputs))[:3])
+    if kind in ("no-encoder", "other-picture"):
+        tiles = [pixels(99)] * len(given["tiles"])
+        inputs = unit_of(tiles) if kind == "other-picture" else prompt_bundle(given["prompt"], 12)
     done = await sandboxed.execute(inputs)
     if kind == "false-probabilities":
         *rest, last = decode_bundle(done.outputs, len(done.outputs))

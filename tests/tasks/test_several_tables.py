@@ -14,6 +14,7 @@ from PIL import Image
 
 from p2pfleet import P2pfleetError
 from p2pfleet.tables.inputs.row_index import RowIndexWriter, read_row_index
+from p2pfleet.tasks.generate.pictures.cells import PictureCells
 from p2pfleet.tasks.generate.prompt_template import PromptTemplate
 from p2pfleet.tasks.medium import PICTURES
 from p2pfleet.tasks.sources import read_source
@@ -204,6 +205,6 @@ def test_dicts_may_differ_in_their_keys():
 def test_the_values_of_dicts_reach_the_task_as_they_are():
     rows = [{"photo": Image.new("RGB", (2, 2)), "n": 1, "ok": True}, {"n": 2.0}]
     assert items(read_source(rows, {"column": "photo"}, [], medium=PICTURES))[0] is rows[0]["photo"]
-    template = PromptTemplate("{n} {ok}")
+    template = PromptTemplate("{n} {ok}", PictureCells("", None, []))
     (chunk,) = read_source(rows, {"column": None}, [], choose=template.columns)
     assert list(template.fill(chunk)) == ["1 True", "2.0 "]

@@ -47,9 +47,9 @@ def steps(monkeypatch):
     seen = []
     for kind in (SharedCache, PaddedCache):
 
-        def step(cache, tokens, real=kind.step):
+        def step(cache, tokens, shifts=(), real=kind.step):
             seen.append((type(cache), len(tokens)))
-            return real(cache, tokens)
+            return real(cache, tokens, shifts)
 
         monkeypatch.setattr(kind, "step", step)
     return seen
