@@ -24,6 +24,7 @@ NEEDS = (
     ("in_place", "states"),
     ("float_products",),
     ("unfused",),
+    ("pictures",),
     ("a later need",),
 )
 

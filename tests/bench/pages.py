@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import subprocess
 import sys
 import tempfile
@@ -78,7 +79,8 @@ def main():
             page = pdf.render(file, 1, 2048) if file.suffix == ".pdf" else Image.open(file)
             page.save(picture := f"{name}/page.png")
             command = [python, "-I", __file__, json.dumps([picture, found.tokens, options.time])]
-            with subprocess.Popen(command, stdout=subprocess.PIPE) as theirs:
+            variables = os.environ | {"USE_HUB_KERNELS": "NO"}
+            with subprocess.Popen(command, stdout=subprocess.PIPE, env=variables) as theirs:
                 ours = own_time(file, Path(name)) if options.time else {}
                 ours |= {"tokens": len(found.tokens), "our_prompt": found.prompt_tokens}
                 print(file.name, ours | json.load(theirs.stdout), flush=True)

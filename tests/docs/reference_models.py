@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from p2pfleet.convert.architectures import SEEING_TYPES
 from p2pfleet.convert.footprint import Footprint
 from p2pfleet.convert.precision import PRECISIONS, converted_bytes
 from p2pfleet.models.reading import MAX_WEIGHTS_BYTES
@@ -101,7 +102,10 @@ def rows():
     for key, config in FAMILIES.items():
         for family, name, millions, vocabulary, width in SIZES[key]:
             cells = memory(millions, True, {"vocab_size": vocabulary, "hidden_size": width})
-            notes = ["texts only"] * ("text_config" in config)
+            sees = config["model_type"] in SEEING_TYPES
+            notes = ["more memory for pictures" if sees else "texts only"] * (
+                "text_config" in config
+            )
             notes += ["exported by PyTorch"] * (key in TRACED)
             if key == WITH_EXPERTS:
                 cells[1:], notes = ["refused"] * 2, [*notes, "experts cannot be rounded"]

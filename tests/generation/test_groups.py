@@ -126,7 +126,7 @@ def test_rows_that_outgrow_the_memory_wait_and_keep_their_answers(
     for kind in (SharedCache, PaddedCache):
 
         def step(cache, tokens, shifts=(), real=kind.step):
-            logits = real(cache, tokens)
+            logits = real(cache, tokens, shifts)
             held = cache._buffers if layout == "genai" else cache._past
             sizes.append(held[0].shape[0] * held[0].shape[2] / cache._tokens)
             return logits

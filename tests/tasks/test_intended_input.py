@@ -30,7 +30,7 @@ CELLS = [
     (pd.Timedelta("3 days"), "3 days"),
     (-datetime.timedelta(hours=1), "-1:00:00"),
     (pd.Timestamp("2020-01-02"), "2020-01-02"),
-    (datetime.datetime(2020, 1, 2, 3, 4), "2020-01-02 03:04:00"),
+    (datetime.datetime.fromisoformat("2020-01-02T03:04"), "2020-01-02 03:04:00"),
     (pd.Interval(0, 10), "(0, 10]"),
     ([{"a": 1, "b": "é"}], '[{"a":1,"b":"é"}]'),
 ]

@@ -116,6 +116,9 @@ def _duration_lines(found: Figures) -> list[str]:
             f"{_span(line['input_seconds'])} for all inputs; "
             f"{_span(line['output_seconds'])} for all outputs"
         )
+        if (fed := line.get("volunteers_fed")) is not None:
+            count = f"at most {fed:,} volunteers" if fed > 1 else "at most one volunteer"
+            rows["it feeds"] = f"{count} with four cores like this machine's"
     return [f"{name:<11}{text}" for name, text in rows.items() if text]
 
 

@@ -477,7 +477,8 @@ class QuorumForecast(Forecast):
 class LineView(TypedDict):
     """The publisher's line, and how long it takes for the model, all inputs and all outputs.
 
-    ``source`` says whether the upload was given, measured or assumed.
+    ``source`` says whether the upload was given, measured or assumed. ``volunteers_fed`` is how
+    many volunteers with four cores like this machine's the upload keeps busy.
     """
 
     upload_mbit: float
@@ -486,6 +487,7 @@ class LineView(TypedDict):
     model_seconds: float
     input_seconds: float
     output_seconds: float
+    volunteers_fed: NotRequired[int]
 
 
 class Figures(Forecast):

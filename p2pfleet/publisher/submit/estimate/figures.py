@@ -30,6 +30,7 @@ from p2pfleet.ports.replies.jobs import Estimate, Figures, Findings, Forecast, Q
 from p2pfleet.ports.sandbox import Execution
 from p2pfleet.publisher.submit.estimate.duration import LIMITS, Split, split
 from p2pfleet.publisher.submit.estimate.line import Line, Shrinking
+from p2pfleet.publisher.submit.generation.batching import VOLUNTEER_SLOTS
 from p2pfleet.publisher.submit.no_volunteer_timeout import cores_text
 from p2pfleet.publisher.submit.sizing import COST_MS
 from p2pfleet.runtime.executor.slots import divide_cores
@@ -221,6 +222,7 @@ def estimate(
             "model_seconds": _digits(job.model_s(network)),
             "input_seconds": _digits(job.inputs_s(network, replicas)),
             "output_seconds": _digits(line.download_s(outputs)),
+            "volunteers_fed": job.volunteers_fed(network, replicas),
         },
         "rests_on": {
             **_reasons(manifest, network, short),
@@ -280,6 +282,11 @@ class _Job(NamedTuple):
         older = network.older / max(1, len(network.slots))
         copies = older * replicas + (1 - older) * INPUT_COPIES * self.shrinking.inputs
         return network.line.upload_s(copies * self.manifest.total_bytes)
+
+    def volunteers_fed(self, network: NetworkCapacity, replicas: float) -> int:
+        """Return how many usual volunteers compute the inputs as fast as they are uploaded."""
+        work_s = self.items * replicas * self.unit_s / VOLUNTEER_SLOTS
+        return int(_digits(work_s / max(self.inputs_s(network, replicas), 1e-9)))
 
     def audits(self, settled: int, own: int = 0) -> tuple[int, float | None]:
         """Return the audits of ``settled`` items, and the bound with ``own`` further ones."""
