@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from p2pfleet.api.job import warn_caller
-from p2pfleet.api.tasks import Batches, cells, input_cells
+from p2pfleet.api.tasks import Batches, cells, input_cells, prompt_rows
 from p2pfleet.tables.inputs.row_index import ROW_ERROR, ROW_VALUE
 from p2pfleet.tasks.generate.choices import read_choices
 from p2pfleet.tasks.openai_batch import CUSTOM_ID, PROMPT_TOKENS
@@ -31,6 +31,8 @@ class Completion:
         reasoning: With ``think=True``, what the model thought.
         choices_share: With choices, the share of the model's probability that they hold together.
         cut_fields: The fields whose text has reached its ``maxLength`` and may be cut short.
+        row: The index of its input row or file, which has several answers with ``n`` or pages.
+        page: Its page of a PDF or TIFF file, from 1.
     """
 
     text: str | None
@@ -44,6 +46,8 @@ class Completion:
     reasoning: str | None = field(default=None, repr=False)
     choices_share: float | None = None
     cut_fields: tuple[str, ...] = ()
+    row: int = field(default=0, compare=False, repr=False)
+    page: int | None = field(default=None, repr=False)
 
     @property
     def completion_tokens(self) -> int:
@@ -52,13 +56,13 @@ class Completion:
 
 
 def completions(
-    batches: Batches, schema: object = None, choices: object = None
+    batches: Batches, schema: object = None, choices: object = None, n: int | None = None
 ) -> list[Completion]:
-    """Return one result per answer, in order. ``schema`` and ``choices`` are the caller's."""
+    """Return one result per answer, in order. The other arguments are the caller's."""
     inputs = (input_cells(batches, name) for name in (PROMPT_TOKENS, CUSTOM_ID))
     rows = zip(cells(batches, ROW_VALUE, ROW_ERROR), *inputs, strict=True)
     own = {} if isinstance(choices, str | os.PathLike | None) else read_choices(choices)
-    found, refused = [], []
+    found, refused, origins = [], [], prompt_rows(batches, n)
     for row, ((one, reason), length, custom_id) in enumerate(rows):
         parsed, error, name = one.value, reason, None if custom_id is None else str(custom_id)
         if error is None and own:
@@ -72,7 +76,8 @@ def completions(
         found.append(
             Completion(
                 one.text, one.finish_reason, length or 0, tuple(one.tokens), error, name, parsed,
-                one.probabilities, one.reasoning, one.choices_share, one.cut_fields,
+                one.probabilities, one.reasoning, one.choices_share, one.cut_fields, origins[row],
+                one.page or None,
             )
         )  # fmt: skip
     if refused:

@@ -199,10 +199,12 @@ class TaskMethods:
                 one.
             top: Number of labels per item. The default is one, or all that reach ``min_score``.
             max_tokens: Truncate texts to this many tokens instead of the model's limit.
-            labels: Your own labels, for zero-shot classification with an entailment model. For
-                sound, the names of the model's classes, or a file that has one per line.
-            template: The hypothesis for each label. The default is ``"This example is {}."``.
-            multi_label: Score each of ``labels`` independently of the others.
+            labels: Your own labels, with an entailment model for texts, or CLIP or SigLIP for
+                pictures. For an adapter or for sound, the names of the model's classes; for sound
+                also a file that has one per line.
+            template: The sentence for each label. The default is ``"This example is {}."``, or
+                ``"This is a photo of {}."``.
+            multi_label: Score each of ``labels``, or each class of an adapter, independently.
             pair: A table's column of second texts, for a model that takes pairs.
             chunk: Give a result for each chunk of a long text instead of truncating it.
             fast_decode: Decode large JPEG files at a reduced size, which changes results slightly.
@@ -374,6 +376,11 @@ class TaskMethods:
         choices: Collection[Any] | os.PathLike[str] | None = None,
         think: bool | None = None,
         hint: bool = True,
+        pictures: bool | None = None,
+        longest_side: int | None = None,
+        greys: int | None = None,
+        rotate: int = 0,
+        skip_blank: bool = True,
         precision: Precision | None = None,
         sheet: str | None = None,
         header: int | str | None = None,
@@ -394,10 +401,11 @@ class TaskMethods:
                 or ``"hf:org/name"``.
             prompts: Texts, or lists of messages with ``role`` and ``content``; a DataFrame or Arrow
                 table; or the path of a table, an OpenAI batch file or a folder of text files.
+                With ``prompt``, also PIL images, or the paths of pictures and PDF files.
             column: A table's column of prompts. The default is ``prompt``, ``messages`` or the only
                 plausible one.
             max_tokens: The longest answer. The default is a batch request's own limit, or 256;
-                2048 with ``think``, and more for a schema with many fields.
+                4096 for a picture, 2048 with ``think``, and more for a schema with many fields.
             temperature: From 0 (greedy) to 10. The default is that of a batch file, or 0.
             top_p: Sample from the most probable tokens that together have this probability.
             seed: The seed for sampling.
@@ -412,6 +420,11 @@ class TaskMethods:
                 ``Path`` of a file with one on each line.
             think: Switch thinking on, which gives ``reasoning``, or off.
             hint: Add the schema or choices to the prompts.
+            pictures: Prepare the model for pictures, or with ``False`` take their paths as text.
+            longest_side: Scale pictures down to so many pixels, which is faster.
+            greys: Send pictures in so many shades of grey.
+            rotate: Turn each picture clockwise by 90, 180 or 270 degrees.
+            skip_blank: Mark blank pages, and do not show them to the model.
             precision: Store the weights in fewer bits; the loss is reported.
             sheet: The sheet of an Excel workbook.
             header: A table's header line from 1, ``"1-2"`` or ``"none"``.
@@ -425,8 +438,9 @@ class TaskMethods:
 
         Returns:
             One :class:`Completion` per answer, in input order; the ``n`` answers to a prompt are
-            consecutive. If a prompt is empty or too long, or a unit failed, the answer has an
-            ``error``, and a :class:`JobWarning` is issued.
+            consecutive. Each page of a file has its own, so match them by ``row`` and ``page``.
+            If a prompt is empty or too long, or a unit failed, the answer has an ``error``, and a
+            :class:`JobWarning` is issued.
 
         Raises:
             UnitFailed: Volunteers could answer none of the prompts.
@@ -434,7 +448,7 @@ class TaskMethods:
                 that is not supported, or no volunteer joined in time.
         """
         return self._run_task(
-            Generate, prompts, locals(), lambda rows: completions(rows, schema, choices)
+            Generate, prompts, locals(), lambda rows: completions(rows, schema, choices, n)
         )
 
     def _run_task(

@@ -13,7 +13,7 @@ import numpy as np
 
 from p2pfleet.api.job import warn_caller
 from p2pfleet.tables.inputs import Array
-from p2pfleet.tables.inputs.row_index import ROW_ERROR
+from p2pfleet.tables.inputs.row_index import ROW_ERROR, ROW_VALUE
 from p2pfleet.tables.outputs.coverage import ANSWERED, FAULTY, MISSING, Coverage
 from p2pfleet.tables.outputs.output_guard import OutputGuard
 from p2pfleet.tables.outputs.result_rows import FILE, NONE, Rows
@@ -131,9 +131,18 @@ def documents(batches: Batches, task: object) -> list[int] | None:
         return [one for (one,) in cells(batches, windows.RECORDING)]
     if getattr(task, "chunk", False):
         return list(input_cells(batches, DOCUMENT))
-    if (getattr(task, "n", 1) or 1) > 1 or CUSTOM_ID in batches[0].inputs:
-        return [count - 1 for count in accumulate(not one for one in input_cells(batches, CHOICE))]
+    if ROW_VALUE in batches[0].values:  # of generate
+        rows = prompt_rows(batches, getattr(task, "n", 1))
+        return rows if rows[-1] < len(rows) - 1 or CUSTOM_ID in batches[0].inputs else None
     return None
+
+
+def prompt_rows(batches: Batches, n: int | None) -> list[int]:
+    """Return the input row of each answer. A row has ``n`` answers, for each of its pages."""
+    has_choices = (n or 1) > 1 or CUSTOM_ID in batches[0].inputs
+    both = zip(input_cells(batches, CHOICE), cells(batches, ROW_VALUE), strict=True)
+    starts = (answer.page <= 1 and not (has_choices and choice) for choice, (answer,) in both)
+    return [count - 1 for count in accumulate(starts)]
 
 
 def segments(batches: Batches, subtitles: str | None, folder: str | os.PathLike[str]) -> Transcript:

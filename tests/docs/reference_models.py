@@ -103,9 +103,8 @@ def rows():
         for family, name, millions, vocabulary, width in SIZES[key]:
             cells = memory(millions, True, {"vocab_size": vocabulary, "hidden_size": width})
             sees = config["model_type"] in SEEING_TYPES
-            notes = ["more memory for pictures" if sees else "texts only"] * (
-                "text_config" in config
-            )
+            note = "more memory for pictures" if sees else "texts only"
+            notes = [note] * ("text_config" in config)
             notes += ["exported by PyTorch"] * (key in TRACED)
             if key == WITH_EXPERTS:
                 cells[1:], notes = ["refused"] * 2, [*notes, "experts cannot be rounded"]

@@ -8,6 +8,7 @@ from contextlib import closing
 
 import msgspec
 import numpy as np
+import pandas as pd
 import pytest
 from PIL import Image
 
@@ -217,3 +218,17 @@ def test_python_takes_pil_images_with_choices_and_with_a_schema(net, tmp_path):
         filled = client.generate(model, pictures, prompt="Is {image} it?", schema=schema)
     assert len({one.probabilities["x"] for one in chosen}) == 3
     assert [type(one.parsed["a"]) for one in filled] == [bool] * 3
+
+
+@pytest.mark.e2e
+def test_python_matches_the_answers_for_pages_to_their_rows(net, tmp_path):
+    model, pages = write_seeing(tmp_path / "tiny"), [Image.fromarray(pixels(n)) for n in range(3)]
+    pages[0].save(book := str(tmp_path / "a.tif"), save_all=True, append_images=pages[1:2])
+    pages[2].save(photo := str(tmp_path / "b.png"))
+    frame = pd.DataFrame({"image": [book, photo]}, index=["book", "photo"])
+    options = {"prompt": "{image}?", "choices": ["x", "y"], "longest_side": 16}
+    with Client(net.folder / "network.toml", net.owner.data_dir, quorum=2, own_cores=0) as client:
+        found = client.generate(model, [book, photo], n=2, **options)
+        table = client.generate(model, frame, as_frame=True, **options)
+    assert [(one.row, one.page) for one in found[::2]] == [(0, 1), (0, 2), (1, None)]
+    assert list(table.index) == ["book", "book", "photo"]

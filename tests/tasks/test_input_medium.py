@@ -12,6 +12,7 @@ from PIL import Image
 
 from p2pfleet import P2pfleetError
 from p2pfleet.client.task_request import TaskSource
+from p2pfleet.tasks.embed import Embed
 
 PICTURE = Image.new("RGB", (4, 4))
 
@@ -52,13 +53,13 @@ def source(items):
     ],
 )  # fmt: skip
 def test_the_encoder_follows_the_input(items, column, medium):
-    assert source(items).encoder(column) == f"{medium} encoder"
+    assert source(items).encoder(Embed(column=column)) == f"{medium} encoder"
 
 
 @pytest.mark.parametrize(("item", "medium"), [("a cat", "text"), (PICTURE, "picture")])
 def test_an_iterator_loses_no_item(item, medium):
     given = source(iter([None, item, item]))
-    assert given.encoder(None) == f"{medium} encoder"
+    assert given.encoder(Embed()) == f"{medium} encoder"
     assert list(given.items) == [None, item, item]
 
 
@@ -72,4 +73,4 @@ def test_an_iterator_loses_no_item(item, medium):
 )
 def test_an_unclear_input_is_refused(items, column, words):
     with pytest.raises(P2pfleetError, match=words):
-        source(items).encoder(column)
+        source(items).encoder(Embed(column=column))

@@ -147,6 +147,15 @@ def test_unsuitable_models_are_refused_by_name(
         run(task, write(pair_model(tmp_path / "m", labels), files), ["red"])
 
 
+def test_options_for_own_labels_are_refused_once_the_model_is_known(tmp_path: Path) -> None:
+    """An adapter's head would take both."""
+    model = text_model(tmp_path / "m", pooled="logits")
+    with pytest.raises(P2pfleetError, match="applies only with"):
+        run(Classify(multi_label=True), model, ["red"])
+    with pytest.raises(P2pfleetError, match="does not apply to pairs"):
+        run(Classify(labels="a"), model, PAIRS)
+
+
 def test_an_export_that_lost_its_token_types_is_refused_for_pairs(tmp_path: Path) -> None:
     model = text_model(tmp_path / "m", pooled="logits")
     write(model, {"config.json": {"type_vocab_size": 2}})
@@ -160,9 +169,7 @@ def test_an_export_that_lost_its_token_types_is_refused_for_pairs(tmp_path: Path
     [
         *({"labels": labels} for labels in ("", "a,a", ["a", 1], {"a", "b"}, 3, "\udcff")),
         *({"labels": "a", "template": text} for text in ("none", "{} {}", "{label}", "{", 1)),
-        {"multi_label": True},
         {"template": "{}"},
-        {"labels": "a", "pair": "b"},
         {"chunk": True, "pair": "b"},
     ],
 )

@@ -278,6 +278,24 @@ def test_half_a_file_costs_only_its_own_rows(suffix):
     assert (half.name, False) in [(name, is_right) for name, _, is_right in found]
 
 
+def test_a_page_whose_scan_is_damaged_does_not_pass_for_blank():
+    file = save_pages(Path("in/b.pdf"), B)
+    data = file.read_bytes()
+    start = data.index(b"\xff\xd8\xff")
+    file.write_bytes(data[:start] + bytes(400) + data[start + 400 :])
+    save_pages("in/white.pdf", Image.new("L", (50, 70), 255))
+    found = errors(prepare("in", prompt="Read."))
+    assert ("is damaged" in found[1], found[-1]) == (True, None)
+
+
+def test_a_tables_own_column_of_pages_keeps_its_name():
+    save_pages("in/book.tif", A, B)
+    prepared = prepare([{"page": 7, "image": "in/book.tif"}], prompt="{image}{page}", **ONE)
+    rows = results(prepared, *[answer("x", END)] * 2)
+    assert [(one["page"], one["file_page"]) for one in rows] == [(7, 1), (7, 2)]
+    assert text(prepared) == "user @7assistant "
+
+
 def test_the_values_of_a_filled_form_are_visible():
     field = (
         "<</Type/Annot/Subtype/Widget/FT/Tx/T(a)/V(Filled)/Rect[10 10 190 90]/DA(/F 40 Tf 0 g)>>"

@@ -44,7 +44,7 @@ def test_typed_values_gain_no_zeros():
         ";2.5;2024-01-02 10:30:00;[]",
     ]
     rows = [{"a": date(2024, 1, 2), 5: {"k": "é"}}, {"a": datetime(2024, 1, 2, 3), 5: float("nan")}]  # noqa: DTZ001
-    assert texts(iter(rows), "{a};{5}") == ['2024-01-02;{"k": "é"}', "2024-01-02 03:00:00;"]
+    assert texts(iter(rows), "{a};{5}") == ['2024-01-02;{"k":"é"}', "2024-01-02 03:00:00;"]
     assert texts(["None"], "Rate {text}") == ["Rate None"]
 
 
@@ -94,7 +94,7 @@ def test_a_long_instruction_after_the_first_column_gets_a_note():
     before, after = (
         prepare(["a"], prompt=one, raw=True) for one in ("x" * 600 + "{text}", "{text}" + "x" * 600)
     )
-    assert (before.notes, "600 characters" in after.notes[0]) == ((), True)
+    assert (before.notes[1:], "600 characters" in after.notes[1]) == ((), True)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])

@@ -106,7 +106,7 @@ def test_unusable_prompts_get_an_error_and_answers_fit_the_context(model):
     room = 40 - len(chat("user "))
     picture = [{"role": "user", "content": [{"type": "image_url"}]}]
     bad = {"empty": " ", "missing": None, "no room": "x" * room, "Unicode": "\ud800", "int": 3,
-           "image_url": picture, "'tool'": [{"role": "tool", "content": "x"}]}  # fmt: skip
+           "inline data": picture, "'tool'": [{"role": "tool", "content": "x"}]}  # fmt: skip
     prepared = prepare(["a", "x" * (room - 1), *bad.values()], max_tokens=8)
     assert units(prepared, "max_tokens") == [8, 1]
     for word, error in zip(bad, errors(prepared)[2:], strict=True):
@@ -141,7 +141,7 @@ def test_a_model_without_a_template_continues_texts(model):
     write_model(model, None)
     prepared = prepare(["Once", [*HELLO, *HELLO]])
     assert units(prepared) == [tokenizer().encode("Once").ids]
-    assert "one message" in errors(prepared)[1]
+    assert "one text" in errors(prepared)[1]
 
 
 def test_tables_hold_prompts_or_messages():

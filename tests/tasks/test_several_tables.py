@@ -207,4 +207,4 @@ def test_the_values_of_dicts_reach_the_task_as_they_are():
     assert items(read_source(rows, {"column": "photo"}, [], medium=PICTURES))[0] is rows[0]["photo"]
     template = PromptTemplate("{n} {ok}", PictureCells("", None, []))
     (chunk,) = read_source(rows, {"column": None}, [], choose=template.columns)
-    assert list(template.fill(chunk)) == ["1 True", "2.0 "]
+    assert list(template.fill(chunk)) == ["1 true", "2 "]

@@ -36,7 +36,6 @@ from .admission.onnx_graph import (
 )
 from .admission.protobuf import BadMessage, Buffer, Wire
 from .admission.refusal import Refusal
-from .generation.names import PIXELS, SEEN
 from .shapes.call import Call
 from .shapes.guess import NOTHING, SCALAR, Guess, guess_of
 from .shapes.rules import operations, outputs_of
@@ -45,6 +44,8 @@ from .units import ModelError
 MAX_WORK = 2**53 - 1
 
 _KNOWN_DOMAINS = ("", "com.microsoft")
+_PIXELS, _SEEN = b"p2pfleet.pixels", b"p2pfleet.seen"
+"""The input and the output of an encoder of pictures, as in ``generation.names``."""
 _Parameters = Mapping[bytes, Attribute]
 
 
@@ -64,7 +65,7 @@ def counted_graph(
     wire: Wire, model: OnnxModel, given: Mapping[bytes, Guess]
 ) -> tuple[int, list[Guess]]:
     """The operations of a whole model, without a bound, and what is known of its outputs."""
-    idle = b"" if PIXELS.encode() in given else SEEN.encode()
+    idle = b"" if _PIXELS in given else _SEEN
     counting = _Counting(wire, {one.key: one for one in model.functions}, idle)
     return counting.graph(model.graph, _Names(None), given, {})
 

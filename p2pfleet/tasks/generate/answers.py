@@ -69,12 +69,15 @@ USUAL: dict[str, Any] = {
     "thinking": "",
     "limit": "",
 }
-USUAL |= {"sees": False, "blank": False}
+USUAL |= {"sees": False, "blank": False, "page": 0}
 """What decoding a row needs, unless the row's data or else the task's description has it."""
 
 
 class Answer(NamedTuple):
-    """A decoded answer. With an ``error`` it has no ``text``. ``value`` is its parsed form."""
+    """A decoded answer. With an ``error`` it has no ``text``. ``value`` is its parsed form.
+
+    ``page`` counts the rows that one document has become, from 1; otherwise it is 0.
+    """
 
     tokens: list[int]
     finish_reason: str | None
@@ -87,6 +90,7 @@ class Answer(NamedTuple):
     choices_share: float | None = None
     cut_fields: tuple[str, ...] = ()
     sees: bool = False
+    page: int = 0
 
     @property
     def doubt(self) -> str | None:
@@ -202,7 +206,10 @@ class AnswerDecoder:
     def __call__(self, rows: OutputRows) -> ResultColumns:
         """Return the columns of the answers, among them why each ended and its number of tokens."""
         answers = [
-            self.answer(row) if len(row.value) else Answer([], None, None, 0) for row in rows
+            (self.answer(row) if len(row.value) else Answer([], None, None, 0))._replace(
+                page=json.loads(row.data or "{}").get("page", 0)
+            )
+            for row in rows
         ]
         found: ResultColumns = {}
         if self._has_text:

@@ -10,7 +10,7 @@ from typing import Any
 
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.tables.inputs.formats.table import Table, listed, matching
-from p2pfleet.tasks.generate.pictures.cells import Illustrated, Picture, PictureCells
+from p2pfleet.tasks.generate.pictures.cells import BadPage, Illustrated, Picture, PictureCells
 from p2pfleet.tasks.sources import BadItem, Chunk
 from p2pfleet.tasks.text.encoder import text_of
 
@@ -55,6 +55,9 @@ class PromptTemplate:
         for at, item in enumerate(chunk.items):
             values = rows.get(at, [item])
             fault = next((one for one in values if isinstance(one, BadItem)), None)
+            if fault and (page := max(getattr(one, "page", 0) for one in values)):
+                fault = BadPage(*fault.args)  # another cell of this page's row is unusable
+                fault.page = page
             yield fault or self._joined(values)
 
     def notes(self, finished: bool = True) -> Iterator[str]:

@@ -21,7 +21,7 @@ from p2pfleet.tables.inputs.row_index import ROW_DATA
 from p2pfleet.tasks.builder import SAME_INPUT, JobBuilder, RowLocation
 from p2pfleet.tasks.generate.answers import ASKED, CONTEXT, OPENED, REQUEST, USUAL
 from p2pfleet.tasks.generate.formats import AnswerFormat
-from p2pfleet.tasks.generate.pictures.cells import Shown, pictures_in
+from p2pfleet.tasks.generate.pictures.cells import Shown, page_of, pictures_in
 from p2pfleet.tasks.generate.requests import Request
 from p2pfleet.tasks.generate.thinking import Thinking, switched
 from p2pfleet.tasks.generate.tokenizer import PromptEncoder
@@ -162,18 +162,19 @@ class UnitWriter:
             seed = self._requests + number if request.seed is None else request.seed
             streams = ((seed + choice * _STREAM_STEP) % 2**63 for choice in range(count))
             for prompt in request.prompts:
-                length = data = None
+                length, page = None, page_of(prompt)
+                reading: dict[str, Any] = {}
                 try:
                     if isinstance(prompt, BadItem):
                         raise prompt
                     shown, reading = self._finished(request, *next(encoded))
                     asked = _stand_in(request) if reading["blank"] else request
                     answers += self._units(asked, shown, reading, streams)
-                    length, data = 0 if reading["blank"] else len(shown.tokens), self._data(reading)
+                    length = 0 if reading["blank"] else len(shown.tokens)
                 except BadItem as fault:
                     answers.append((fault.with_traceback(None), request.n))
                 own[PROMPT_TOKENS] += [length] * request.n
-                own[ROW_DATA] += [data] * request.n
+                own[ROW_DATA] += [self._data(reading | {"page": page})] * request.n
         units = [answer for answer, _ in answers if isinstance(answer, _Unit)]
         if units:
             read = Size(self._requests, self._requests)

@@ -45,6 +45,12 @@ class Picture:
     page: int = 0
 
 
+class BadPage(BadItem):
+    """A document cannot be read from this ``page`` on."""
+
+    page = 0
+
+
 class Shown(NamedTuple):
     """A prompt's ``tokens`` with its ``tiles``. The ``digest`` does not depend on their packing."""
 
@@ -82,10 +88,17 @@ def pictures_in(messages: Sequence[Mapping[str, str]]) -> list[Picture]:
     return [one for one in parts if isinstance(one, Picture)]
 
 
+def page_of(prompt: Sequence[Mapping[str, str]] | BadItem) -> int:
+    """Return the page for which a prompt was made; 0 if its row is no page."""
+    if isinstance(prompt, BadItem):
+        return prompt.page if isinstance(prompt, BadPage) else 0
+    return max((one.page for one in pictures_in(prompt)), default=0)
+
+
 def is_picture(value: Any) -> bool:
     """Whether ``value`` can only be meant as a picture. A text with a picture's name is not."""
     if isinstance(value, str):
-        return len(value) > 64 and INLINE.match(value) is not None
+        return (found := INLINE.match(value)) is not None and bool(found.end() or len(value) > 64)
     if isinstance(value, Mapping):  # as the library datasets stores one
         inner = value.get("bytes") or Path(str(value.get("path")))
         return value.keys() == {"bytes", "path"} and is_picture(inner)

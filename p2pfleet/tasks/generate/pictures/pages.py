@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import io
 import os
+import warnings
 from collections.abc import Generator, Iterator
 from contextlib import closing
 from dataclasses import replace
-from itertools import count, islice
+from itertools import count as numbers
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from p2pfleet.tasks.generate.pictures.cells import SUFFIXES, Picture
+from p2pfleet.tasks.generate.pictures.cells import SUFFIXES, BadPage, Picture
 from p2pfleet.tasks.generate.pictures.pdf import PdfReader
 from p2pfleet.tasks.medium import PICTURES, TEXTS
 from p2pfleet.tasks.openai_batch import repeated
@@ -22,7 +24,8 @@ from p2pfleet.tasks.sources import BadItem, Chunk, cell_file, item_file
 if TYPE_CHECKING:
     from p2pfleet.tasks.pictures.reader import Pixels
 
-PAGE = "page"
+PAGE, OTHER_PAGE = "page", "file_page"
+"""The column of page numbers, and its name beside a table's own column ``page``."""
 CHUNK_PAGES = 4
 """The units of so many rows are in memory together; a colour page has up to 13 MB."""
 PDF, TIFF = "PDF", "TIFF"
@@ -40,16 +43,22 @@ def document_format(source: object) -> str:
 
 def pages_of(source: Any, pdf: PdfReader) -> Iterator[Picture | BadItem]:
     """Yield the pages of a document. A fault stands for those that cannot be found."""
+    count = 0
     try:
-        is_pdf = document_format(source) == PDF
-        pages = range(pdf.count(source)) if is_pdf else _tiff_frames(source)
-        number = 0
-        for number, _ in enumerate(pages, 1):
-            yield Picture(source, number)
-        if not number:
+        if document_format(source) == PDF:
+            count = pdf.count(source)
+        else:
+            with warnings.catch_warnings(action="ignore"):  # Pillow's name no file
+                for _ in _tiff_frames(source):
+                    count += 1
+        if not count:
             raise BadItem("the file has no pages")
+        rest = []
     except BadItem as fault:
-        yield fault.with_traceback(None)
+        rest = [BadPage(*fault.args)]
+        rest[0].page = count + 1
+    yield from (Picture(source, number) for number in range(1, count + 1))
+    yield from rest
 
 
 def load_page(source: Any, page: int, longest: int, pdf: PdfReader) -> Pixels:
@@ -84,7 +93,7 @@ def _tiff_frames(source: Path | bytes) -> Generator[Any]:
         Image.init()
         with Image.open(file, formats=[one for one in FORMATS if one in Image.OPEN]) as image:
             image.filename = ""  # or Pillow maps the file, which may change
-            for number in count():
+            for number in numbers():
                 try:
                     image.seek(number)
                 except EOFError:
@@ -107,7 +116,8 @@ def split_pages(chunks: Generator[Chunk]) -> Generator[Chunk]:
             while some := list(islice(rows, CHUNK_PAGES)):
                 places, items, pages = map(list, zip(*some, strict=True))
                 counts = [places.count(at) for at in range(len(chunk.items))]
-                yield replace(repeated(chunk, 0, counts, items, {PAGE: pages}), numbers=())
+                own = {OTHER_PAGE if PAGE in chunk.columns.schema.names else PAGE: pages}
+                yield replace(repeated(chunk, 0, counts, items, own), numbers=())
 
 
 def _rows_of(item: object, chunk: Chunk, pdf: PdfReader) -> Iterator[tuple[object, int | None]]:

@@ -80,7 +80,8 @@ class PdfReader:
             timer.cancel()
         self._open = None if isinstance(reply, str) else document
         if isinstance(reply, str):
-            raise BadItem(f"the PDF file cannot be read: {reply.rstrip('.')}")
+            reason = "it needs a password" if "password" in reply else reply.rstrip(".")
+            raise BadItem(f"the PDF file cannot be read: {reason}")
         return reply, pixels
 
     def _started(self) -> subprocess.Popen[bytes]:

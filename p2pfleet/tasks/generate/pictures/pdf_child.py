@@ -30,9 +30,20 @@ def _render(document: Any, number: int, longest: int) -> tuple[list[int], bytes]
     try:
         bitmap = page.render(scale=(longest - 0.01) / max(page.get_size()), rev_byteorder=True)
         picture = bitmap.to_pil().convert("RGB")
+        if all(low == high for low, high in picture.getextrema()):
+            _check_scans(page)
     finally:
         page.close()
     return list(picture.size), picture.tobytes()
+
+
+def _check_scans(page: Any) -> None:
+    """PDFium leaves out a picture that it cannot decode, and the page would pass for blank."""
+    for picture in page.get_objects([pypdfium2.raw.FPDF_PAGEOBJ_IMAGE]):
+        try:
+            picture.get_bitmap()
+        except pypdfium2.PdfiumError:
+            raise ValueError("a picture on this page is damaged") from None
 
 
 def main() -> None:
