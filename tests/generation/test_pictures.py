@@ -193,17 +193,17 @@ def test_volunteers_read_a_private_folder_and_a_new_file_costs_only_its_pages(ne
             "generate", model, scans, "--prompt", "Read.", "--output", out, *terms, *place
         )
         assert done.returncode == 0, done.stderr
-        return [json.loads(line) for line in out.read_text().splitlines()]
+        return [json.loads(line) for line in out.read_text().splitlines()], done.stderr
 
-    first, known = generate(), {one["id"] for one in net.owner.client.call("jobs")}
+    first, _ = generate()
     pages[3].save(scans / "0.pdf", save_all=True, append_images=pages[4:])
-    rows = generate()
+    rows, said = generate()
 
     assert [(one["file"], one["page"]) for one in rows[1:3]] == [("0.pdf", 2), ("a.pdf", 1)]
     assert rows[2:] == first
-    (new,) = (one for one in net.owner.client.call("jobs") if one["id"] not in known)
-    found = net.owner.client.call("job", job=new["id"])
-    assert (found["units"], found["volunteers"] >= 2) == (2, True)
+    assert "reused: 3 prompts" in said
+    jobs = net.owner.client.call("jobs")
+    assert min(net.owner.client.call("job", job=one["id"])["volunteers"] for one in jobs) >= 2
     assert penalised(net, before) == []
     assert document("verify", out, "--publisher", net.owner.peer)["verified"]
 
