@@ -36,6 +36,7 @@ def library(picture, answer, timed):
     given = dict(processor(text=text, images=[Image.open(picture)], return_tensors="pt"))
     began, ours, length = time.process_time(), torch.tensor(answer), given["input_ids"].shape[1]
     if timed:
+        given |= {"use_cache": True}  # the model's settings turn it off
         best = model.generate(**given, do_sample=False, max_new_tokens=len(answer))[0, length:]
         return {"equal": best.tolist() == answer, "their_s": time.process_time() - began}
     ids = torch.cat([given["input_ids"][0], ours[:-1]])[None]
