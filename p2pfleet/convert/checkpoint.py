@@ -151,14 +151,13 @@ class Checkpoint:
 
     def _sees(self, needed: str) -> bool:
         """Whether the prompts' pictures can be shown. Their paths may also be meant as texts."""
-        config = self._read("config.json")
-        can_see = config.get("model_type") in SEEING_TYPES and "vision_config" in config
-        if needed == PICTURE_ENCODER and not can_see:
+        is_able = can_see(self.repository)
+        if needed == PICTURE_ENCODER and not is_able:
             raise usage_error(
                 f"the input has pictures, but {self.repository.spec} cannot be shown any.",
                 f"Use {SEEING_MODELS}.",
             )
-        return can_see and needed != TEXT_ENCODER
+        return is_able and needed != TEXT_ENCODER
 
     def _adapter_lacks_labels(self) -> bool:
         if self.adapter is None or "config.json" in self.adapter.repository.files:
@@ -287,6 +286,14 @@ class Checkpoint:
                 f"{self.repository.spec} cannot be converted: {error.reason}.",
                 f"{error.advice} {self.example()}".strip(),
             ) from error
+
+
+def can_see(repository: Repository) -> bool:
+    """Whether it is a language model whose encoder of pictures can be converted."""
+    with suppress(Unsupported):
+        config = read_settings(repository, "config.json")
+        return config.get("model_type") in SEEING_TYPES and "vision_config" in config
+    return False
 
 
 def check_published(repository: Repository, file: str, wanted: Sequence[str]) -> None:

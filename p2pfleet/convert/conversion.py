@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pfleet.convert.architectures import tower_config
 from p2pfleet.convert.checked_export import LANGUAGE_MODEL, ROUNDING, export_checked, run_exporter
-from p2pfleet.convert.checkpoint import Checkpoint, check_published
+from p2pfleet.convert.checkpoint import Checkpoint, can_see, check_published
 from p2pfleet.convert.environment import Converter
 from p2pfleet.convert.footprint import Footprint, checkpoint_bytes, parameters
 from p2pfleet.convert.precision import check_precision, converted_bytes, report_loss
@@ -115,8 +115,10 @@ def _find(
     if task is not None:
         for module in task.packages:
             require(module, task.kind)
-    sees = LANGUAGE_MODEL in kinds and tower and tower() != TEXT_ENCODER
-    if (precision in _ROUNDED or sees) and (original := _original(spec, converter)):
+    has_pictures = LANGUAGE_MODEL in kinds and tower is not None and tower() != TEXT_ENCODER
+    original = _original(spec, converter) if precision in _ROUNDED or has_pictures else None
+    # No published ONNX file has an encoder of pictures in the form that volunteers run.
+    if original and (precision in _ROUNDED or can_see(original)):
         return convert(original, kinds, converter, precision, tower)
 
     def before(repository: Repository, file: str) -> None:

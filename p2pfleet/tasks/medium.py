@@ -29,7 +29,7 @@ SOUND_SUFFIXES = (
 )  # fmt: skip
 CHUNK_TEXTS = 256
 PICTURE_ENCODER, TEXT_ENCODER, EITHER_ENCODER = "picture encoder", "text encoder", "either encoder"
-"""What an input needs of a model. The last is for prompts with the paths of pictures."""
+"""What an input needs of a model. The last is for prompts of which some work without pictures."""
 SEEING_MODELS = (
     "a model of the families Idefics3, SmolVLM or Qwen3.5, such as "
     "hf:HuggingFaceTB/SmolVLM-256M-Instruct"

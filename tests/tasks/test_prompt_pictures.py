@@ -177,7 +177,7 @@ def test_a_batch_file_takes_inline_pictures_only():
     file = batch_file(
         {}, asking(address(A)), asking("http://127.0.0.1:9/a.png"), asking("in/a.png")
     )
-    assert Generate().encoder(file, None, None, None)[0] == "picture encoder"
+    assert Generate().encoder(file, None, None, None)[0] == "either encoder"
     prepared = prepare(file, **ONE)
     assert shows(prepared, [], [A])
     assert ["no address" in (one or "") for one in errors(prepared)] == [False, False, True, True]

@@ -143,7 +143,7 @@ class Generate(GenerateOptions, Task):
         start, source = beginning(source)
         requests, reader = self._first(start, sheet, header)
         with closing(requests):
-            any(reader.pictures.encoder == PICTURE_ENCODER for _ in requests)
+            any(reader.pictures.encoder != TEXT_ENCODER for _ in requests)
         return reader.pictures.encoder, source
 
     def _first(

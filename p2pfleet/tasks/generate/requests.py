@@ -137,7 +137,7 @@ class RequestReader:
             return None
         name = table.column(asked or ("prompt" if table.find("prompt") else "messages"))
         for other in (one for word in ("image", "images") for one in table.find(word)):
-            if other != name:
+            if asked is None:
                 self.pictures.left_out(other)
         kind = table.schema.field(name).type
         self._as_json = name.lower() == "messages" or isinstance(kind, pa.JsonType)

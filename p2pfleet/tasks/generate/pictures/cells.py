@@ -184,7 +184,8 @@ class PictureCells:
         value = value.get("url") if isinstance(value, Mapping) and "url" in value else value
         if not is_picture(value):
             raise BadItem("a picture in a message must be inline data; no address is ever fetched")
-        self.encoder = PICTURE_ENCODER
+        if self.encoder == TEXT_ENCODER:  # another model can still answer the other requests
+            self.encoder = EITHER_ENCODER
         if self._blind:
             raise BadItem(
                 f"{self._blind} is shown no pictures here; use {SEEING_MODELS}, with "
