@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import io
+import json
 import struct
 import zlib
 from pathlib import Path
@@ -371,6 +372,15 @@ def test_a_white_page_is_marked_and_not_shown():
     assert "in 2 of 3 answers, the picture is blank" in warnings_of(prepared, *said)
     for option in ({"skip_blank": False}, {"choices": ["blank", "map"]}):
         assert all(tiles(prepare(white, prompt="Read.", **option)))
+
+
+def test_blank_pages_do_not_make_the_written_ones_count_as_long():
+    white = Image.new("L", (50, 70), 255)
+    config = json.loads(Path("tiny/config.json").read_text())
+    config["text_config"]["max_position_embeddings"] = 8192
+    Path("tiny/config.json").write_text(json.dumps(config))
+    for pages in ([white, white, A], [white]):
+        assert "need more memory" not in " ".join(prepare(pages, prompt="Read.", **ONE).notes)
 
 
 def test_a_loop_is_marked_and_kept_once_and_a_cut_answer_is_counted():

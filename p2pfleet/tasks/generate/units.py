@@ -55,6 +55,7 @@ class _Unit(NamedTuple):
     key: bytes
     unlimited: Unlimited
     tokens: int
+    """The prompt and its limit; 0 for a blank page, which says nothing of the usual length."""
 
 
 def _key(tokens: list[int], settings: list[object], noise: object, limit: int | None) -> bytes:
@@ -179,7 +180,8 @@ class UnitWriter:
         if units:
             read = Size(self._requests, self._requests)
             job.cut(FIRST_PART_ANSWERS, read, job.count, self._describe)
-            job.long_rows.most = job.long_rows.most or usual_tokens([one.tokens for one in units])
+        if lengths := [unit.tokens for unit in units if unit.tokens]:
+            job.long_rows.most = job.long_rows.most or usual_tokens(lengths)
         limits = [unit.unlimited for unit in units]
         weight = len(units) * (PICTURE_ANSWERS if self._sight else 1)
         keys = job.look_up([unit.key for unit in units], weight, limits)
@@ -318,13 +320,13 @@ class UnitWriter:
         allowed = b"" if mask is None else encoder.masks.digests[mask]
         settings = [shared, encoder.end_tokens, stops, allowed.hex()]
         settings += [shown.digest] if shown.tiles else []
-        units = []
+        units, length = [], 0 if reading["blank"] else len(tokens) + limit
         for stream in islice(streams, request.n // shared):
             noise = [*sampling, int(self._seed), stream] if sampling[0] else []
             key = partial(_key, tokens, settings, noise)
             bundle = prompt_bundle(tokens, limit, stream, own, mask, shown.tiles)
             unlimited = Unlimited(key(None), limit, key)
-            units.append((_Unit(bundle, key(limit), unlimited, len(tokens) + limit), shared))
+            units.append((_Unit(bundle, key(limit), unlimited, length), shared))
         return units
 
     def _mask(self, request: Request, thinks: bool) -> int | None:
