@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from p2pfleet.core.errors import P2pfleetError, usage_error
-from p2pfleet.tables.inputs.formats.opening import uncompressed_name
+from p2pfleet.tables.file_names import uncompressed_name
 
 INPUT_SUFFIXES = (".npz", ".npy", ".safetensors", ".parquet")
 TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl", ".ndjson", ".arrow", ".feather")

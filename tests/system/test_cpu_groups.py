@@ -93,7 +93,8 @@ def session_nice(pid: int) -> int:
 
 
 @pytest.mark.skipif(not os.path.exists("/proc/self/autogroup"), reason="needs autogroups")
-def test_a_browsers_session_yields_and_a_shared_session_is_left_alone(tmp_path):
+def test_a_browsers_session_yields_and_a_shared_session_is_left_alone(tmp_path, monkeypatch):
+    monkeypatch.setenv("P2PFLEET_TEST_REAL_PRIORITY", "1")
     before = session_nice(os.getpid())
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child:
         lower_priority(child.pid)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import io
-import json
 import struct
 import zlib
 from pathlib import Path
@@ -376,9 +375,7 @@ def test_a_white_page_is_marked_and_not_shown():
 
 def test_blank_pages_do_not_make_the_written_ones_count_as_long():
     white = Image.new("L", (50, 70), 255)
-    config = json.loads(Path("tiny/config.json").read_text())
-    config["text_config"]["max_position_embeddings"] = 8192
-    Path("tiny/config.json").write_text(json.dumps(config))
+    write_seeing(Path("tiny"), context=8192)
     for pages in ([white, white, A], [white]):
         assert "need more memory" not in " ".join(prepare(pages, prompt="Read.", **ONE).notes)
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -12,6 +11,7 @@ from typing import IO, Any
 
 from p2pfleet import extras
 from p2pfleet.core.errors import option, usage_error
+from p2pfleet.tables.file_names import uncompressed_name
 from p2pfleet.tables.inputs.file_state import InputFile
 from p2pfleet.tables.inputs.formats.header import Hints, Record, doubt_stored_names, parse_header
 from p2pfleet.tables.inputs.formats.table import Table, TableBatch, add_note, is_missing
@@ -37,11 +37,6 @@ _SAVE_AS = 'save it as "Excel Workbook (.xlsx)" or "CSV UTF-8".'
 def table_suffix(path: Path | InputFile) -> str:
     """Return the suffix in lower case, looking past that of gzip or zstd."""
     return Path(uncompressed_name(path.name)).suffix
-
-
-def uncompressed_name(name: str) -> str:
-    """Return a file's name in lower case, without the suffix of a compression that is read."""
-    return re.sub(r"\.(gz|zstd?)$", "", name.lower())
 
 
 def is_table(source: object) -> bool:

@@ -87,6 +87,7 @@ def test_a_volunteer_offers_its_limits_and_what_it_accepts() -> None:
         "many_tensors",
         "masks",
         "masks_2",
+        "pictures",
         "prompt_batches",
         "states",
         "unfused",
@@ -101,7 +102,7 @@ def test_an_offer_to_a_release_names_only_the_15_needs_of_version_1_6(minor: int
     offered = answer(volunteer(minor, accepts=accepts)).accepts
     assert len(offered) == 15
     later = {"a later need", "float_products", "in_place", "state_ops", "states", "unfused"}
-    assert set(accepts) - set(offered) == later
+    assert set(accepts) - set(offered) == later | {"pictures"}
     assert answer(volunteer(accepts=accepts)).accepts == accepts
 
 
