@@ -23,6 +23,7 @@ from p2pfleet.sandbox import selector
 from p2pfleet.sandbox.faulty import FaultySandbox
 from p2pfleet.sandbox.job import ChildJob
 from p2pfleet.sandbox.unconfined import UNCONFINED, UnconfinedSandbox
+from p2pfleet.system import browsers
 from p2pfleet.tables.inputs import arrays_from_bundle
 
 GPU_HAS_ANSWERED = trio.Event()
@@ -63,6 +64,7 @@ if __name__ == "__main__":
         own_browser.probe = probe_once
     site.SCRIPT = Path(sys.argv.pop(1))
     machine.SandboxConfig = partial(machine.SandboxConfig, nice=0, idle=False)
+    browsers.lower_priority = lambda pid: None  # its session would starve beside other tests
     gpu_probe.WITH_TREE = (False,)  # the shaders take long to compile; test_tree.py has both
     ChildJob.advance = advance
     main()
