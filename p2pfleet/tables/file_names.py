@@ -1,4 +1,4 @@
-"""What a table's file name says. Commands import this at their start, so it loads no library."""
+"""Read the names of table files. Commands import this at their start, so it loads no library."""
 
 from __future__ import annotations
 
