@@ -76,7 +76,7 @@ def main():
     options, python, pdf = parser.parse_args(), Converter().python("a benchmark"), PdfReader()
     for file in options.files:
         with Client.local() as client, tempfile.TemporaryDirectory() as name:
-            (found,) = client.generate(f"hf:{MODEL}", [file], prompt=PROMPT, limit=1)
+            (found,) = client.generate(f"hf:{MODEL}", [file], prompt=PROMPT, limit=1, resume=False)
             page = pdf.render(file, 1, 2048) if file.suffix == ".pdf" else Image.open(file)
             page.save(picture := f"{name}/page.png")
             command = [python, "-I", __file__, json.dumps([picture, found.tokens, options.time])]

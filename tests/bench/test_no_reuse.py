@@ -13,6 +13,7 @@ FOLDERS = "tests/bench", "testnet", "nodes", "p2pfleet/cli/dev"
 TASKS = {"embed", "classify", "transcribe", "rerank", "generate"}
 EXEMPT = {
     "model.embed(texts)",  # fastembed
+    "model.generate(**given, do_sample=False, max_new_tokens=len(answer))",  # transformers
     "['embed', rows, expected]",  # plain onnxruntime
     "['classify', rows, expected, model]",
 }

@@ -165,7 +165,7 @@ def test_every_imported_package_is_declared() -> None:
     imported = set()
     # These run in the converter's environment.
     converting = CHECKOUT.glob("p2pfleet/convert/**/*.py")
-    mark = re.compile("(?m)^import (torch|transformers)$")
+    mark = re.compile("(?m)^(import (torch|transformers)|    import exporter)$")
     exporters = {path for path in converting if mark.search(path.read_text())}
     for path in set((CHECKOUT / "p2pfleet").rglob("*.py")) - exporters:
         for node in ast.walk(ast.parse(path.read_text())):
