@@ -205,7 +205,8 @@ def test_volunteers_read_a_private_folder_and_a_new_file_costs_only_its_pages(ne
     jobs = net.owner.client.call("jobs")
     assert min(net.owner.client.call("job", job=one["id"])["volunteers"] for one in jobs) >= 2
     assert penalised(net, before) == []
-    assert document("verify", out, "--publisher", net.owner.peer)["verified"]
+    publisher = net.owner.client.call("status")["peer"]
+    assert document("verify", out, "--publisher", publisher)["verified"]
 
 
 @pytest.mark.e2e
