@@ -89,7 +89,8 @@ def test_another_nodes_units_are_no_load(policy, is_own, elsewhere, counts, tmp_
 
 
 def session_nice(pid: int) -> int:
-    return int(Path(f"/proc/{pid}/autogroup").read_text().split()[-1])
+    """The file is empty for a process that is still in the session of the system's start."""
+    return int((Path(f"/proc/{pid}/autogroup").read_text().split() or [0])[-1])
 
 
 @pytest.mark.skipif(not os.path.exists("/proc/self/autogroup"), reason="needs autogroups")
