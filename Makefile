@@ -4,7 +4,7 @@
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help setup fetch install uninstall demo test test-rest test-all test-windows durations lint format long soak rehearsal sim conformance fuzz bench bench-latency profile peers bench-sandbox bench-attack lock check-wheels release release-check clean
+.PHONY: help setup fetch install uninstall demo test test-rest test-all test-windows test-gpu durations lint format long soak rehearsal sim conformance fuzz bench bench-latency profile peers bench-sandbox bench-attack lock check-wheels release release-check clean
 
 VENV := .venv
 BIN := $(VENV)/bin
@@ -31,6 +31,7 @@ help:
 	@echo 'make test          lint, types and the quick tests'
 	@echo 'make test-all      everything that CI runs (make test, then make test-rest)'
 	@echo 'make test-windows  the tests of the Windows port, under Wine'
+	@echo 'make test-gpu      the tests of the native GPU, on a card (DEVICE=cuda) or the processor'
 	@echo 'make durations     keep the times of the last test-all; they order the test files'
 	@echo 'make lint          ruff, mypy, import-linter and TypeScript only'
 	@echo 'make format        apply the fixes and the format of ruff'
@@ -126,7 +127,8 @@ SIMULATED := $(addprefix tests/,sim conformance properties core/test_chaos.py co
     sound/test_damage.py packaging/test_systems.py)
 WAITING := $(addprefix tests/,e2e reuse windows adapters/network interop adapters/store/test_store_crash.py \
     cli/dev/test_testnet.py cli/jobs/test_interrupt_prompt.py node/test_in_browser.py \
-    node/tabs/test_browser_on_demand.py cli/node/test_containers.py)
+    node/tabs/test_browser_on_demand.py native_gpu/test_nodes.py native_gpu/test_commands.py \
+    cli/node/test_containers.py)
 # In each process that imports numpy, OpenBLAS's idle threads would spin on the others' cores.
 PYTEST = env OPENBLAS_NUM_THREADS=1 $(BIN)/python -m pytest -m 'not long and not soak'
 # File by file, so that a file's network starts once. tests/conftest.py puts the slowest first.
@@ -167,6 +169,15 @@ test-windows: $(VENV)/.stamp
 	$(BIN)/python -m tests.windows.wine --version
 	$(BIN)/python -m tests.fetch onnxruntime-web
 	$(BIN)/python -m pytest --group windows -n 2 $(BY_FILE) tests/windows $(ARGS)
+
+# ARGS="-m long" runs the converted models of every family instead. P2PFLEET_GPU_PYTHON names another
+# Python with PyTorch.
+DEVICE := cpu
+
+test-gpu: export P2PFLEET_TEST_DEVICE := $(DEVICE)
+test-gpu: $(VENV)/.stamp
+	$(BIN)/python -m tests.fetch pytorch
+	$(PYTEST) --forbid-skips tests/native_gpu $(ARGS)
 
 # Without MINUTES, all of them run.
 MINUTES :=

@@ -11,6 +11,7 @@ from functools import partial
 from tests import debian
 from tests.adapters.browser import real_tab, typecheck
 from tests.interop import guest
+from tests.native_gpu import environment as pytorch
 from tests.packaging import newest_python, wheels
 from tests.windows import wine
 
@@ -21,6 +22,7 @@ FETCHERS = {name: partial(debian.fetch, name) for name in PROGRAMS} | {
     "onnxruntime-web": real_tab.fetch,
     "wheels": wheels.fetch,
     "python3.14": newest_python.fetch,
+    "pytorch": pytorch.fetch,
     "wine": wine.fetch,
 }
 

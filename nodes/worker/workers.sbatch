@@ -9,6 +9,11 @@
 #SBATCH --mem=4G
 #SBATCH --time=8:05:00
 #SBATCH --output=p2pfleet-%A-%a.log
+#
+# For GPUs (docs/gpu.md), remove one # from each of these lines, and add --gpu --trust to the
+# options of join. A worker uses only the GPUs that Slurm allots to it.
+##SBATCH --gpus=1
+##SBATCH --mem=16G
 
 PATH="$PATH:$HOME/.local/bin"
 # With exec, the worker gets Slurm's signals, and Slurm gets the worker's exit code.

@@ -111,6 +111,7 @@ class Client(TaskMethods):
         client._begin(partial(local_client, LOCAL_NODES if nodes is None else nodes, liars), terms)
         if nodes is None and not liars:
             client._offline = client._own(offline_client)
+            client._beside_gpu = client._own(partial(offline_client, gpu=True))
         else:
             client._background.start()
         return client
@@ -124,6 +125,7 @@ class Client(TaskMethods):
             self._terms = checked_terms(terms)
         self._background = self._own(opened)
         self._offline: Background[TrioClient] | None = None
+        self._beside_gpu: Background[TrioClient] | None = None
         self._owner: Client | None = None
         self._owed: set[PendingUnit] = set()
 
@@ -154,8 +156,8 @@ class Client(TaskMethods):
         Jobs from ``publish`` stay on disk and continue when a node next runs in the data folder.
         """
         self._background.stop()
-        if self._offline is not None:
-            self._offline.stop()
+        for node in filter(None, (self._offline, self._beside_gpu)):
+            node.stop()
 
     def __enter__(self) -> Self:
         return self
@@ -342,14 +344,15 @@ class Client(TaskMethods):
         # Two calls, so that warnings come from the caller's thread, the first ones before the wait.
         with _in_python():
             asked = TaskCall(task, items, given, self._terms)
-            node = self._offline if self._offline and not asked.tries_voting else self._background
+            alone = self._beside_gpu if asked.gpu else self._offline
+            node = alone if alone and not asked.tries_voting else self._background
             client = node.resource()
             rows = node.call(client._publish_task, asked)
             try:
                 warn_caller(rows.new_warnings())
                 bound = node.call(client._collect, asked, rows)
             except BaseException:
-                if node is self._offline:  # or it would keep all cores busy
+                if node is alone:  # or it would keep all cores busy
                     with suppress(P2pfleetError):
                         node.call(rows.job.cancel)
                 raise

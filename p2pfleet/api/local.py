@@ -47,11 +47,15 @@ _closing: dict[KeptFolder, bool] = {}
 
 
 @asynccontextmanager
-async def offline_client() -> AsyncIterator[TrioClient]:
-    """Yield a client that computes tasks as ``--local`` does. Raises :class:`P2pfleetError`."""
+async def offline_client(gpu: bool = False) -> AsyncIterator[TrioClient]:
+    """Yield a client that computes tasks as ``--local`` does. Raises :class:`P2pfleetError`.
+
+    With ``gpu``, it listens on loopback, for the volunteer that has this machine's GPU.
+    """
     await _await_handover()
-    with _kept(key_of(TITLE, "offline"), Interruptions()) as kept, _naming_folder(kept):
-        set_up_alone(LocalNetwork(kept.path, log.info))
+    key = key_of(TITLE, "gpu" if gpu else "offline")
+    with _kept(key, Interruptions()) as kept, _naming_folder(kept):
+        set_up_alone(LocalNetwork(kept.path, log.info), gpu=gpu)
         async with open_client(None, kept.publisher) as client, _keeping_tasks(client, kept):
             client._volunteers = 0
             yield client

@@ -17,6 +17,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Concatenate, Literal, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
+import msgspec
+
 from p2pfleet.api.completions import Completion, completions
 from p2pfleet.api.errors import checked_terms
 from p2pfleet.api.job import warn_caller
@@ -382,6 +384,7 @@ class TaskMethods:
         rotate: int = 0,
         skip_blank: bool = True,
         precision: Precision | None = None,
+        gpu: bool = False,
         sheet: str | None = None,
         header: int | str | None = None,
         limit: int | None = None,
@@ -426,12 +429,14 @@ class TaskMethods:
             rotate: Turn each picture clockwise by 90, 180 or 270 degrees.
             skip_blank: Mark blank pages, and do not show them to the model.
             precision: Store the weights in fewer bits; the loss is reported.
+            gpu: Also compute on this machine's GPU, through PyTorch and without a sandbox. This
+                is experimental. Without a usable GPU, a :class:`JobWarning` says what is missing.
             sheet: The sheet of an Excel workbook.
             header: A table's header line from 1, ``"1-2"`` or ``"none"``.
             limit: Compute only so many rows or files from the start, to try the task.
             output: Also write the command's table to this file, with its evidence.
             as_frame: Return that table as a pandas DataFrame with the input's index.
-            install_converter: Agree to install the converter, to convert or check the model.
+            install_converter: Agree to install the converter, or PyTorch for ``gpu``.
             progress: Show progress on standard error. The default does in terminals and notebooks.
             on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
             **terms: :class:`Terms` that override the client's defaults.
@@ -476,6 +481,7 @@ class TaskCall:
             layout = given["sheet"], given["header"], given["limit"]
             to = task_destination(Path(given["output"]), items, given, *layout)
             self.output = to.path, to.form
+        self.gpu = bool(given.get("gpu"))
         self.as_frame = bool(given["as_frame"])
         if self.as_frame and find_spec("pandas") is None:
             raise usage_error("as_frame=True needs pandas.", "Install it, or pass output= instead.")
@@ -485,7 +491,7 @@ class TaskCall:
     @property
     def tries_voting(self) -> bool:
         """Whether a term means nothing without volunteers."""
-        request = request_from(self.terms)
+        request = msgspec.structs.replace(request_from(self.terms), gpu=self.gpu)
         return wants_volunteers(request) or bool(request.volunteers or request.key_delegate)
 
     def report(self, bound: ErrorBound, concerns: Iterable[str]) -> None:

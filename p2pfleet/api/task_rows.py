@@ -26,6 +26,7 @@ from p2pfleet.core.model.bound_words import worded
 from p2pfleet.core.model.notes import AT_STAKE, PACKING, VOTING, Note
 from p2pfleet.evidence.error_bound import ErrorBound, JobPart, error_bound_of
 from p2pfleet.evidence.row_text import RowCount, counted, one_signature_text
+from p2pfleet.local.gpu_volunteer import GpuVolunteer, share_text
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.own_publishers import remember_publisher
 from p2pfleet.ports.control import Link
@@ -46,6 +47,7 @@ class TaskRows:
         answer: The node's reply for that part, which is ``job``.
         scratch: Holds the preparation, its folder and the output.
         alone: There are no volunteers.
+        gpu: The volunteer with this machine's GPU, which ``scratch`` closes.
 
     Attributes:
         batches: The joined rows, once ``collect`` has ended.
@@ -59,7 +61,9 @@ class TaskRows:
         job: TrioJob,
         scratch: ExitStack,
         alone: bool,
+        gpu: GpuVolunteer | None = None,
     ) -> None:
+        self._gpu = gpu
         self.job, self.batches = job, list[Rows]()
         self._asked, self._parts, self._answer = asked, parts, answer
         self._scratch, self._alone, self._data_dir = scratch, alone, job._files.data_dir
@@ -136,6 +140,9 @@ class TaskRows:
                 + folder_option(self._data_dir),
             )
         view = await trio.to_thread.run_sync(self._take_in)
+        if self._gpu is not None:
+            status.note(share_text(await trio.to_thread.run_sync(self._gpu.finish)))
+            self._warnings += self._gpu.warnings
         bound = error_bound_of([JobPart.of(with_retries(view))])
         if basis := with_retries(view)["basis"]:
             self.tell((), [Note(worded(basis, status.noun), VOTING)])

@@ -21,6 +21,7 @@ from contextlib import (
     AbstractContextManager,
     ExitStack,
     asynccontextmanager,
+    closing,
     contextmanager,
     nullcontext,
 )
@@ -29,6 +30,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any, TypeVar, Unpack, cast
 
+import msgspec
 import numpy as np
 import trio
 
@@ -38,6 +40,7 @@ from p2pfleet.api.files import Arrays, Files, Model, named, write_arrays
 from p2pfleet.api.job import JobWarning, TrioJob, warn_caller
 from p2pfleet.api.link import EmbeddedLink, open_link
 from p2pfleet.api.pending import Outputs, PendingUnit
+from p2pfleet.api.status import Status
 from p2pfleet.api.task_methods import (
     Items,
     Reader,
@@ -51,6 +54,7 @@ from p2pfleet.api.task_rows import TaskRows
 from p2pfleet.api.terms import Terms
 from p2pfleet.client.preparation import Preparation
 from p2pfleet.client.task_request import start_task
+from p2pfleet.config.node_file import default_data_dir
 from p2pfleet.convert import Converter
 from p2pfleet.convert.preflight import Preflight
 from p2pfleet.core.errors import P2pfleetError, for_caller, usage_error
@@ -61,6 +65,7 @@ from p2pfleet.jobs.input_files import input_files, input_paths
 from p2pfleet.jobs.keywords import check_complete, merged, request_from, with_files
 from p2pfleet.jobs.request import Series, SubmitRequest
 from p2pfleet.local.cache import row_folders
+from p2pfleet.local.gpu_volunteer import GpuVolunteer, usable_gpus
 from p2pfleet.local.nodes import local_terms
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import ControlMethod, Link
@@ -327,7 +332,6 @@ class TrioClient:
         agreed = source.install_converter
         request, early = self._request({"resume": True, **terms}, weighted=True), list[str]()
         local, alone = self._volunteers is not None, self._volunteers == 0
-        request = local_terms(request) if alone else request
 
         def ask(params: dict[str, Any]) -> Capacity:
             return trio.from_thread.run(partial(CAPACITY.call, self._link, **params))
@@ -343,6 +347,10 @@ class TrioClient:
             warn=lambda text: tell([text], ()),
         )  # fmt: skip
         scratch, data_dir = ExitStack(), self._files.data_dir
+        gpu = await self._gpu_volunteer(converter, status) if asked.gpu else None
+        if alone:
+            request = local_terms(msgspec.structs.replace(request, gpu=gpu is not None))
+            alone = gpu is None
 
         def start() -> Preparation:
             to = asked.output[0] if asked.output else None
@@ -360,14 +368,24 @@ class TrioClient:
             with self._plain(), staying_awake():
                 parts = await trio.to_thread.run_sync(start)
                 parts.when_ready(ready)
+                if gpu is not None:
+                    await scratch.enter_context(closing(gpu)).join(self._link, request.volunteers)
                 answer = await parts.submit(self._link)
                 answer["warnings"][:0] = early
-                return TaskRows(asked, parts, answer, self._job(answer), scratch, alone)
+                return TaskRows(asked, parts, answer, self._job(answer), scratch, alone, gpu)
         except BaseException:
             await _closed(scratch.close)
             raise
         finally:
             status.clear()
+
+    async def _gpu_volunteer(self, converter: Converter, status: Status) -> GpuVolunteer | None:
+        """Return the volunteer for this machine's GPU, not yet started; ``None`` if it has none."""
+        data_dir = self._files.data_dir
+        settings = data_dir if self._volunteers is None else default_data_dir()
+        with self._plain():
+            devices = await trio.to_thread.run_sync(usable_gpus, settings, converter)
+        return None if devices is None else GpuVolunteer(data_dir, devices, status.note)
 
     # ---- requests ----------------------------------------------------------------------------
 

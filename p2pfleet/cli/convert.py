@@ -26,7 +26,7 @@ REPEAT_S = 20
 yes_option = click.option(
     "--yes",
     is_flag=True,
-    help="Install the converter without asking, to convert or check the model.",
+    help="Install the converter, or PyTorch for --gpu, without asking.",
 )
 precision_option = click.option(
     "--precision",

@@ -41,6 +41,7 @@ SECTIONS: Final = {
     "unit_cpu_s": "",
     "disk_mb": "",
     "gpu": "",
+    "gpu_native": "",
     **dict.fromkeys(_LIMITS, "energy"),
     "windows": "energy",
     "keep_awake": "energy",
@@ -71,6 +72,7 @@ def editable_values(config: NodeConfig, work: Choice) -> dict[str, Any]:
         "unit_cpu_s": config.unit_cpu_s,
         "disk_mb": config.disk_mb,
         "gpu": config.devices.gpu,
+        "gpu_native": config.devices.gpu_native,
         **{key: False if value is None else value for key, value in limits.items()},
         "windows": energy_document(energy, ()).get("windows", []),
         "keep_awake": energy.keep_awake,
@@ -165,6 +167,8 @@ def _unwritable(error: Exception) -> P2pfleetError:
 
 def _follow(table: Any, key: str, value: Any, config: NodeConfig) -> None:
     """Adjust the keys without which the new ``value`` would be invalid or have no effect."""
+    if key == "gpu" and value is False and table.get("gpu_native"):  # "off" means every way
+        table["gpu_native"] = False
     if key == "slots" and config.slots and "total_memory_mb" not in table:
         table["total_memory_mb"] = config.units_memory_mb  # more cores must not mean more memory
     if key == "total_memory_mb" and isinstance(value, int) and value >= 64:

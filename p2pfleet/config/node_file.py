@@ -120,7 +120,7 @@ class NodeConfig(_PlainKeys, frozen=True):
         bootstrap: The addresses from the network file, ``node.toml`` and the command line.
         slots: Units that run at once, one thread each; 0 unless the node is a volunteer.
         page: The ``page_*`` keys.
-        devices: The ``devices_*`` keys, ``gpu`` and ``browser``.
+        devices: The ``devices_*`` keys, those for the GPU, and ``browser``.
         based_on: The policy that ``energy`` starts from: "vehicle", "home" or "none".
         departures: The car's scheduled departures, from ``[[energy.departures]]``.
         sources: Telemetry sources, if parsed (see ``p2pfleet.node.telemetry_setup``).
@@ -131,6 +131,7 @@ class NodeConfig(_PlainKeys, frozen=True):
             downloading them; not settable in a file.
         file: The configuration file that was read, if any.
         gpu_flag: The GPU is on by ``run --gpu``, whatever the file says.
+        memory_mb_without_gpu: A unit's limit before it was lowered for the GPU's browser, or 0.
         competes: The process cannot yield to other programs; not settable in a file.
     """
 
@@ -155,6 +156,7 @@ class NodeConfig(_PlainKeys, frozen=True):
     file: Path | None = None
     devices: DevicesConfig = DevicesConfig()
     gpu_flag: bool = False
+    memory_mb_without_gpu: int = 0
     competes: bool = False
 
     @property
@@ -185,7 +187,15 @@ class NodeConfig(_PlainKeys, frozen=True):
         both_mb = self.memory_mb - BROWSER_MB
         gpu_mb = max(UNIT_MB, min(LARGE_UNIT_MB, both_mb - LARGE_UNIT_MB))
         unit_mb = max(UNIT_MB, both_mb - gpu_mb)
-        return msgspec.structs.replace(self, memory_mb=unit_mb)
+        return msgspec.structs.replace(
+            self, memory_mb=unit_mb, memory_mb_without_gpu=self.memory_mb
+        )
+
+    def without_gpu(self) -> NodeConfig:
+        """Give the native slots the memory that is set aside for the GPU's browser."""
+        devices = msgspec.structs.replace(self.devices, gpu=False)
+        unit_mb = self.memory_mb_without_gpu or self.memory_mb
+        return msgspec.structs.replace(self, devices=devices, memory_mb=unit_mb)
 
     @property
     def units_memory_mb(self) -> int:
@@ -362,6 +372,19 @@ def load_config(
         file=None if file is None else file.absolute(),
         **{key: values[key] for key in _PLAIN_KEYS if key in values},
     ).with_room_for_gpu()
+
+
+def gpu_settings(folder: Path) -> DevicesConfig:
+    """Return the native GPU's settings in a data folder, which need not exist or have a network."""
+    file = folder / NODE_FILE
+    text, table = read_toml(file) if file.exists() else ("", {})
+    mistakes = Mistakes(text, NODE_KEYS)
+    own = {key: value for key, value in table.items() if key in ("gpu_device", "gpu_python")}
+    found = checked_devices(checked(own, NODE_KEYS, mistakes), folder.absolute(), mistakes)
+    if mistakes.found:
+        where = str(file) if own else "the environment"
+        raise ConfigError(where, mistakes.found, "Fix the setting, and try again.")
+    return found
 
 
 def _based(section: dict[str, Any], file: Path | None, mistakes: Mistakes) -> dict[str, Any]:

@@ -47,8 +47,8 @@ def script_variables(work: Path) -> dict[str, str]:
     )
 
 
-def _pip_install(python: Path) -> list[str]:
-    pip = [sys.executable, "-m", "pip", "--python", str(python), "install", "--no-deps"]
+def _pip_install(python: Path, pinned: bool = True) -> list[str]:
+    pip = [sys.executable, "-m", "pip", "--python", str(python), "install", *["--no-deps"] * pinned]
     return [*pip, "--only-binary", ":all:", "--no-input", "--disable-pip-version-check"]
 
 
@@ -59,6 +59,14 @@ def _folder(torch: str) -> Path:
 
 def _is_installed(folder: Path) -> bool:
     return (folder / "installed").exists() and (folder / VENV_PYTHON).exists()
+
+
+def _not_installed(title: str, failure: str, disk_gb: float, log: Path) -> P2pfleetError:
+    return P2pfleetError(
+        f"{title} cannot be installed: {failure}.",
+        f"Check the network connection and that {disk_gb} GB are free, then try again. The output "
+        f"of pip is in {log}",
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,15 +111,34 @@ class Converter:
         if not self.agrees(question):
             flag = option("install_converter" if uses_keywords() else "yes", True)
             raise usage_error(question, f"To install it, add {flag}")
+        self._create(folder, lambda: self._install(folder, torch))
+        return folder / VENV_PYTHON
+
+    def install_packages(
+        self, folder: Path, title: str, arguments: Sequence[str], disk_gb: float
+    ) -> None:
+        """Make ``folder`` an environment with what pip's ``arguments`` name, and all they need."""
+        require("pip", f"installing {title}")
+        command = [*_pip_install(folder / VENV_PYTHON, pinned=False), *arguments]
+
+        def install() -> None:
+            if failure := self.run(
+                command, f"installing {title}", log := folder.parent / "install.log"
+            ):
+                raise _not_installed(title, failure, disk_gb, log)
+
+        self._create(folder, install)
+
+    def _create(self, folder: Path, install: Callable[[], None]) -> None:
         with self.locked(folder):
             if not _is_installed(folder):
                 try:
-                    self._install(folder, torch)
+                    venv.main(["--clear", "--without-pip", str(folder)])
+                    install()
                     (folder / "installed").touch()
                 except BaseException:
                     shutil.rmtree(folder, ignore_errors=True)
                     raise
-        return folder / VENV_PYTHON
 
     def peft(self, python: Path) -> Path:
         """Return the folder with peft (2 MB to download) for ``python``, installing it once."""
@@ -132,7 +159,6 @@ class Converter:
         return folder
 
     def _install(self, folder: Path, torch: Sequence[str]) -> None:
-        venv.main(["--clear", "--without-pip", str(folder)])
         pip = _pip_install(folder / VENV_PYTHON)
         log, step = folder.parent / "install.log", "installing the converter: "
         pinned = [*pip, "--require-hashes", "--requirement", str(REQUIREMENTS)]
@@ -142,11 +168,7 @@ class Converter:
             and self.run([*pip, "--index-url", TORCH_INDEX, *torch], f"{step}PyTorch", log)
         )
         if failure:
-            raise P2pfleetError(
-                f"the converter cannot be installed: {failure}.",
-                f"Check the network connection and that {DISK_MB / 1000} GB are free, then try "
-                f"again. The output of pip is in {log}",
-            )
+            raise _not_installed("the converter", failure, DISK_MB / 1000, log)
 
     def run(
         self,

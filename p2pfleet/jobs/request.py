@@ -111,6 +111,8 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         weighted: Without ``quorum`` and ``confidence``, the rule is ``TASK_STOP``. It is no term,
             so a job is resumed whichever default it has.
         kind: The class of a task's kind. It takes the place of the default ``model_class``.
+        gpu: In a local network, a volunteer with this machine's GPU computes too. One volunteer
+            cannot decide the units of a job without it, so only that job's rows are reused.
 
     Raises:
         P2pfleetError: A term is out of range, or two contradict each other.
@@ -134,6 +136,7 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     header: int | str | None = None
     weighted: bool = False
     kind: str = ""
+    gpu: bool = False
 
     # fmt: off
     quorum: Annotated[int | None, Term(

@@ -22,12 +22,14 @@ DISK_MB = 2**20
 """No quota in effect: kept folders have their own limit, and nodes notice a full disk."""
 ALONE = "offline = true\nheard_days = 0\n"
 """The further settings of a publisher without volunteers."""
+BESIDE_GPU = 'listen = ["/ip4/127.0.0.1/tcp/0"]\nheard_days = 0\n'
+"""Those of a publisher whose only volunteer has this machine's GPU."""
 
 
 def wants_volunteers(request: SubmitRequest) -> bool:
     """Return whether a request has an option that means nothing without volunteers."""
     asked = (request.quorum, request.confidence, request.replicas_max, request.shards)
-    return any(asked) or bool(request.ringers) or request.own_cores == 0
+    return any(asked) or bool(request.ringers) or (request.own_cores == 0 and not request.gpu)
 
 
 def network_size(request: SubmitRequest, cores: int, memory_mb: int) -> tuple[int, int]:
@@ -61,15 +63,20 @@ def node_limits(nodes: int, memory_mb: int | None) -> str:
     return f"{limits}total_memory_mb = {unit_mb}\n"
 
 
-def set_up_alone(network: LocalNetwork, memory_mb: int | None = None) -> None:
-    """Configure node 0 as an offline publisher."""
+def set_up_alone(network: LocalNetwork, memory_mb: int | None = None, gpu: bool = False) -> None:
+    """Configure node 0 as a publisher that is offline, unless it has a ``gpu`` beside it."""
     network.set_up_alone()
-    write_file(network.folder(0) / NODE_FILE, node_limits(1, memory_mb) + ALONE)
+    write_file(
+        network.folder(0) / NODE_FILE, node_limits(1, memory_mb) + (BESIDE_GPU if gpu else ALONE)
+    )
 
 
 def local_terms(request: SubmitRequest) -> SubmitRequest:
     """Adapt a request to the nodes that suit it."""
     if wants_volunteers(request):
         return replace(request, own_cores=request.own_cores or 0, resume_completed=True)
+    if request.gpu:  # its one volunteer earns trust, as on any network
+        cores = 0 if request.own_cores == 0 else size_here(request)[1]
+        return replace(request, own_cores=cores, resume_completed=True)
     # Nobody votes, and the weighted rule would only make the batches smaller.
     return replace(request, own_cores=size_here(request)[1], weighted=False, resume_completed=True)

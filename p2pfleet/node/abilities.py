@@ -7,13 +7,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from p2pfleet import system
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.model.capability import Grade
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.node.project.description import Project
-from p2pfleet.node.project.trust import publishers_of, trust_obstacle, trust_risk
+from p2pfleet.node.project.trust import keeps_a_sandbox, publishers_of, trust_obstacle, trust_risk
 from p2pfleet.node.tabs.own_browser import browser_obstacle, jobs_bytes
 from p2pfleet.ports.replies.node import AbilitiesView
 from p2pfleet.ports.replies.sandbox import ProbeView
@@ -75,7 +74,7 @@ def abilities_view(
     sizes = (project.description.download_mb, project.description.memory_mb) if project else ()
     found: AbilitiesView = {
         "work": abilities(setup, *sizes),
-        "gpu": {"on": config.devices.gpu, "risk": GPU_RISK},
+        "gpu": {"on": config.devices.any_gpu, "risk": GPU_RISK},
         "trust": None,
     }
     if offered:
@@ -83,8 +82,8 @@ def abilities_view(
             "trusted": sorted(map(peer_text, keys & native - configured)),
             "configured": sorted(map(peer_text, keys & configured)),
             "untrusted": sorted(map(peer_text, keys - native)),
-            "risk": trust_risk(),
-            "sandboxed": system.HAS_NAMESPACES,
+            "risk": trust_risk(config),
+            "sandboxed": keeps_a_sandbox(config),
         }
     else:
         for one in found["work"]:

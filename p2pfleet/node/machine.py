@@ -9,7 +9,13 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import (
+    AbstractAsyncContextManager,
+    aclosing,
+    asynccontextmanager,
+    nullcontext,
+    suppress,
+)
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -31,6 +37,7 @@ from p2pfleet.core.rules.tabs import GPU_ACCEPTS
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.volunteer.fair_share import ProjectShares
 from p2pfleet.node.abilities import abilities_view
+from p2pfleet.node.gpus import pytorch
 from p2pfleet.node.project.description import Project
 from p2pfleet.node.project.folders import name_and_link, set_share, share_of
 from p2pfleet.node.project.trust import trust_obstacle, trusted_in
@@ -42,6 +49,7 @@ from p2pfleet.node.tabs.own_tabs import OwnTabs
 from p2pfleet.node.telemetry_setup import OpenSources, run_home_assistant
 from p2pfleet.node.timeline import Timeline
 from p2pfleet.node.work_filter import WorkFilter
+from p2pfleet.ports.gpus import GpuLauncher
 from p2pfleet.ports.meter import EnergyMeter
 from p2pfleet.ports.replies.node import AbilitiesView, ProjectNotice, ProjectUse, StateView
 from p2pfleet.ports.replies.sandbox import TabsView
@@ -52,6 +60,7 @@ from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.executor import Executor
 from p2pfleet.runtime.executor.governor import Governor
+from p2pfleet.runtime.executor.gpu_slots import NativeGpus
 from p2pfleet.runtime.executor.tab_slots import TabSlots
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from p2pfleet.runtime.power.awake import Activity, keep_awake
@@ -62,6 +71,7 @@ from p2pfleet.runtime.power.traffic_budget import TRAFFIC_FILE, DayCount, Traffi
 from p2pfleet.sandbox import SandboxConfig, open_executors
 from p2pfleet.sandbox.faulty import FaultySandbox, flip
 from p2pfleet.sandbox.selector import SandboxSelector, native_backend
+from p2pfleet.sandbox.weights import ReadBlob
 from p2pfleet.system import HAS_NAMESPACES, usable_memory
 from p2pfleet.system.desktop.programs import RunningPrograms
 from p2pfleet.system.processes import keep_on_all_cores
@@ -123,6 +133,7 @@ class Machine:
         meter: EnergyMeter,
         nursery: trio.Nursery,
         liar: bool,
+        gpus: GpuLauncher | None = None,
     ) -> None:
         self.config, self.clock, self.store, self.packs = config, clock, store, packs
         self.executors = executors
@@ -150,7 +161,10 @@ class Machine:
             tabs=tabs,
             sandbox_of=self._faulty if liar or config.slow_s else self.sandbox_of,
         )
+        self._gpu_dropped = False
         self._size_workers()
+        if gpus is not None:
+            self.workers.gpus = NativeGpus(gpus, self.trusts)
         self.disk = DiskWatch(packs[0].check_room)
         self.metering = Metering(
             meter,
@@ -195,7 +209,20 @@ class Machine:
             self.browser = OwnBrowser(
                 lambda: self.config, self.tabs, self.shares, executors.strangers, counted
             )
-            self.browser.on_probed = self.apply_backend
+            self.browser.on_probed = self._follow_gpu
+
+    @property
+    def limits(self) -> NodeConfig:
+        """``config``, but a browser's GPU that is dropped leaves its memory to native slots."""
+        return self.config.without_gpu() if self._gpu_dropped else self.config
+
+    async def _follow_gpu(self) -> None:
+        assert self.browser is not None
+        await self.apply_backend()
+        dropped = self.browser.is_dropped and self.config.browser_mb > 0
+        if dropped != self._gpu_dropped:
+            self._gpu_dropped = dropped
+            await self._apply_limits()
 
     async def apply_backend(self) -> None:
         """Tell every project's core what this machine can compute now, and whom it trusts."""
@@ -212,6 +239,8 @@ class Machine:
             await self.tell(ev.BackendChanged(accepts, tuple(sorted(self.trusted))))
             for publisher in before - self.trusted:
                 self.workers.end_idle(publisher)
+            if self.workers.gpus is not None:
+                self.workers.gpus.notify()
 
     async def _stored_trust(self) -> frozenset[PeerId]:
         found: set[PeerId] = set()
@@ -288,6 +317,8 @@ class Machine:
             self._nursery.start_soon(log_states, self.state)
         if self.browser is not None:
             self._nursery.start_soon(self.browser.run)
+        if self.workers.gpus is not None:
+            self._nursery.start_soon(self.workers.gpus.run)
         if self.sources.discovery is not None:
             self._nursery.start_soon(
                 run_home_assistant,
@@ -323,13 +354,16 @@ class Machine:
 
     async def resize(self) -> None:
         """Apply the cores and the memory of ``config``, and the projects' shares."""
-        self._size_workers()
         if self.browser is not None:
             self.browser.resize()
+        await self._apply_limits()
+
+    async def _apply_limits(self) -> None:
+        self._size_workers()
         weights = self.shares.weights
         for node in list(self.nodes):
             share = weights[PeerId(node.config.network.id)] / sum(weights.values())
-            config = self.config
+            config = self.limits
             await node.driver.carry_out(
                 ev.LimitsChanged(config.slots, config.unit_limits, config.units_memory_mb, share)
             )
@@ -374,7 +408,9 @@ class Machine:
         if broken := bool(backend.in_browser and browser and browser.problem):
             broken = not self.devices.view()["paired"]
         return abilities_view(
-            self.config,
+            self.config
+            if browser is None
+            else msgspec.structs.replace(self.config, memory_mb=self.limits.memory_mb),
             backend,
             None if known is None else Project(network.parameters, known),
             network,
@@ -385,17 +421,33 @@ class Machine:
         )
 
     def tabs_view(self) -> TabsView:
-        """Describe the paired devices, this machine's browser and their back end for JSON."""
+        """Describe the paired devices, this machine's browser and GPUs for JSON."""
         own, backend = None if self.browser is None else self.browser.view(), BROWSER.describe()
         gpu, browser = (None, own) if self.report.backend.in_browser else (own, None)
-        return {**self.devices.view(), "gpu": gpu, "browser": browser, "backend": backend}
+        gpus = self.workers.gpus
+        native = None if gpus is None else gpus.view(self.tabs.slots.all_units)
+        return {
+            **self.devices.view(),
+            "gpu": gpu,
+            "browser": browser,
+            "backend": backend,
+            "native_gpus": native,
+        }
 
     def _size_workers(self) -> None:
-        config = self.config
+        config = self.limits
         total = config.units_memory_mb * 2**20 if config.total_memory_mb else None
         self.workers.resize(config.slots, total, config.memory_mb * 2**20)
         if config.browser_mb and total and (tabs := self.workers.tabs):
             tabs.budget = lambda: jobs_bytes(self.config)
+
+
+def _native_gpus(
+    config: NodeConfig, sandbox: SandboxConfig, read: ReadBlob
+) -> AbstractAsyncContextManager[GpuLauncher | None]:
+    if not (config.devices.gpu_native and config.slots):
+        return nullcontext()
+    return aclosing(pytorch.launcher(config.devices, sandbox, read))
 
 
 @asynccontextmanager
@@ -439,12 +491,15 @@ async def open_machine(
             ceiling_bytes=usable_memory().total,
             in_tabs=in_tabs(config),
         ) as executors,
+        _native_gpus(
+            config, msgspec.structs.replace(sandbox, memory_bytes=usable_memory().total), read
+        ) as gpus,
         trio.open_nursery() as nursery,
     ):
         meter = await trio.to_thread.run_sync(open_meter)
         if not config.heard_days:
             await trio.to_thread.run_sync(forget_days, config.data_dir / FOLDER)
-        machine = Machine(config, clock, store, packs, executors, meter, nursery, liar)
+        machine = Machine(config, clock, store, packs, executors, meter, nursery, liar, gpus)
         await machine.controller.load()
         await machine.devices.load()
         await nursery.start(machine.traffic.run)

@@ -148,7 +148,7 @@ class NodeService:
     async def status(self) -> Status:
         """Report what the node is doing, or why it is idle."""
         # In a thread, because a write in progress holds the lock of the packs.
-        config, packs = self.machine.config, self.machine.packs
+        config, packs = self.machine.limits, self.machine.packs
         used_bytes = await trio.to_thread.run_sync(lambda: sum(one.used_bytes for one in packs))
         kept_bytes = sum(one.driver.node.kept_bytes for one in self.machine.nodes)
         project = self.keeper.project

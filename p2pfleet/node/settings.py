@@ -32,7 +32,7 @@ from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.system import HAS_NAMESPACES, sleep, usable_cores, usable_memory
 from p2pfleet.system.desktop.programs import hidden_programs
 
-READ_AT_START: Final = frozenset({"memory_mb", "unit_cpu_s", "disk_mb", "gpu"})
+READ_AT_START: Final = frozenset({"memory_mb", "unit_cpu_s", "disk_mb", "gpu", "gpu_native"})
 """The editable keys that the sandbox, the browser and the store read only when they open."""
 
 
@@ -105,7 +105,7 @@ class Settings:
             live = ["energy", "work", "display_name"]
             resized = changes.keys() & {"slots", "total_memory_mb"} and "memory_mb" not in changes
             if resized:
-                live += ["slots", "memory_mb", "total_memory_mb"]
+                live += ["slots", "memory_mb", "memory_mb_without_gpu", "total_memory_mb"]
             machine.config = replace(machine.config, **{key: getattr(found, key) for key in live})
             if "display_name" in changes:
                 await machine.tell(NameChosen(found.display_name))
@@ -118,7 +118,7 @@ class Settings:
                     found.work, changes.keys(), node.driver.carry_out
                 )
         view = self.view(changes.keys())
-        view["warnings"] += gpu_warnings(changes.get("gpu") is True)
+        view["warnings"] += gpu_warnings(True in (changes.get("gpu"), changes.get("gpu_native")))
         if pool := machine.config.worker and pool_of(machine.config.data_dir):
             view["warnings"].append(f"This ends with the run. To keep it, edit {pool / NODE_FILE}.")
         return view

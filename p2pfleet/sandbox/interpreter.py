@@ -33,8 +33,11 @@ def environment() -> dict[str, str]:
     return needed_environment() | _SETTINGS
 
 
-def command(module: str, *arguments: str) -> list[str]:
-    """Return the command that runs a module of ``inside``. Raises OSError."""
+def command(module: str, *arguments: str, python: Path | None = None) -> list[str]:
+    """Return the command that runs a module of ``inside``. Raises OSError.
+
+    Another ``python`` finds its own libraries first, and then ours.
+    """
     folders: list[str] = []
     for name in _LIBRARIES:
         spec = importlib.util.find_spec(name)
@@ -43,15 +46,8 @@ def command(module: str, *arguments: str) -> list[str]:
         folder = str(Path(spec.origin).parent.parent)
         if folder not in folders:
             folders.append(folder)
-    return [
-        BARE_PYTHON,
-        "-I",
-        "-S",
-        "-B",
-        boot.__file__,
-        ",".join((module, *arguments)),
-        *folders,
-    ]
+    interpreter = [BARE_PYTHON, "-I", "-S"] if python is None else [str(python)]
+    return [*interpreter, "-B", boot.__file__, ",".join((module, *arguments)), *folders]
 
 
 def last_words(log: int) -> str:

@@ -18,6 +18,8 @@ from p2pfleet.sandbox.replies import BadReply
 from p2pfleet.system.processes import DETACHED, end_with_parent
 
 _CHUNK_BYTES = 2**20
+_REAP_S = 10
+"""A process that hangs in a GPU's driver can outlast its kill. Its units must not wait for it."""
 _CLOSED = (trio.BrokenResourceError, trio.ClosedResourceError)
 
 
@@ -105,7 +107,8 @@ class PipedChild:
             with trio.move_on_after(grace):
                 await self.process.wait()
             self.kill()
-            await self.process.wait()
+            with trio.move_on_after(_REAP_S):
+                await self.process.wait()
         return self.process.returncode
 
     def close(self) -> None:
@@ -117,13 +120,18 @@ class PipedChild:
 
 async def start_child(log: int = subprocess.DEVNULL, module: str = "alone") -> PipedChild:
     """Start a child that waits for its first message; its errors go to ``log``. Raises OSError."""
+    return await start_process(command(module), environment(), log)
+
+
+async def start_process(words: list[str], variables: dict[str, str], log: int) -> PipedChild:
+    """Start a child as :func:`start_child` does, with any command and environment."""
     with trio.CancelScope(shield=True):  # a child that nobody knows of could not be ended
         process = await trio.lowlevel.open_process(
-            command(module),
+            words,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=log,
-            env=environment(),
+            env=variables,
             cwd=Path(__file__).with_name("inside"),
             **DETACHED,  # Ctrl-C is for the node
         )

@@ -7,12 +7,10 @@ options, validated replies, and limits on wall time, CPU time and memory. Childr
 
 from __future__ import annotations
 
-import tempfile
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 from typing import Annotated, Final
 
-import msgspec
 import trio
 from msgspec import Meta
 
@@ -21,7 +19,7 @@ from p2pfleet.core.model.capability import Capability, Grade, RuntimeVersion
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.core.model.memory import CacheSize
 from p2pfleet.core.model.needs import EVERY_NEED
-from p2pfleet.ports.sandbox import Backend, ExecutionFault, Sandbox, SandboxProperty, SandboxReport
+from p2pfleet.ports.sandbox import Backend, Sandbox, SandboxProperty, SandboxReport
 from p2pfleet.sandbox.config import (
     ENGINE_SINCE,
     SandboxConfig,
@@ -29,14 +27,13 @@ from p2pfleet.sandbox.config import (
     most_threads,
     with_threads,
 )
-from p2pfleet.sandbox.interpreter import INSTALL_ADVICE, last_words
+from p2pfleet.sandbox.interpreter import INSTALL_ADVICE
 from p2pfleet.sandbox.job import ChildJob
-from p2pfleet.sandbox.piped_child import PipedChild, framed, start_child
-from p2pfleet.sandbox.replies import BadReply
-from p2pfleet.sandbox.watched_job import WATCH_MS, WatchedJob
-from p2pfleet.sandbox.weights import ReadBlob, SharedWeights
+from p2pfleet.sandbox.piped_child import start_child
+from p2pfleet.sandbox.piped_children import PipedChildren, probe_child
+from p2pfleet.sandbox.watched_job import WATCH_MS
+from p2pfleet.sandbox.weights import ReadBlob
 from p2pfleet.system import HAS_NAMESPACES
-from p2pfleet.system.processes import lower_priority
 from p2pfleet.system.signals import CPU_TIMER
 
 _WATCHED: Final = f"checked by the node every {WATCH_MS} ms"
@@ -83,8 +80,7 @@ class UnconfinedSandbox(Sandbox):
         self._read = read
         self._config = config
         self._report = report
-        self._jobs: dict[PipedChild, WatchedJob] = {}
-        self._closing = trio.Event()
+        self._children = PipedChildren(config, read)
 
     @property
     def report(self) -> SandboxReport:
@@ -94,7 +90,7 @@ class UnconfinedSandbox(Sandbox):
     @property
     def children(self) -> int:
         """How many children are alive, as far as is known."""
-        return len(self._jobs)
+        return len(self._children)
 
     def sibling(self, config: SandboxConfig) -> UnconfinedSandbox:
         """Return an executor with other settings and the same report; the caller closes it."""
@@ -123,63 +119,20 @@ class UnconfinedSandbox(Sandbox):
     ) -> ChildJob:
         """Start a child that computes on ``threads`` threads; see the port."""
         terms = with_threads(self._config.terms(limits, len(model), options), threads)
-        if self._closing.is_set():
-            raise ExecutionFault("killed", "the executor is closed")
-        try:
-            child = await start_child()
-        except OSError as error:
-            raise ExecutionFault("crash", f"cannot start a child process: {error}") from error
-        if not CPU_TIMER:  # else the child lowers it once it has started
-            lower_priority(child.process.pid, terms.nice)
-        job = self._jobs[child] = WatchedJob(child, terms, self._config, terms.weights_bytes)
-        # A system task, because children are collected also while nobody waits for them.
-        trio.lowlevel.spawn_system_task(self._collect, child)
-        await child.stage(framed("job", len(model), terms))
-        await child.stage(model)
-        if self._closing.is_set():
-            job.kill()
-        if options.weights:
-            try:
-                await child.send(framed("weights", options.weights_bytes))
-                async with aclosing(SharedWeights(self._read).contents(options.weights)) as blobs:
-                    async for data in blobs:
-                        await child.send(data)
-            except BaseException:
-                job.kill()
-                raise
-        return job
+        return await self._children.start(start_child, terms, model, options)
 
     async def aclose(self) -> None:
         """End every child; returns when they are gone. Idempotent."""
-        self._closing.set()
-        for child, job in list(self._jobs.items()):
-            job.kill()
-            await child.end(0)
-
-    async def _collect(self, child: PipedChild) -> None:
-        await self._jobs[child].watch()
-        del self._jobs[child]
+        await self._children.aclose()
 
 
 async def _probe(wall_ms: int) -> SandboxReport:
     """Run the numeric probe suite in a child."""
-    with tempfile.TemporaryFile() as log:
-        reason = f"it was not ready within {wall_ms} ms"
-        try:
-            child = await start_child(log.fileno())
-        except OSError as error:
-            reason = str(error)
-        else:
-            try:
-                with trio.move_on_after(wall_ms / 1000):
-                    reply = await child.exchange(msgspec.msgpack.encode(["probe", b""]))
-                    return _report(*msgspec.msgpack.decode(reply, type=_Probed))
-            except (EOFError, BadReply, msgspec.MsgspecError):
-                reason = last_words(log.fileno())
-            finally:
-                await child.end(0)
-                child.close()
-    raise P2pfleetError(f"onnxruntime does not run on this machine: {reason}.", INSTALL_ADVICE)
+    try:
+        return _report(*await probe_child(start_child, _Probed, wall_ms))
+    except OSError as error:
+        text = f"onnxruntime does not run on this machine: {error}."
+        raise P2pfleetError(text, INSTALL_ADVICE) from None
 
 
 def _report(numeric_class: bytes, version: str) -> SandboxReport:

@@ -226,6 +226,18 @@ FAMILIES = {
         "n_layer": 1, "n_positions": 1024, "vocab_size": END + 1,
     },
 }  # fmt: skip
+_OLDER = _SMALL | _TOKENS | {"hidden_size": 128, "max_position_embeddings": 2048, "pad_token_id": 0}
+OLDER_FAMILIES = {
+    name: _OLDER | {"architectures": [f"{name}ForCausalLM"], "model_type": kind, **settings}
+    for name, kind, settings in (
+        ("Qwen2", "qwen2", {}), ("Mistral", "mistral", {"sliding_window": 128}),
+        ("Gemma", "gemma", {"head_dim": 32}), ("Phi", "phi", {}), ("Olmo", "olmo", {}),
+        ("Gemma2", "gemma2", {"head_dim": 32, "sliding_window": 128, "query_pre_attn_scalar": 32}),
+        ("Nemotron", "nemotron", {}), ("Ernie4_5", "ernie4_5", {"head_dim": 32}),
+        ("HunYuanDenseV1", "hunyuan_v1_dense", {"head_dim": 32}),
+    )
+}  # fmt: skip
+"""Other architectures that the builder knows, with the defaults of transformers."""
 LONG_TOKENS = {
     "gemma-3-1b": 600, "gemma-3-4b": 1100, "gemma-3n-E2B": 900, "gemma-4-E2B": 900,
     "Llama-3.1-8B": 8300, "Ministral-3-3B": 16500, "Olmo-3-7B": 4400, "Phi-4-mini": 4400,

@@ -29,36 +29,19 @@ from tests.convert.families import (
     UNUSED_TENSORS,
     WITH_EXPERTS,
 )
-from tests.generation.tiny_model import END, chat, write_model
+from tests.generation.tiny_model import END, chat
 from tests.support.generation.labels import calls  # noqa: F401
 from tests.support.generation.masks import arrays
 from tests.support.models.converter import library
+from tests.support.models.families import folder, write_settings
+
+__all__ = ["folder"]
 
 pytestmark = pytest.mark.long
 
 
 def prompts(family):
     return [chat("user Hello"), chat("user " + (PASSAGE * 20)[: LONG_TOKENS.get(family, 300)])]
-
-
-def write_settings(folder, config):
-    (write_model(folder) / "model.onnx").unlink()
-    (folder / "config.json").write_text(json.dumps(config))
-    path = folder / "tokenizer_config.json"
-    settings = json.loads(path.read_bytes()) | {"eos_token": "<|end|>"}
-    path.write_text(json.dumps(settings | {"tokenizer_class": "PreTrainedTokenizerFast"}))
-    return folder
-
-
-@pytest.fixture(scope="module")
-def folder(tmp_path_factory):
-    """Work in a folder with a cache of its own."""
-    folder, python = tmp_path_factory.mktemp("families"), Converter(lambda _: True).python("a test")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.chdir(folder)
-        patch.setenv("XDG_CACHE_HOME", str(folder / "cache"))
-        patch.setattr(Converter, "python", lambda *_: python)
-        yield folder
 
 
 @pytest.fixture(scope="module")

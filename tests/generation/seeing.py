@@ -34,7 +34,7 @@ def seeing(layout="optimum", **how):
         node("Unsqueeze", ["e2", "first"], ["e3"]),
         node("Conv", ["e3", "patches"], ["e4"], strides=[8, 8]),
         node("Reshape", ["e4", "flat"], ["e5"]),
-        node("Transpose", ["e5"], ["rows"]),
+        node("Transpose", ["e5"], ["rows"], perm=[1, 0]),
     ]
     idle = [node("Identity", ["nothing"], ["idle"])]
     branches = {

@@ -167,7 +167,8 @@ def test_every_imported_package_is_declared() -> None:
     converting = CHECKOUT.glob("p2pfleet/convert/**/*.py")
     mark = re.compile("(?m)^(import (torch|transformers)|    import exporter)$")
     exporters = {path for path in converting if mark.search(path.read_text())}
-    for path in set((CHECKOUT / "p2pfleet").rglob("*.py")) - exporters:
+    on_gpu = {*CHECKOUT.glob("p2pfleet/sandbox/inside/device/*.py")}  # and these in PyTorch's
+    for path in set((CHECKOUT / "p2pfleet").rglob("*.py")) - exporters - on_gpu:
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Import):
                 imported |= {alias.name.partition(".")[0] for alias in node.names}

@@ -27,8 +27,9 @@ ANSWER_S = 5.0
 
 @click.command(epilog=exit_codes())
 @click.option("--gpu/--no-gpu", default=None, help="Test the GPU (default: if the node uses it).")
+@click.option("--yes", is_flag=True, help="Install PyTorch without asking, to test the GPU.")
 @located
-def doctor(output: Output, place: DataDir, gpu: bool | None) -> None:
+def doctor(output: Output, place: DataDir, gpu: bool | None, yes: bool = False) -> None:
     """Check that this machine can volunteer, and suggest a fix for each problem.
 
     Works without a running node; with one, it checks that node too. Every project of the machine is
@@ -43,6 +44,11 @@ def doctor(output: Output, place: DataDir, gpu: bool | None) -> None:
 
     context, found = _context(place)
     sandbox, more = trio.run(_examine, context, any(one.check == "node" for one in found))
+    uses_native = context.config is not None and context.config.devices.gpu_native
+    if uses_native if gpu is None else gpu:
+        from p2pfleet.cli.doctor.native_gpu import native_gpu
+
+        more += native_gpu(output, context.folder, yes)
     if tabs.uses_gpu(context) if gpu is None else gpu:
         from p2pfleet.cli.doctor.gpu import gpu as test_gpu
 

@@ -54,6 +54,7 @@ _NOT_THE_JOB = (
     "wait",
     "wait_for_peers",
     "own_cores",
+    "gpu",
     "upload_mbit",
     # The fingerprint of the units tells whether these change the job.
     "header",
@@ -175,9 +176,9 @@ def local_run(
                         shutil.rmtree(volunteer, ignore_errors=True)
                     folder.forget_volunteers()
             else:
-                set_up_alone(network, request.memory_mb)
+                set_up_alone(network, request.memory_mb, request.gpu)
                 with caching_in(place.folder):  # a task reads the model before its node starts
-                    yield LocalRun(place, folder, lambda _: None, True, is_task)
+                    yield LocalRun(place, folder, lambda _: None, not request.gpu, is_task)
         except (P2pfleetError, KeyboardInterrupt) as caught:
             stop = P2pfleetError("interrupted.", code=ExitCode.INTERRUPTED)
             error = caught if isinstance(caught, P2pfleetError) else stop

@@ -12,11 +12,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+import msgspec
 
 from p2pfleet.adapters.control.socket_path import SOCKET_NAME
 from p2pfleet.cli.convert import converter, yes_option
+from p2pfleet.cli.gpu import find_gpus, with_gpus
 from p2pfleet.cli.jobs.estimate import ask_capacity, show_estimate
-from p2pfleet.cli.jobs.publication import Outcome, Submission, finish, publish
+from p2pfleet.cli.jobs.publication import Outcome, Start, Submission, finish, publish
 from p2pfleet.cli.jobs.terms import (
     EXIT_CODES,
     PublishingCommand,
@@ -173,6 +175,7 @@ def launch(
     yes: bool,
     verbose: bool = False,
     upload_mbit: float | None = None,
+    gpu: bool = False,
     **options: Any,
 ) -> int:
     """Check the options, prepare and publish a job, save its results, and return the exit code."""
@@ -197,7 +200,13 @@ def launch(
         _check_network(place)
     suggested = source.default_output if source.always_saves else None
     made, interruptions = Outcome(), Interruptions()
+
+    def warn(text: str) -> None:
+        made.tell(output, [text], ())
+
     with interruptions.raised(), staying_awake(output.note), ExitStack() as held:
+        gpus = find_gpus(output, place.folder, yes, detach, warn) if gpu and not dry_run else None
+        request = msgspec.structs.replace(request, gpu=local and gpus is not None)
         held.enter_context(claimed(target.path if target and not dry_run else None, source.inputs))
         if saves and to is None and not dry_run:
             output.note(f"the results will be written to {source.default_output}")
@@ -213,9 +222,10 @@ def launch(
         ask = None if local else partial(ask_capacity, output, place, upload_mbit)
         announce = Preflight(request, ask, partial(made.tell, output), wait_for_peers)
         began = time.monotonic()
-        convert = converter(output, yes, announce, lambda text: made.tell(output, [text], ()))
+        convert = converter(output, yes, announce, warn)
         job = source.prepare(held, place.folder, request, convert)
         prepared_s = time.monotonic() - began
+        start: Start
         if isinstance(job, SubmitRequest):
             task, start = None, partial(SUBMIT.call, **job.params())
         else:
@@ -226,6 +236,10 @@ def launch(
         if dry_run:
             known: dict[str, Any] = {"upload_mbit": upload_mbit, "local": local}
             return show_estimate(output, place, job, prepared_s, detach, target, **known)
+        if gpus is not None:
+            start = held.enter_context(
+                with_gpus(output, place.folder, gpus, request.volunteers, warn, start)
+            )
         timeout_s = LOCAL_TIMEOUT_S if local else VOLUNTEER_TIMEOUT_S
         asked = Submission(
             place=place, to=target, suggested=to or suggested, detach=detach, local=local,

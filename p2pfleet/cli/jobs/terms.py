@@ -38,7 +38,7 @@ _FLAGS = {
 _GROUPS = {
     INPUT: "to columns sheet header limit split unit_seconds",
     "Model": "precision yes",
-    "Where to run": "local own_cores detach dry_run upload_mbit network data_dir",
+    "Where to run": "local gpu own_cores detach dry_run upload_mbit network data_dir",
     "Checking": "quorum confidence assume_faulty audit max_wrong ringers exact tolerance strict",
     "Privacy": "private volunteers key_delegate",
     "What volunteers are told": "name purpose subject licence model_class",

@@ -10,6 +10,7 @@ import click
 
 from p2pfleet.cli.node.consent_screen import row
 from p2pfleet.cli.output import Output
+from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.ports.replies.node import AbilitiesView
@@ -43,17 +44,30 @@ def ability_lines(found: AbilitiesView, folder: Path) -> list[str]:
     ]
 
 
-def confirm_trust(output: Output, keys: Collection[PeerId], asks: bool) -> bool:
+def confirm_trust(output: Output, config: NodeConfig, keys: Collection[PeerId], asks: bool) -> bool:
     """Show the keys and the risk. The answer is yes unless it ``asks``; then no is the default."""
     from p2pfleet.node.project.trust import trust_risk, trusted_confinement
 
-    text = (
-        "With trust, this machine computes at native speed, and also generates text. "
-        f"{trust_risk()} It holds only for these keys, until 'p2pfleet work untrust' or 'leave':"
-    )
-    for line in ("", *row("Trust", text), *sorted(f"{'':<10}{peer_text(key)}" for key in keys)):
+    gain = "With trust, this machine computes at native speed, and also generates text."
+    _show_keys(output, "Trust", f"{gain} {trust_risk(config)}", keys)
+    return not asks or click.confirm(f"Run their models {trusted_confinement(config)}?", err=True)
+
+
+def confirm_native_gpu(
+    output: Output, config: NodeConfig, keys: Collection[PeerId], asks: bool
+) -> bool:
+    """Show the native GPU's risk and the keys, and answer as :func:`confirm_trust` does."""
+    from p2pfleet.node.gpus.consent import native_terms
+
+    _show_keys(output, "PyTorch", native_terms(config.devices), keys)
+    return not asks or click.confirm("Run their models on the GPU, without a sandbox?", err=True)
+
+
+def _show_keys(output: Output, label: str, risk: str, keys: Collection[PeerId]) -> None:
+    text = f"{risk} Trust holds only for these keys, until 'p2pfleet work untrust' or 'leave':"
+    listed = sorted(map(peer_text, keys)) or ["none yet; name one with 'p2pfleet work trust PEER'"]
+    for line in ("", *row(label, text), *(f"{'':<10}{key}" for key in listed)):
         output.note(line)
-    return not asks or click.confirm(f"Run their models {trusted_confinement()}?", err=True)
 
 
 def confirm_gpu(output: Output, asks: bool) -> bool:

@@ -91,7 +91,7 @@ def summary_text(config: NodeConfig, trusts: bool = False) -> list[str]:
 def summary_rows(config: NodeConfig, trusts: bool = False) -> dict[str, str]:
     """Return the terms of :func:`summary_text` by their labels."""
     from p2pfleet.node.machine import backend_for, in_tabs
-    from p2pfleet.node.project.trust import trusted_in
+    from p2pfleet.node.project.trust import keeps_a_sandbox, trusted_in
 
     trusts |= bool(config.trusted_publishers or trusted_in(project_folders(config.data_dir)))
     kind = "a browser's" if in_tabs(config) else "a"
@@ -100,12 +100,13 @@ def summary_rows(config: NodeConfig, trusts: bool = False) -> dict[str, str]:
         runs = f"Nothing, until the warning above is dealt with. Then: {runs}"
     if backend_for(config).in_browser:
         runs += " It downloads and starts browser software."
-    runs += " Models reach the GPU." if config.devices.gpu else ""
+    runs += " Models reach the GPU." if config.devices.any_gpu else ""
     if trusts:
-        runs += f" Trusted publishers need {'only grade C' if HAS_NAMESPACES else 'no sandbox'}."
+        needed = "only grade C" if keeps_a_sandbox(config) else "no sandbox"
+        runs += f" Trusted publishers need {needed}."
     heat, daily = _heat_limit(config), config.energy.daily_mb
     watts = cpu_w(config.meter, os.cpu_count() or 1) * config.slots + config.meter.awake_w
-    when = "plus the GPU's" if config.devices.gpu else "while computing"
+    when = "plus the GPU's" if config.devices.any_gpu else "while computing"
     notes = (_ROUTER if config.upnp else "") + (_NAMED if config.worker else "")
     power = {
         "Power": f"About {watts:.0f} W extra {when}. "
@@ -203,6 +204,12 @@ def _confinement_text(config: NodeConfig, backend: Backend) -> str:
 
 
 def _browser_text(config: NodeConfig, backend: Backend) -> str:
+    from p2pfleet.node.gpus.consent import NO_SANDBOX
+
+    return _tabs_text(config, backend) + (f" {NO_SANDBOX}" if config.devices.gpu_native else "")
+
+
+def _tabs_text(config: NodeConfig, backend: Backend) -> str:
     if backend.in_browser:
         text = (
             f"The node starts {browser_name()} without a window, in a profile of its own, and "
@@ -247,7 +254,7 @@ def _power_text(config: NodeConfig) -> str:
     stops = (
         "" if cap is None else f" Computing stops before the node's meter shows {cap:g} kWh a day."
     )
-    stops += " The figures and the meter leave the GPU out." if config.devices.gpu else ""
+    stops += " The figures and the meter leave the GPU out." if config.devices.any_gpu else ""
     return (
         f"About {watts:.0f} W extra while computing ({source}){awake}: "
         f"{(watts + meter.awake_w) * 24 / 1000:.2g} kWh for a full day.{stops}"

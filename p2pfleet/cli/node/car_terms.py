@@ -18,7 +18,7 @@ def short_terms(config: NodeConfig, watts: float) -> dict[str, str]:
     reach = "Reserves no range." if reserve is None else f"Reserves {reserve:g} km of range."
     cap = energy.daily_kwh_cap
     most = "with no daily cap" if cap is None else f"at most {cap:g} kWh a day"
-    gpu = " The GPU comes on top." if config.devices.gpu else ""
+    gpu = " The GPU comes on top." if config.devices.any_gpu else ""
     return {
         "Car": f"{_when(energy)} Missing data pauses it too.",
         "Battery": f"{charge} {reach} The 12 V battery is not protected.",

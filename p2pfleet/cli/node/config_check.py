@@ -54,7 +54,15 @@ def config_document(found: NodeConfig) -> dict[str, object]:
     document["patience"] = found.timeout_multiplier  # a stable --json field
     document["data_dir"] = str(found.data_dir)
     document["energy"] = energy_document(found.energy, found.departures)
-    for internal in ("departures", "sources", "file", "foreground", "beside", "gpu_flag"):
+    for internal in (
+        "departures",
+        "sources",
+        "file",
+        "foreground",
+        "beside",
+        "gpu_flag",
+        "memory_mb_without_gpu",
+    ):
         del document[internal]
     document["meter"] = msgspec.structs.asdict(found.meter)
     document["page"] = msgspec.structs.asdict(found.page)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
+from p2pfleet.config.devices import DevicesConfig
 from p2pfleet.config.energy import energy_document
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.model.ids import PeerId, peer_text
@@ -79,7 +80,7 @@ def _volunteer_facts(config: NodeConfig, agreed: bool) -> dict[str, Sequence[str
         "units at once": [f"{config.slots}, for {config.cpu_percent} % of the time"],
         "memory": [f"{config.memory_mb:,} MiB a unit{together}"],
         "processor time": [f"{config.unit_cpu_s:,} s a unit"],
-        "GPU": ["on" if config.devices.gpu else "off"],
+        "GPU": [_gpu_text(config.devices)],
         "works for": ["any publisher" if work.strangers else "only allowed publishers"],
         "allows": _peers(work.allow),
         "refuses": _peers(work.deny),
@@ -115,3 +116,10 @@ def _rules(config: NodeConfig) -> Iterator[str]:
         yield f"computes from {one['start']} to {one['end']} at {one['share_pct']} % on {days}"
     for one in times.get("departures", ()):
         yield f"expects a trip of {one['trip_km']:g} km at {one['at']} on {', '.join(one['days'])}"
+
+
+def _gpu_text(devices: DevicesConfig) -> str:
+    if not devices.gpu_native:
+        return "on" if devices.gpu else "off"
+    native = f"{devices.native_device} without a sandbox, for trusted publishers"
+    return f"on in a browser; {native}" if devices.gpu else native

@@ -30,7 +30,14 @@ from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.replies.energy import FINISH, PAUSE, RESUME, DecisionView
 from p2pfleet.ports.replies.node import MEASURING, MORE_DISK, STATUS, Grants, WorkedJob
 from p2pfleet.ports.replies.peers import BANS, PEERS, PeerView
-from p2pfleet.ports.replies.sandbox import BrowserView, DeviceView, GpuWork, ProbeView, SandboxView
+from p2pfleet.ports.replies.sandbox import (
+    BrowserView,
+    DeviceView,
+    GpuWork,
+    NativeGpusView,
+    ProbeView,
+    SandboxView,
+)
 
 NEEDS_NODE = exit_codes(ExitCode.NO_NODE)
 _FOUND_BY = {"dht": "DHT", "mdns": "mDNS", "inbound": "it dialled us", "page": "project's page"}
@@ -115,10 +122,10 @@ def status(output: Output, place: DataDir) -> None:
         ]
         lines += [f"{'device':<10}{tabs['problem']}"] if tabs["problem"] else []
         browser, able = tabs["gpu"] or tabs["browser"], found.get("abilities")
-        if browser and able and able["gpu"]["on"]:
+        if browser and able and able["gpu"]["on"] and (work := browser.get("gpu_work")):
             lines.append(f"{'GPU':<10}{probe_text(browser.get('probe'))}")
-            if work := browser.get("gpu_work"):
-                lines.append(f"{'GPU work':<10}{gpu_work_text(work)}")
+            lines.append(f"{'GPU work':<10}{gpu_work_text(work)}")
+        lines += native_gpu_lines(tabs.get("native_gpus"))
     helped = found.get("projects", [])  # a running node of an older release has none
     for use in helped:
         if len(helped) > 1:
@@ -231,6 +238,20 @@ def gpu_work_text(work: GpuWork) -> str:
         f"{work['units']:,} of {counted(work['all_units'], 'unit')}"
     )
     return f"{text}; {work['reason']}" if work["reason"] else text
+
+
+def native_gpu_lines(found: NativeGpusView | None) -> list[str]:
+    """Describe the native GPUs: their confinement, what each does, and their share."""
+    if found is None:
+        return []
+    rows = [f"not used: {found['problem']}"] if found["problem"] else []
+    for one in found["devices"]:
+        state = f"computing {one['job']}" if one["job"] else one["state"]
+        speed = f"; {one['speed']:.2g} times as fast as a slot" if one["speed"] else ""
+        rows.append(f"{one['name']} ({one['description']}): {state}{speed}")
+    if not found["problem"]:
+        rows += f"sandbox: {found['confinement']}", f"share: {gpu_work_text(found['work'])}"
+    return [f"{'PyTorch':<10}{row}" for row in rows]
 
 
 def probe_text(probe: ProbeView | None) -> str:

@@ -248,7 +248,7 @@ def _announce(output: Output, config: NodeConfig, node: RunningNode, first: bool
     if node.machine.report.backend.in_browser:
         output.note("strangers' jobs run only in a browser's sandbox")
     for key in sorted(map(peer_text, node.machine.trusted)):
-        output.note(f"models of the trusted publisher {key} run {trusted_confinement()}")
+        output.note(f"models of the trusted publisher {key} run {trusted_confinement(config)}")
     output.note(f"status: p2pfleet status{folder_option(config.data_dir)}")
     if output.as_json and first:
         document = {

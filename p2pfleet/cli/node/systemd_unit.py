@@ -7,6 +7,7 @@ import re
 from pathlib import Path
 from typing import Final
 
+from p2pfleet.config.devices import DevicesConfig
 from p2pfleet.config.node_file import DATA_DIR_VARIABLE, NodeConfig
 from p2pfleet.core.errors import usage_error
 from p2pfleet.resources import resource_path
@@ -59,14 +60,7 @@ def unit_text(config: NodeConfig, python: Path, *, system: bool, user: str | Non
     elif config.slots:
         changes["MemoryMax"] = f"{config.units_memory_mb + config.browser_mb + _NODE_MB}M"
         changes["TasksMax"] = str(448 + 64 * config.slots + (512 if browser else 0))
-    if browser:  # it compiles at run time
-        changes["MemoryDenyWriteExecute"] = None
-    if config.devices.gpu:
-        # In older versions of systemd it closes all devices. The unit cannot set the clock anyway.
-        changes["ProtectClock"] = None
-        changes["PrivateDevices"] = "no"
-        if has_group("render"):
-            changes["PrivateDevices"] = "no\nSupplementaryGroups=render"
+    changes |= _device_changes(config.devices)
     if system and 0 < (config.page.port or 0) < 1024:
         changes |= dict.fromkeys(_CAPABILITIES, "CAP_NET_BIND_SERVICE")
     if system and (config.visitors or browser):  # the unit can write to no home folder
@@ -96,6 +90,24 @@ def unit_text(config: NodeConfig, python: Path, *, system: bool, user: str | Non
         elif key.isalpha() and chosen is not None and (system or key in _USER_KEYS):
             lines.append(f"{key}={chosen}")
     return "\n".join(lines) + "\n"
+
+
+def _device_changes(devices: DevicesConfig) -> dict[str, str | None]:
+    """Return the restrictions that a browser or a GPU cannot have."""
+    changes: dict[str, str | None] = {}
+    if devices.any_gpu or devices.browser:  # browsers and drivers compile at run time
+        changes["MemoryDenyWriteExecute"] = None
+    if devices.any_gpu:
+        # In older versions of systemd it closes all devices. The unit cannot set the clock anyway.
+        changes["ProtectClock"] = None
+        changes["PrivateDevices"] = "no"
+        # A Jetson gives its GPU to the group video.
+        wanted = ("render", "video") if devices.gpu_native else ("render",)
+        if groups := " ".join(filter(has_group, wanted)):
+            changes["PrivateDevices"] = f"no\nSupplementaryGroups={groups}"
+    if devices.gpu_native:  # the processes of PyTorch come on top of the owner's limits
+        changes |= dict.fromkeys(("MemoryMax", "TasksMax"))
+    return changes
 
 
 def folder_setting(folder: Path) -> str:

@@ -62,11 +62,13 @@ INVITATION_VARIABLE = "P2PFLEET_INVITATION"
 @click.option(
     "--trust", is_flag=True,
     help="Run the models of the project's present publishers without a sandbox (Windows, macOS), "
-    "or in one of grade C (Linux that allows no better). That puts your files at risk.",
+    "or in one of grade C (Linux that allows no better). With --gpu, their language models run on "
+    "the GPU without a sandbox. That puts your files at risk.",
 )  # fmt: skip
 @click.option(
     "--gpu", is_flag=True,
-    help="Also compute on the GPU; models then reach its driver (in node.toml: gpu).",
+    help="Also compute on the GPU; models then reach its driver (in node.toml: gpu). With "
+    "--trust, an NVIDIA card is also used natively, through PyTorch (gpu_native; experimental).",
 )  # fmt: skip
 @click.option(
     "--profile", type=click.Choice((*PROFILES, WORKER)),
@@ -167,11 +169,15 @@ def _take_workers_folder(output: Output, home: Path, offer: Offer, answers: Answ
 
 
 def _agree_and_apply(output: Output, plan: JoinPlan, answers: Answers, worker: bool) -> Outcome:
+    from p2pfleet.cli.convert import converter
+    from p2pfleet.node.gpus import pytorch
     from p2pfleet.node.settings import gpu_warnings
 
     home, network, volunteers = plan.home, plan.offer.network, plan.config.slots > 0
     needs_consent = bool(plan.change) or not (plan.member and may_start(plan.base))
     plan = get_consent(output, plan, answers, needs_consent)
+    if "gpu_native" in plan.settings:
+        pytorch.install(plan.config.devices, converter(output, yes=True))
     joined = apply_join(
         plan, native_grade, lambda folder: make_identity(output, folder, network), output.note
     )
@@ -182,7 +188,9 @@ def _agree_and_apply(output: Output, plan: JoinPlan, answers: Answers, worker: b
     offer_agreement(output, home, answers.agree)
     note_obstacles(output, plan)
     running = update_node(plan, joined)
-    for warning in gpu_warnings(running and answers.gpu and "gpu" in plan.settings):
+    for warning in gpu_warnings(
+        running and not plan.settings.keys().isdisjoint(("gpu", "gpu_native"))
+    ):
         output.note(warning)
     became_car = plan.change is not None and plan.profile == VEHICLE
     finish_car(output, home, answers.interactive, is_new=became_car)

@@ -9,7 +9,7 @@ from typing import Final
 import click
 
 from p2pfleet import system
-from p2pfleet.cli.node.abilities import confirm_gpu, confirm_trust, work_lines
+from p2pfleet.cli.node.abilities import confirm_gpu, confirm_native_gpu, confirm_trust, work_lines
 from p2pfleet.cli.node.agreement import agreement_text, summary_text
 from p2pfleet.cli.node.consent_screen import confirm, row
 from p2pfleet.cli.node.sandbox_check import (
@@ -63,20 +63,49 @@ def with_options(output: Output, plan: JoinPlan, answers: Answers) -> JoinPlan:
     Raises:
         P2pfleetError: An option does not work on this machine.
     """
-    from p2pfleet.node.abilities import with_gpu
+    from p2pfleet.node.gpus.consent import why_not_native, with_native
 
     config = with_browser(plan.config) if answers.browser else plan.config
     if answers.browser and (problem := check_sandbox(config).problem):
         raise usage_error(f"--browser does not work here, because {problem}", UNCHANGED)
     asks = answers.offers_sandboxes
     config = warn_of_sandbox(output, config, "join with --browser", asks, answers.trust)
-    if answers.trust and _needs_trust(output, config):
+    if (
+        native := answers.gpu
+        and not why_not_native(config)
+        and _wants_native(output, plan, answers)
+    ):
+        config = with_native(config)
+    if native or (answers.trust and _needs_trust(output, config)):
         plan = replace(plan, trusted=plan.offer.publishers)
-    return replace(plan, config=with_gpu(config) if answers.gpu else config)
+    return replace(plan, config=_with_browsers_gpu(output, config) if answers.gpu else config)
+
+
+def _wants_native(output: Output, plan: JoinPlan, answers: Answers) -> bool:
+    """--gpu alone is consent only to the browser's GPU, as it is in released scripts."""
+    if answers.trust or answers.interactive:
+        return confirm_native_gpu(output, plan.config, plan.offer.publishers, not answers.trust)
+    output.note("note: to run the project's language models on the GPU natively, add --trust")
+    return False
+
+
+def _with_browsers_gpu(output: Output, config: NodeConfig) -> NodeConfig:
+    """Add the GPU's browser. A machine that has a native GPU, as in a cluster, may lack one."""
+    from p2pfleet.node.abilities import with_gpu
+
+    try:
+        return with_gpu(config)
+    except P2pfleetError as error:
+        if not config.devices.gpu_native:
+            raise
+        output.note(f"note: other models stay on the processor: {error.message}")
+        return config
 
 
 def _needs_trust(output: Output, config: NodeConfig) -> bool:
-    if native_grade() in STRANGERS_GRADES:  # one line may serve unequal machines
+    if (
+        native_grade() in STRANGERS_GRADES and not config.devices.gpu_native
+    ):  # one line may serve unequal machines
         output.note(f"--trust is ignored: the native sandbox has grade {native_grade()} here.")
         return False
     if obstacle := trust_obstacle(config, native_grade()):
@@ -91,8 +120,8 @@ def get_consent(output: Output, plan: JoinPlan, answers: Answers, needed: bool) 
         P2pfleetError: The answer is no, or there is no terminal for a question.
     """
     if plan.trusted:
-        confirm_trust(output, plan.trusted, asks=False)
-    if answers.gpu:
+        confirm_trust(output, plan.config, plan.trusted, asks=False)
+    if answers.gpu and plan.config.devices.gpu:
         confirm_gpu(output, asks=False)
     if needed or answers.details:
         show_terms(output, plan, answers, asks=needed and not answers.agree)
@@ -222,5 +251,5 @@ def _offer_more(output: Output, plan: JoinPlan) -> JoinPlan:
         if not config.devices.gpu:
             possible = with_gpu(config)
             config = possible if confirm_gpu(output, asks=True) else config
-    trusts = keys and confirm_trust(output, keys, asks=True)
+    trusts = keys and confirm_trust(output, config, keys, asks=True)
     return replace(plan, config=config, trusted=keys if trusts else frozenset())

@@ -121,6 +121,6 @@ def _volunteer_lines(outcome: Outcome, able: AbilitiesView) -> Iterator[str]:
             "this machine runs none of its jobs until: p2pfleet upgrade"
         )
     yield from ability_lines(able, outcome.joined.folder)
-    if not (outcome.worker or config.devices.gpu or config.devices.browser or able["trust"]):
+    if not (outcome.worker or config.devices.any_gpu or config.devices.browser or able["trust"]):
         where = folder_option(outcome.selected)
         yield f"GPU       off; to give it too: p2pfleet work gpu on{where}"

@@ -1,5 +1,7 @@
 """The command of each task."""
 
+import click
+
 from p2pfleet.cli.convert import precision_option
 from p2pfleet.cli.tasks.command import task_command
 from p2pfleet.tasks import options
@@ -84,3 +86,7 @@ generate = task_command(
     options.GenerateOptions,
 )
 precision_option(generate)  # it is about the model, and no field of the task
+click.option(
+    "--gpu", is_flag=True,
+    help="Also compute on this machine's GPU, through PyTorch, without a sandbox (experimental).",
+)(generate)  # fmt: skip

@@ -20,27 +20,34 @@ from p2pfleet.node.project.description.trust_file import read_trust, write_trust
 from p2pfleet.node.project.folders import home_of, project_folders
 
 
-def trusted_confinement() -> str:
+def keeps_a_sandbox(config: NodeConfig) -> bool:
+    """Whether all trusted models still run in a sandbox, if only a weak one."""
+    return system.HAS_NAMESPACES and not config.devices.gpu_native
+
+
+def trusted_confinement(config: NodeConfig) -> str:
     """Return the words that complete "trusted models run"."""
-    return "in a sandbox of grade C" if system.HAS_NAMESPACES else "without a sandbox"
+    if keeps_a_sandbox(config):
+        return "in a sandbox of grade C"
+    return "without a sandbox" + (" on the GPU" if system.HAS_NAMESPACES else "")
 
 
-def trust_risk() -> str:
+def trust_risk(config: NodeConfig) -> str:
     """Return the warning that goes with every offer of trust."""
-    past = " that gets past its system call filter" if system.HAS_NAMESPACES else ""
+    past = " that gets past its system call filter" if keeps_a_sandbox(config) else ""
     return (
-        f"A trusted publisher's models run {trusted_confinement()}. A harmful model{past}, from "
-        "that publisher or from a thief of its key, could read, change or send your files and run "
-        "programs as you."
+        f"A trusted publisher's models run {trusted_confinement(config)}. A harmful model{past}, "
+        "from that publisher or from a thief of its key, could read, change or send your files and "
+        "run programs as you."
     )
 
 
 def trust_obstacle(config: NodeConfig, grade: Grade) -> P2pfleetError | None:
     """Return why trust is not offered here, if it is not. ``grade`` is the native sandbox's."""
-    if system.HAS_NAMESPACES and grade != "C":
+    if keeps_a_sandbox(config) and grade != "C":
         return usage_error(
-            "on Linux, trust is offered only where the native sandbox has grade C, and here it has "
-            f"grade {grade}.",
+            "on Linux, trust is offered only for a native GPU, or where the native sandbox has "
+            f"grade C. Here it has grade {grade}.",
             suggest("If jobs do not run in it, see '{}'.", "doctor"),
         )
     if not config.slots or config.devices.only:

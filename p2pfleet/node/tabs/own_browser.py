@@ -147,6 +147,11 @@ class OwnBrowser:
         return self.probe is not None and self.probe["passed"]
 
     @property
+    def is_dropped(self) -> bool:
+        """Whether it cannot run, or has failed the probe. ``on_probed`` follows that too."""
+        return self.problem is not None or (self.probe is not None and not self.generates)
+
+    @property
     def problem(self) -> str | None:
         """Why it cannot run, with the remedy."""
         return self._obstacle or self._failure
@@ -210,14 +215,17 @@ class OwnBrowser:
                     await self._prepare(config)
                 except P2pfleetError as error:
                     self._obstacle = self._fail(error)
+                    await self.on_probed()
                     await trio.sleep(RETRY_S)
                     continue
                 self._obstacle, self._demand.failed = None, bool(self._failure)
+                await self.on_probed()
                 try:
                     if await self._await_work():
                         await self._run(config)
                 except P2pfleetError as error:
                     self._failure = self._fail(error)
+                    await self.on_probed()
                     await trio.sleep(RETRY_S)
 
     def _fail(self, error: P2pfleetError) -> str:
@@ -322,6 +330,7 @@ class OwnBrowser:
             await trio.to_thread.run_sync(shutil.rmtree, profile, True)
         async with open_tabs(self._count, self._serve, profile, gpu, found[0]):
             self._failure, self._demand.failed = None, False
+            await self.on_probed()
             reach = "may reach the GPU's driver" if gpu else "run on the processor"
             log.info("started a browser (tabs: %d), in whose sandbox jobs %s", self._count, reach)
             await self._await_update(found)

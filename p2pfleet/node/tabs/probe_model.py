@@ -30,14 +30,15 @@ _FLOAT, _INT32 = 1, 6
 class ProbeModel:
     """A decoder of ``width`` with the same pseudo-random weights on every machine.
 
-    With ``tree``, it computes the same function and has the inputs of tree attention.
+    With ``tree``, it computes the same function and has the inputs of tree attention. With
+    ``int4_head``, its output layer is a product like the others, as a native GPU requires.
 
     Attributes:
         data: The ONNX file.
         weights: The number of weights in its int4 products.
     """
 
-    def __init__(self, width: int = 64, tree: bool = False) -> None:
+    def __init__(self, width: int = 64, tree: bool = False, int4_head: bool = False) -> None:
         self._fields: list[bytes] = []
         self._width, self.weights = width, 0
         self._tree_inputs = (POSITIONS, BIAS) if tree else ()
@@ -64,7 +65,12 @@ class ProbeModel:
             self._declare(GRAPH_INPUT, BIAS, "float32", 1, 1, None, None)
             self._declare(GRAPH_INPUT, LOGITS_AT, "int64", None)
             x = self._op("Gather", x, LOGITS_AT, axis=1)
-        self._fields.append(writer.node_field(writer.Node("MatMul", (x, head), ("logits",), {})))
+        last = (
+            ("Identity", (self._product(x, width, VOCABULARY),))
+            if int4_head
+            else ("MatMul", (x, head))
+        )
+        self._fields.append(writer.node_field(writer.Node(*last, ("logits",), {})))
         opsets = integer(2, writer.OPSET), delimited(1, "com.microsoft") + integer(2, 1)
         graph = writer.graph_field(b"".join(self._fields) + delimited(2, "probe"))
         imports = b"".join(delimited(8, each) for each in opsets)

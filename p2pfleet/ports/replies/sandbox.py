@@ -62,6 +62,31 @@ class BrowserView(TabView):
     problem: str | None
 
 
+class NativeGpuView(TypedDict):
+    """One device. ``speed`` is its rate over a native slot's, on the last model that it loaded."""
+
+    name: str
+    description: str
+    state: str
+    job: str | None
+    speed: float | None
+    units: int
+
+
+class NativeGpusView(TypedDict):
+    """The GPUs that PyTorch uses. ``problem`` says why there is none.
+
+    ``refusals`` has the latest reasons for which a job was left to the processor.
+    """
+
+    confinement: str
+    pytorch: str | None
+    problem: str | None
+    refusals: list[str]
+    devices: list[NativeGpuView]
+    work: GpuWork
+
+
 class PairedView(TypedDict):
     paired: list[DeviceView]
     url: str | None
@@ -73,6 +98,7 @@ class PairedView(TypedDict):
 class TabsView(PairedView):
     gpu: BrowserView | None
     browser: BrowserView | None
+    native_gpus: NotRequired[NativeGpusView | None]
     backend: BackendView
 
 

@@ -24,7 +24,12 @@ CHECKS: Final = (
 """The terms that a task must impose on rows whose first job was another task's."""
 
 
-_HASHED: Final = {*TERMS, "name", "tolerances"} - {"own_cores", "resume", "tolerance", "window_s"}
+_HASHED: Final = {*TERMS, "name", "tolerances", "gpu"} - {
+    "own_cores",
+    "resume",
+    "tolerance",
+    "window_s",
+}
 _FREE: Final = (*SCHEDULE, *DESCRIPTION)
 
 

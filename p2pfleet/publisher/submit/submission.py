@@ -92,6 +92,8 @@ def comparable(request: SubmitRequest) -> dict[str, Any]:
     for newer in ("columns", "sheet", "header", "batch", "decoding", "max_wrong"):
         if fields[newer] is None:
             del fields[newer]
+    if not fields["gpu"]:
+        del fields["gpu"]
     old = {**LEAST_LIMITS, "expires_h": EXPIRES_H}
     return fields | {name: default for name, default in old.items() if fields[name] is None}
 

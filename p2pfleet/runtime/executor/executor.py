@@ -49,6 +49,7 @@ from p2pfleet.runtime.executor.batches import WITHHELD
 from p2pfleet.runtime.executor.cached_weights import fetch_model, fetch_weights
 from p2pfleet.runtime.executor.downloads import Downloads
 from p2pfleet.runtime.executor.governor import Governor
+from p2pfleet.runtime.executor.gpus.runner import GpuRunner
 from p2pfleet.runtime.executor.hosting import HostView, Opening, Openings
 from p2pfleet.runtime.executor.input_cache import POLL_S
 from p2pfleet.runtime.executor.input_search import InputSharing
@@ -458,9 +459,17 @@ class Executor:
         slots, threads = pipeline.calls.slots, pipeline.calls.threads
         counts = (slots * threads,) if own else (slots, threads)
         await self._submit(ev.JobOpened(effect.job, *counts))
-        if tabs is not None and not hosting:
-            TabRunner(pipeline, tabs, self._outdated).start()
+        if not hosting:
+            self._add_consumers(pipeline)
         return []
+
+    def _add_consumers(self, pipeline: JobPipeline) -> None:
+        """Let tabs and GPUs help. The pool of own jobs, whose results judge others, has none."""
+        pool = pipeline.job.context.children
+        if pool.tabs is not None:
+            TabRunner(pipeline, pool.tabs, self._outdated).start()
+        if pool.gpus is not None and pipeline.calls.slots:
+            GpuRunner(pipeline, pool.gpus).start()
 
     async def _answer(self, peer: PeerId, request: InputsRequest) -> tuple[int, ...]:
         if self._sharing is not None and self._sharing.is_busy(request.job):

@@ -41,6 +41,10 @@ class Governor:
         """The share of time in which children may compute."""
         return round(self._share * 100)
 
+    async def rest(self, busy_s: float) -> None:
+        """Keep a tab or a GPU, which cannot be frozen, within the share after it has computed."""
+        await trio.sleep(busy_s * (100 / self.percent - 1))
+
     def set_share(self, percent: int) -> None:
         """Let children compute ``percent`` (1 to 100) of the time, starting immediately."""
         share = _share_of(percent)

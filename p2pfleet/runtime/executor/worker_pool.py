@@ -31,6 +31,7 @@ from p2pfleet.core.model.memory import (
 from p2pfleet.core.state.volunteer.fair_share import FairShare
 from p2pfleet.ports.sandbox import ExecutionFault, Sandbox, SandboxJob
 from p2pfleet.runtime.executor.governor import Governor
+from p2pfleet.runtime.executor.gpu_slots import NativeGpus
 from p2pfleet.runtime.executor.slots import NOBODY, Ramp, Slot, Slots
 from p2pfleet.runtime.executor.tab_slots import TabSlots
 from p2pfleet.system import usable_cores
@@ -107,10 +108,10 @@ class WorkerPool:
 
     With ``memory_bytes``, the memory limits of all children add up to no more, unless there is only
     one; a family's weights count once. The nodes of several projects can share a pool; each then
-    passes its network's id as ``project``, and ``fair_share`` is a ``ProjectShares``. ``tabs`` are
-    further slots, which pause with the others. ``sandbox_of`` chooses another sandbox than
-    ``sandbox`` by the publisher. The children of a ``resident`` pool outlive their job until a new
-    child is needed, and also serve jobs with another decoding.
+    passes its network's id as ``project``, and ``fair_share`` is a ``ProjectShares``. ``tabs`` and
+    ``gpus`` are further slots, which pause with the others. ``sandbox_of`` chooses another
+    sandbox than ``sandbox`` by the publisher. The children of a ``resident`` pool outlive their job
+    until a new child is needed, and also serve jobs with another decoding.
     """
 
     def __init__(
@@ -127,6 +128,7 @@ class WorkerPool:
     ) -> None:
         self.resident = resident
         self.tabs = tabs
+        self.gpus: NativeGpus | None = None
         if tabs is not None:
             tabs.native_bytes, tabs.limit_native = self._native_bytes, self._leave_to_gpu
         self._memory_bytes = memory_bytes
@@ -452,8 +454,8 @@ class WorkerPool:
             return
         self.governor.set_paused(paused)
         self._slots.set_paused(paused)
-        if self.tabs is not None:
-            self.tabs.set_paused(paused)
+        for further in filter(None, (self.tabs, self.gpus)):
+            further.set_paused(paused)
         if paused:
             self._go = trio.Event()
             for job in list(self._ended):
@@ -479,6 +481,8 @@ class WorkerPool:
     def end_idle(self, publisher: PeerId) -> None:
         """Kill the children that are kept warm for a publisher's next job."""
         self._kill_idle(lambda one: one.loaded is not None and one.loaded.publisher == publisher)
+        if self.gpus is not None:
+            self.gpus.unload_idle(publisher)
 
     def close(self, project: bytes = b"") -> None:
         """Kill the children of ``project``, or all."""

@@ -2,7 +2,8 @@
 
 Each message has a 4-byte big-endian length prefix; a large payload follows as raw bytes. The first
 is ``["probe", b""]``, which asks for this machine's numeric class, or ``["job", size, terms]`` with
-the model. ``["weights", size]`` with the weights may precede the job.
+the model. ``["weights", size]`` with the weights may precede the job. In the mode ``device``, a
+probe asks for the devices of PyTorch instead.
 
 A separate thread reads, so the child exits as soon as its node is gone, even while computing.
 """
@@ -14,6 +15,7 @@ import queue
 import signal
 import sys
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -25,13 +27,13 @@ from .terms import EXIT_MEMORY, HEAD_BYTES, ChildLimits
 _STACK_BYTES = 8 * 2**20
 
 
-def main(mode: str = "") -> None:
-    """Answer until the node closes its end. The mode ``remote`` cannot import onnxruntime."""
+def main(mode: str = "", *arguments: str) -> None:
+    """Answer until the node closes its end. Only the default mode imports onnxruntime."""
     limits = _Limits()
     channel = _PipeChannel(limits)
     status = 1
     try:
-        (_work_remotely if mode == "remote" else _work)(channel, limits)
+        _MODES[mode](channel, limits, *arguments)
         status = 0
     except MemoryError:
         status = EXIT_MEMORY
@@ -76,6 +78,31 @@ def _work_remotely(channel: _PipeChannel, limits: _Limits) -> None:
     limits.begin(terms)
     limits.grant(len(channel.model))
     serve_remote(channel, limits, terms)
+
+
+def _work_on_device(channel: _PipeChannel, limits: _Limits, name: str) -> None:
+    from .device.engine import load
+    from .device.hardware import VERSION, Device, find_devices
+    from .serving import serve
+
+    request, weights = channel.receive(), []
+    if request[0] == "probe":
+        channel.write(msgpack.packb([VERSION, *find_devices(name)]))
+        return
+    if request[0] == "weights":
+        request, weights = channel.receive(), request[1]
+    channel.model, terms = request[1][0], ChildLimits(*request[2])
+    limits.begin(terms, limit_memory=False)  # a driver reserves far more than it uses
+
+    def uploaded() -> Any:
+        return load(channel.model, terms, weights.pop() if weights else None, Device(name))
+
+    serve(channel, limits, terms, uploaded)
+
+
+_MODES: dict[str, Callable[..., None]] = {
+    "": _work, "remote": _work_remotely, "device": _work_on_device,
+}  # fmt: skip
 
 
 class _PipeChannel:
@@ -146,7 +173,7 @@ class _Limits:
     def __init__(self) -> None:
         self._memory = 0
 
-    def begin(self, terms: ChildLimits) -> None:
+    def begin(self, terms: ChildLimits, limit_memory: bool = True) -> None:
         """Count from the private memory that the warm runtime holds now, and lower the priority."""
         if sys.platform != "win32":  # there the node lowers it
             os.nice(terms.nice)
@@ -157,6 +184,7 @@ class _Limits:
                 from .lockdown import LastInLine
 
                 LastInLine().stand_back()
+        if sys.platform == "linux" and limit_memory:
             with suppress(OSError):
                 for line in Path("/proc/self/status").read_text().splitlines():
                     if line.startswith("VmData:"):

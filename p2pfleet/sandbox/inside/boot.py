@@ -18,10 +18,12 @@ def main() -> None:
     if sys.byteorder != "little":
         raise RuntimeError("bundles are little-endian, this machine is not")
     module, *arguments = sys.argv[1].split(",")
-    sys.path += sys.argv[2:]
+    here = str(Path(__file__).resolve().parent)
+    # Without -I, as for a GPU, the modules beside this file would hide libraries of their names.
+    sys.path[:] = [*(one for one in sys.path if one != here), *sys.argv[2:]]
     # By path, because importing it as part of p2pfleet would pull in the node's code.
     package = sys.modules["p2pfleet_inside"] = ModuleType("p2pfleet_inside")
-    package.__path__ = [str(Path(__file__).resolve().parent)]
+    package.__path__ = [here]
     importlib.import_module(f"p2pfleet_inside.{module}").main(*arguments)
 
 

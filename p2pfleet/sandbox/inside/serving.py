@@ -30,7 +30,7 @@ from .terms import (
     MAX_REASON_CHARS,
     ChildLimits,
 )
-from .units import ModelError, Result, UnitModel
+from .units import EngineFault, ModelError, Result, UnitModel
 from .work import count_for
 
 REARM_US = 1_000
@@ -79,7 +79,7 @@ def serve(
             model = load()
         budget.stop()
         _send(channel, ["ready", 0, model.inputs, model.outputs, model.needs, model.quantised])
-    except ModelError as fault:
+    except (ModelError, EngineFault) as fault:
         _send_fault(channel, 0, fault)
         return
 
@@ -105,7 +105,7 @@ def serve(
                 _send(channel, ["advanced", number, *ended, model.group.halved_to])
             else:
                 _send(channel, ["done", number, _run(model, payload, channel, terms, budget)])
-        except ModelError as fault:
+        except (ModelError, EngineFault) as fault:
             _send_fault(channel, number, fault)
             if counting:
                 return
@@ -228,7 +228,7 @@ def _send(channel: Channel, message: list[Any]) -> None:
     channel.write(data)
 
 
-def _send_fault(channel: Channel, number: int, fault: ModelError) -> None:
+def _send_fault(channel: Channel, number: int, fault: ModelError | EngineFault) -> None:
     reason = "".join(char if char.isprintable() else " " for char in fault.reason)
     reason = reason.encode("utf-8", "replace").decode()[:MAX_REASON_CHARS]
     _send(channel, ["fault", number, fault.kind, reason])

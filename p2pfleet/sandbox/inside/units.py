@@ -25,6 +25,15 @@ class ModelError(Exception):
         self.reason = reason
 
 
+class EngineFault(BaseException):
+    """The engine is broken, so the child must end. The loop would retry after an Exception."""
+
+    def __init__(self, kind: str, reason: str) -> None:
+        super().__init__(reason)
+        self.kind = kind
+        self.reason = reason
+
+
 class Spec(NamedTuple):
     """One input or output of the model; free axes are ``None``."""
 

@@ -30,10 +30,19 @@ function share({ units, all_units: all, share }) {
   return units ? `It has done ${rounded(100 * share)} % of the work since the start: ${number(units)} of ${count(all, "unit")}.` : "It has done no work since the start.";
 }
 
+function nativeGpus({ problem, devices, work }) {
+  const device = ({ name, description, job, state }) => h("li", badge(job ? "busy" : "idle", sentence(state).slice(0, -1)), " ", foreign(`${name} (${description})`));
+  return [
+    h("p", badge("warning", "No sandbox"), " Trusted publishers' language models also run on the GPU natively, through PyTorch. This is experimental."),
+    problem ? h("p", badge("warning", "Not used"), " ", foreign(problem)) : [h("ul.findings", devices.map(device)), h("p", share(work), " ", work.reason && foreign(sentence(work.reason)))],
+  ];
+}
+
 export function gpuCard({ status }) {
   if (!status.abilities) return null;
   const { on, risk } = status.abilities.gpu;
   const { probe, problem, gpu_work: work } = status.devices.gpu ?? status.devices.browser ?? {};
+  const native = status.devices.native_gpus;
   const change = async () => {
     const saved = (on || confirm(`Use the GPU? ${risk}`)) && (await act("configure", { gpu: !on }));
     if (saved) toast(["Saved.", ...saved.warnings].join(" "), { stays: saved.warnings.length > 0 });
@@ -47,8 +56,9 @@ export function gpuCard({ status }) {
   const card = wideCard(
     "GPU",
     note("A GPU that passes a test can compute too, and generate text. ", risk, " A change restarts the node."),
-    h("p", state()),
+    (!native || work) && h("p", state()),
     on && work && h("p", share(work), " ", work.reason && foreign(sentence(work.reason))),
+    native && nativeGpus(native),
     h("div.buttons", { "data-key": String(on) }, h("button", { onclick: change }, on ? "Turn the GPU off" : "Turn the GPU on")),
   );
   return place(card, status, "gpu");

@@ -22,9 +22,10 @@ from p2pfleet.core.state.volunteer.fair_share import FairShare
 from p2pfleet.node.tabs.own_browser import jobs_bytes
 from p2pfleet.ports.sandbox import Execution
 from p2pfleet.runtime.executor.governor import Governor
+from p2pfleet.runtime.executor.gpus import checks
 from p2pfleet.runtime.executor.pipeline.queue import Pace
 from p2pfleet.runtime.executor.tab_slots import TabSlot, TabSlots
-from p2pfleet.runtime.executor.tabs import tab_runner
+from p2pfleet.runtime.executor.tabs import tab_calls, tab_runner
 from p2pfleet.runtime.executor.tabs.gpu_terms import memory_within, too_slow
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from tests.adapters.browser.gateway import work_of
@@ -43,9 +44,9 @@ MIB = 2**20
 
 @pytest.fixture(autouse=True)
 def _one_unit_a_call(monkeypatch):
-    monkeypatch.setattr(tab_runner, "CALL_UNITS", 1)
+    monkeypatch.setattr(tab_calls, "CALL_UNITS", 1)
     for name in ("SLOW_S", "MOVE_ON_S"):
-        monkeypatch.setattr(tab_runner, name, FOREVER)
+        monkeypatch.setattr(tab_calls, name, FOREVER)
 
 
 async def opened(there, gpu, **how):
@@ -73,11 +74,11 @@ async def test_it_goes_on_during_a_later_check_and_stops_if_that_fails(packs, mo
 
     async def check(*sample):
         checked.append(sample)
-        if len(checked) == tab_runner.AWAITED_CHECKS + 1:
+        if len(checked) == checks.AWAITED_CHECKS + 1:
             await verdict.wait()
-            raise tab_runner.Unsuited("it differs")
+            raise checks.Unsuited("it differs")
 
-    monkeypatch.setattr(tab_runner, "spot_check", check)
+    monkeypatch.setattr(checks, "spot_check", check)
     async with rig(packs) as there:
         there.native.unit_s = FOREVER
         slot = await opened(there, gpu := FakeGpu())
@@ -99,7 +100,7 @@ async def test_with_long_units_it_is_kept_only_if_it_outruns_a_slot(packs, monke
         return Execution(data, 1, first * gpu_ms if child.sandbox is gpu else 10_000)
 
     monkeypatch.setattr(FakeChild, "execute", execute)
-    monkeypatch.setattr(tab_runner, "spot_check", AsyncMock())
+    monkeypatch.setattr(checks, "spot_check", AsyncMock())
     async with rig(packs) as there:
         gpu = FakeGpu()
         await there.open(comparison=Tolerance())

@@ -14,8 +14,8 @@ from p2pfleet.core.model.job import RunOptions
 from p2pfleet.core.rules.tabs import GENERATES, NEEDS_GPU
 from p2pfleet.core.wire.tensors import Tensor, encode_bundle
 from p2pfleet.ports.tabs import Unsuited
+from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.tab_slots import BrowserDemand
-from p2pfleet.runtime.executor.tabs import tab_runner
 from tests.runtime.fake_sandbox import FOREVER
 from tests.runtime.workbench import JOB
 from tests.sandbox.guarded import guarded
@@ -110,7 +110,7 @@ async def test_a_pause_ends_the_model_at_once_and_loses_no_unit(packs):
 
 @guarded()
 async def test_the_gpu_rests_after_each_call_for_the_owners_share(packs, monkeypatch):
-    monkeypatch.setattr(tab_runner.TabRunner, "_rest", rest := AsyncMock())
+    monkeypatch.setattr(Governor, "rest", rest := AsyncMock())
     async with rig(packs, only=True) as there:
         plug(there, gpu := FakeGpu())
         await generate(there)

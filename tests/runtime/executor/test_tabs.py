@@ -19,8 +19,9 @@ from p2pfleet.ports.sandbox import Execution, ExecutionFault
 from p2pfleet.ports.tabs import TabWork, Unsuited
 from p2pfleet.ports.traffic import OverBudget, TrafficLimit
 from p2pfleet.runtime.executor import inputs
+from p2pfleet.runtime.executor.gpus import checks
 from p2pfleet.runtime.executor.tab_slots import BrowserDemand, TabSlot
-from p2pfleet.runtime.executor.tabs import tab_runner
+from p2pfleet.runtime.executor.tabs import tab_calls, tab_runner
 from tests.runtime.fake_sandbox import FOREVER, FakeChild
 from tests.runtime.workbench import JOB, Meter, job_of
 from tests.sandbox.guarded import guarded
@@ -87,7 +88,7 @@ async def test_a_tab_that_keeps_failing_gets_no_more_of_the_job(packs) -> None:
 @pytest.mark.parametrize("large", [False, True])
 @guarded()
 async def test_a_fault_in_a_tab_fails_no_item_of_a_batch(packs, monkeypatch, large: bool) -> None:
-    monkeypatch.setattr(tab_runner.TabRunner, "_check", AsyncMock())
+    monkeypatch.setattr(checks.SpotChecks, "sample", AsyncMock())
     monkeypatch.setattr(inputs, "options_of", lambda table: RunOptions(batch=3, items=24))
     batches = [encode_batch(INPUTS[at : at + 3]) for at in range(0, 24, 3)]
     async with rig(packs) as there:
@@ -113,8 +114,8 @@ async def test_a_fault_in_a_tab_fails_no_item_of_a_batch(packs, monkeypatch, lar
 
 @guarded()
 async def test_an_idle_slot_takes_over_from_a_slow_tab(packs, monkeypatch) -> None:
-    monkeypatch.setattr(tab_runner, "MOVE_ON_S", 0.01)
-    monkeypatch.setattr(tab_runner, "SLOW_S", FOREVER)
+    monkeypatch.setattr(tab_calls, "MOVE_ON_S", 0.01)
+    monkeypatch.setattr(tab_calls, "SLOW_S", FOREVER)
     async with rig(packs) as there:
         await run_with(there, tab := FakeTab(unit_s=FOREVER))
         await there.completes()
@@ -331,13 +332,13 @@ async def test_a_requirement_ends_a_tabs_running_unit_and_the_tab_returns_when_i
 async def test_a_unit_that_loses_its_claim_in_a_tab_is_answered_unless_it_is_stopped(
     packs, monkeypatch, kill
 ) -> None:
-    run_units = tab_runner.run_units
+    run_units = tab_calls.run_units
 
     async def overtaken(*given, **named):
         there.there.act(Withdraw(JOB, (0,), kill=kill))
         return await run_units(*given, **named)
 
-    monkeypatch.setattr(tab_runner, "run_units", overtaken)
+    monkeypatch.setattr(tab_calls, "run_units", overtaken)
     async with rig(packs, only=True) as there:
         there.add(tab := FakeTab())
         await there.open(comparison=Tolerance())

@@ -20,7 +20,7 @@ from p2pfleet.ports.tabs import TabWork
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.pipeline import buffer, calls
 from p2pfleet.runtime.executor.tab_slots import TabSlot, TabSlots
-from p2pfleet.runtime.executor.tabs import tab_runner
+from p2pfleet.runtime.executor.tabs import tab_calls, tab_runner
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from tests.runtime.fake_sandbox import FakeChild, FakeSandbox
 from tests.runtime.workbench import JOB, Bench, bench, job_of
@@ -106,5 +106,6 @@ async def rig(
 def _short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("LOOK_S", "IDLE_S", "TURN_S"):
         monkeypatch.setattr(tab_runner, name, 0.01)
+    monkeypatch.setattr(tab_calls, "LOOK_S", 0.01)
     monkeypatch.setattr(buffer, "LINGER_MS", 10)
     monkeypatch.setattr(calls, "CALL_MS", 1)  # a native call takes one unit

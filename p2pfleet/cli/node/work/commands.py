@@ -8,7 +8,8 @@ import click
 
 from p2pfleet.cli.node.abilities import ability_lines
 from p2pfleet.cli.node.control import NEEDS_NODE, check_peer, client_of
-from p2pfleet.cli.node.work.trust import gpu, trust, untrust
+from p2pfleet.cli.node.work.gpu import beside, gpu
+from p2pfleet.cli.node.work.trust import trust, untrust
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, duration, table
 from p2pfleet.core.model.choice import SHARE_MAX
@@ -109,7 +110,7 @@ def reset(output: Output, place: DataDir, peer: str | None) -> None:
     _change(output, place, peer=peer, reset=True)
 
 
-for _command in (trust, untrust, gpu):
+for _command in (trust, untrust, gpu, beside):
     work.add_command(_command)
 
 

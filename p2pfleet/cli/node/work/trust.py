@@ -1,4 +1,4 @@
-"""``work trust``, ``work untrust`` and ``work gpu``. They also work while no node runs."""
+"""``work trust`` and ``work untrust``. They also work while no node runs."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from p2pfleet.cli.node.abilities import confirm_gpu, confirm_trust
+from p2pfleet.cli.node.abilities import confirm_trust
 from p2pfleet.cli.node.control import check_peer, client_of
 from p2pfleet.cli.node.sandbox_check import native_grade
 from p2pfleet.cli.options import located
@@ -18,7 +18,7 @@ from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.project.description import read_project
 from p2pfleet.node.project.folders import home_of, project_folders
-from p2pfleet.node.project.transitions import tell_node, with_or_without_node
+from p2pfleet.node.project.transitions import tell_node
 from p2pfleet.node.project.trust import (
     end_trust,
     give_trust,
@@ -26,7 +26,6 @@ from p2pfleet.node.project.trust import (
     trust_obstacle,
     trusted_in,
 )
-from p2pfleet.ports.replies.node import CONFIGURE
 
 _peers = click.argument("peers", metavar="[PEER]...", nargs=-1)
 
@@ -39,11 +38,12 @@ def trust(output: Output, place: DataDir, peers: tuple[str, ...], yes: bool) -> 
     """Trust the models of the project's present publishers, or of PEER.
 
     Windows and macOS then run them without a sandbox instead of in a browser, which is faster and
-    also generates text. Linux needs trust only where its sandbox has grade C. A harmful model could
-    do all that you can do on this machine. A publisher that the project adds later is not trusted.
+    also generates text. Linux needs trust only for a native GPU, or where its sandbox has grade C.
+    A harmful model could do all that you can do on this machine. A publisher that the project adds
+    later is not trusted.
     """
     folder, keys = place.folder, frozenset(map(check_peer, peers))
-    config, project = _config(folder), read_project(folder)
+    config, project = machine_config(folder), read_project(folder)
     # A running node decides by its own grade, which a service's restrictions may have lowered.
     running = client_of(place).alive()
     if obstacle := trust_obstacle(config, "C" if running else native_grade()):
@@ -55,7 +55,7 @@ def trust(output: Output, place: DataDir, peers: tuple[str, ...], yes: bool) -> 
         )
     if project is not None:
         output.note(f"Project   {project.description.name}")
-    if not confirm_trust(output, keys, asks=not yes and can_ask(output)):
+    if not confirm_trust(output, config, keys, asks=not yes and can_ask(output)):
         raise P2pfleetError("you did not agree.", "Nothing was changed.")
     if not (yes or can_ask(output)):
         raise usage_error(
@@ -77,47 +77,11 @@ def untrust(output: Output, place: DataDir, peers: tuple[str, ...]) -> None:
     keys = frozenset(map(check_peer, peers))
     if not tell_node(place.folder, "untrust", peers=list(peers) or None):
         end_trust(place.folder, keys or None)
-    _show(output, _config(place.folder))
+    _show(output, machine_config(place.folder))
 
 
-@click.command(epilog=exit_codes())
-@click.argument("state", type=click.Choice(["on", "off"]))
-@located
-def gpu(output: Output, place: DataDir, state: str) -> None:
-    """Turn the GPU on or off, for all projects (in node.toml: gpu).
-
-    It is used through a browser, from whose sandbox models reach the GPU's driver. A running node
-    restarts by itself.
-    """
-    from p2pfleet.config.editing import set_keys
-    from p2pfleet.node.abilities import with_gpu
-    from p2pfleet.node.settings import gpu_warnings
-
-    on = state == "on"
-    running = with_or_without_node(
-        place.folder, lambda client: CONFIGURE.call_sync(client, gpu=on), lambda: None
-    )
-    if running:
-        warnings = running["warnings"]
-    else:
-        config = _config(place.folder)
-        if not (config.data_dir / NODE_FILE).exists():
-            raise usage_error(
-                f"{config.data_dir} has no {NODE_FILE}.", suggest("Create it with '{}'.", "init")
-            )
-        if on:
-            with_gpu(config)
-        set_keys(config.data_dir, {"gpu": on})
-        warnings = gpu_warnings(on)
-    if on:
-        confirm_gpu(output, asks=False)
-    restart = "; a change restarts the node" if running else ""
-    output.result(
-        {"gpu": on, "warnings": warnings}, [f"the GPU is turned {state}{restart}", *warnings]
-    )
-
-
-def _config(folder: Path) -> NodeConfig:
+def machine_config(folder: Path) -> NodeConfig:
+    """Return the configuration of the machine that helps the project in ``folder``."""
     if not (folder / NETWORK_FILE).exists():
         raise usage_error(f"{folder} has no project.", suggest("Join one with: {}", "join LINK"))
     return load_config(None, data_dir=home_of(folder))

@@ -71,6 +71,7 @@ class JoinPlan:
         before, after = self.base.devices, self.config.devices
         found: dict[str, bool | str] = {} if self.name is None else {"display_name": self.name}
         found |= {"browser": True} if after.browser != before.browser else {}
+        found |= after.native_keys if after.gpu_native != before.gpu_native else {}
         return found | ({"gpu": True} if after.gpu != before.gpu else {})
 
     @property

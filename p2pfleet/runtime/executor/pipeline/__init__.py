@@ -10,10 +10,11 @@ ones (``buffer``). The core commits to each reported batch in one frame.
 from __future__ import annotations
 
 from p2pfleet.core.effects import Execute
+from p2pfleet.core.events import SlotsChanged
 from p2pfleet.core.model.memory import Sharing
 from p2pfleet.runtime.executor.pipeline.calls import NativeCalls
 from p2pfleet.runtime.executor.pipeline.job import OpenedJob
-from p2pfleet.runtime.executor.pipeline.queue import UnitQueue
+from p2pfleet.runtime.executor.pipeline.queue import Consumer, UnitQueue
 from p2pfleet.runtime.executor.pipeline.workload import ONE_THREAD, Workload
 
 
@@ -27,6 +28,13 @@ class JobPipeline:
         self.queue = UnitQueue(job)
         self.calls = NativeCalls(job, self.queue, native, sharing, workload)
         self.queue.consumers.append(self.calls)
+        self._more_slots: dict[Consumer, int] = {}
+
+    async def tell_slots(self, consumer: Consumer, slots: int, why_none: str = "") -> None:
+        """Tell the core that a further consumer can now use the claims of so many slots."""
+        self._more_slots[consumer] = slots
+        total = self.calls.slots + sum(self._more_slots.values())
+        await self.job.context.submit(SlotsChanged(self.job.id, total, why_none))
 
     def add(self, order: Execute) -> None:
         """Queue a unit that the core asks for."""

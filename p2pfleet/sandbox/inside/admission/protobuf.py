@@ -7,6 +7,7 @@ end. It reads in place, descends only into requested messages, and counts every 
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Iterator, Mapping
 
 VARINT, FIXED64, LENGTH, FIXED32 = 0, 1, 2, 5
@@ -22,6 +23,8 @@ _RUN_BYTES_PER_FIELD = 64
 _COUNT_CHUNK = 2**16
 _CONTINUED = bytes(range(0x80, 0x100))
 _TOO_LONG = re.compile(rb"[\x80-\xff]{10}")
+_MANY = b"++" if sys.hexversion >= 0x030B0000 else b"+"
+"""Possessive, so that a long run takes no memory. Only a GPU's child may have Python 3.10."""
 
 Buffer = bytes | memoryview
 Runs = Mapping[int, re.Pattern[bytes]]
@@ -36,10 +39,10 @@ def runs(varint_fields: tuple[int, ...], fixed32_fields: tuple[int, ...]) -> Run
     patterns: dict[int, re.Pattern[bytes]] = {}
     for number in varint_fields:
         key = number << 3 | VARINT
-        patterns[key] = re.compile(rb"(?:\x%02x[\x80-\xff]{0,9}[\x00-\x7f])++" % key)
+        patterns[key] = re.compile(rb"(?:\x%02x[\x80-\xff]{0,9}[\x00-\x7f])%s" % (key, _MANY))
     for number in fixed32_fields:
         key = number << 3 | FIXED32
-        patterns[key] = re.compile(rb"(?:\x%02x[\x00-\xff]{4})++" % key)
+        patterns[key] = re.compile(rb"(?:\x%02x[\x00-\xff]{4})%s" % (key, _MANY))
     return patterns
 
 

@@ -43,7 +43,7 @@ def bind_weights(wire: Wire, graph: Graph, weights_bytes: int) -> None:
     for tensor in graph.initializers:
         if not tensor.external:
             continue
-        offset, length = _range(wire, tensor) or (-1, 0)
+        offset, length = range_of(wire, tensor) or (-1, 0)
         if offset < 0:
             why = f"does not give exactly the location {LOCATION!r}, an offset and a length"
         elif offset + length > weights_bytes:
@@ -72,7 +72,8 @@ def packed_bytes(wire: Wire, graph: Graph, operators: Container[str]) -> int:
     return sum(length // BLOCK * BLOCK for length in matrices if length >= 2 * BLOCK)
 
 
-def _range(wire: Wire, tensor: Tensor) -> tuple[int, int] | None:
+def range_of(wire: Wire, tensor: Tensor) -> tuple[int, int] | None:
+    """Return the offset and the length of a tensor that names a range of the weights."""
     spans = tensor.entries
     if not tensor.located or len(spans) != 3 or any(b - a > _MAX_ENTRY_BYTES for a, b in spans):
         return None

@@ -44,8 +44,11 @@ class Engine(Protocol):
     def in_place(self, buffers: Sequence[Any], rows: int) -> Step:
         """Return a call that has the first ``rows`` of ``buffers`` as both past and present."""
 
-    def zeros(self, shape: Sequence[int], dtype: np.dtype[Any]) -> Any:
-        """Return a new tensor for the cache."""
+    def zeros(self, shape: Sequence[int], dtype: np.dtype[Any], mapped: bool = False) -> Any:
+        """Return a new tensor for the cache.
+
+        A ``mapped`` one lies outside the heap, whose gaps would count against the memory limit.
+        """
 
     def copy(self, target: Place, source: Place, count: int, axis: int) -> None:
         """Copy ``count`` positions, which lie along ``axis``; with axis 0, a state's whole row."""

@@ -28,6 +28,8 @@ PIXELS, SEEN = "p2pfleet.pixels", "p2pfleet.seen"
 """In a model that sees, the encoder's input, which has a default, and its output."""
 ROWS, IS_PICTURE = "p2pfleet.rows", "p2pfleet.is_picture"
 """Its inputs, with defaults, that put the encoder's rows in place of some tokens' embeddings."""
+OPTIONAL = (LOGITS_FROM, LONG, PIXELS, ROWS, IS_PICTURE)
+"""All inputs that have a default."""
 
 
 def present_of(past: str) -> str:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import mmap
 from collections.abc import Sequence
 from contextlib import suppress
+from math import prod
 from typing import Any
 
 import numpy as np
@@ -92,8 +94,11 @@ class NativeEngine:
 
         return step
 
-    def zeros(self, shape: Sequence[int], dtype: np.dtype[Any]) -> Array:
-        return np.zeros(shape, dtype)
+    def zeros(self, shape: Sequence[int], dtype: np.dtype[Any], mapped: bool = False) -> Array:
+        if not mapped:
+            return np.zeros(shape, dtype)
+        memory = mmap.mmap(-1, prod(shape) * dtype.itemsize, access=mmap.ACCESS_COPY)
+        return np.ndarray(shape, dtype, memory)
 
     def copy(self, target: Place, source: Place, count: int, axis: int) -> None:
         into, taken = (

@@ -83,7 +83,7 @@ def with_pictures(prompt: list[int], tiles: Array, pixels: Array, has_planes: bo
         # The text after a grid continues from the end of its longer side.
         before, shift = shift, shift + (max(grid, count // grid) - count if grid else 0)
         for row in range(count):
-            prompt[first + row] = token = Seen(-1 - (int.from_bytes(digest) << 32 | row))
+            prompt[first + row] = token = Seen(-1 - (int.from_bytes(digest, "big") << 32 | row))
             time, height, width = (0, *divmod(row, grid)) if grid else (row, row, row)
             token.offsets = before + time - row, before + height - row, before + width - row
             token.tile, token.row, token.shift = tile, row, shift

@@ -23,7 +23,7 @@ from .caches import new_cache
 from .decoder import Decoder, Graph
 from .layout import Array, Layout
 from .loop import Reader
-from .names import FEW_LOGITS
+from .names import FEW_LOGITS, OPTIONAL
 from .remote_engine import RemoteEngine
 from .remote_graph import DEFAULTS, find_patches, optional_inputs, processor_nodes, read_metadata
 from .sampling import sketch
@@ -43,21 +43,31 @@ ANSWER_TOKENS = 64
 _T = TypeVar("_T")
 
 
-def load_remote(
-    model: memoryview, terms: ChildLimits, call: Callable[[Result], memoryview]
-) -> Decoder:
-    """Admit a model, and load it in the browser through ``call``. Raises :class:`ModelError`."""
+def describe(model: memoryview, terms: ChildLimits) -> tuple[Layout, Graph]:
+    """Admit a decoder without onnxruntime, and read its layout. Raises :class:`ModelError`."""
     kind, _, *found = answer(model, terms)
     if kind == "fault":
         raise ModelError(*found)
     inputs, outputs = ([Spec(*one) for one in specs] for specs in found[:2])
     try:
-        # Every row of logits has to cross a socket.
+        # Every row of logits has to cross a socket or a bus.
         metadata = dict(read_metadata(Wire(model))) | {FEW_LOGITS: "1"}
-        optional = optional_inputs(Wire(model))
+        optional = optional_inputs(Wire(model), OPTIONAL)
         layout = Layout(inputs, outputs, lambda: output_shapes(model), metadata, optional)
-        if layout.tree_tokens < TRIAL_SLOTS:  # too small to be tried, or to be useful
-            layout.tree_tokens = 0
+    except BadMessage as error:
+        raise ModelError("model", str(error)) from None
+    return layout, Graph(metadata, *found[2:])
+
+
+def load_remote(
+    model: memoryview, terms: ChildLimits, call: Callable[[Result], memoryview]
+) -> Decoder:
+    """Admit a model, and load it in the browser through ``call``. Raises :class:`ModelError`."""
+    layout, graph = describe(model, terms)
+    layout.sees = False  # the browser's engine runs no encoder
+    if layout.tree_tokens < TRIAL_SLOTS:  # too small to be tried, or to be useful
+        layout.tree_tokens = 0
+    try:
         patches = find_patches(Wire(model), tree=bool(layout.tree_tokens))
     except BadMessage as error:
         raise ModelError("model", str(error)) from None
@@ -65,9 +75,9 @@ def load_remote(
         raise ModelError("model", "its KV cache is not in float32")
     if layout.needs_states:
         raise ModelError("model", "a GPU cannot run a decoder with states or multimodal positions")
-    defaults = {name: DEFAULTS[name] for name in optional}
+    defaults = {name: DEFAULTS[name] for name in optional_inputs(Wire(model))}
     engine = RemoteEngine(call, layout, defaults)
-    decoder = Decoder(engine, Graph(metadata, found[2]), terms)
+    decoder = Decoder(engine, graph, terms)
     engine.open(patches, processor_nodes(Wire(model)))
     try:
         _try(engine, terms)

@@ -97,7 +97,9 @@ class RemoteEngine:
     def in_place(self, buffers: Sequence[Any], rows: int) -> Step:
         return partial(self._logits, buffers, buffers, rows)
 
-    def zeros(self, shape: Sequence[int], dtype: np.dtype[Any]) -> RemoteTensor:
+    def zeros(
+        self, shape: Sequence[int], dtype: np.dtype[Any], mapped: bool = False
+    ) -> RemoteTensor:
         return RemoteTensor(self, next(self._numbers), shape)
 
     def copy(self, target: Place, source: Place, count: int, axis: int) -> None:

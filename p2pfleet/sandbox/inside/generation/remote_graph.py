@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 
 import numpy as np
 
@@ -40,13 +40,13 @@ def read_metadata(wire: Wire) -> Iterator[tuple[str, str]]:
             yield parts.get(_KEY, ""), parts.get(_VALUE, "")
 
 
-def optional_inputs(wire: Wire) -> dict[str, int]:
-    """Return the inputs that have a default, each with the offset of that field."""
+def optional_inputs(wire: Wire, known: Container[str] = DEFAULTS) -> dict[str, int]:
+    """Return the ``known`` inputs that have a default, each with the offset of that field."""
     return {
         name: begin
         for begin, start, stop in _graph_fields(wire, _INITIALIZER)
         for name in _texts(wire, start, stop, _TENSOR_NAME)
-        if name in DEFAULTS
+        if name in known
     }
 
 

@@ -7,10 +7,8 @@ can therefore continue only from a token whose states were saved.
 
 from __future__ import annotations
 
-import mmap
 from collections.abc import Sequence
 from itertools import pairwise
-from math import prod
 
 import numpy as np
 
@@ -163,7 +161,7 @@ class StateTree(TreeCache):
             rows[ROOT] = len(rows)
         count = max(len(rows), len(kept))
         for at, old in enumerate(self._states):
-            self._states[at] = old if count <= len(old) else _grown(old, count)
+            self._states[at] = old if count <= len(old) else self._grown(old, count)
             self._states[at][len(self._saved) : count] = 0
         table = np.full((len(paths), max(map(len, paths)) - 1), -1, np.int64)
         for number, (_, *slots) in enumerate(paths):
@@ -184,11 +182,8 @@ class StateTree(TreeCache):
         step = self.engine.in_place([*self._buffers, *self._states], len(self._feeds[KEPT]))
         return step(feeds | self._feeds)
 
-
-def _grown(states: Array, rows: int) -> Array:
-    """Return a copy with more rows, outside the heap, whose gaps count against the memory limit."""
-    shape = rows, *states.shape[1:]
-    memory = mmap.mmap(-1, prod(shape) * states.itemsize, access=mmap.ACCESS_COPY)
-    found: Array = np.ndarray(shape, states.dtype, memory)
-    found[: len(states)] = states
-    return found
+    def _grown(self, states: Array, rows: int) -> Array:
+        found: Array = self.engine.zeros((rows, *states.shape[1:]), states.dtype, mapped=True)
+        if len(states):
+            found[: len(states)] = states
+        return found

@@ -1,0 +1,51 @@
+"""Compare a native GPU with onnxruntime on a real model, and count the transfers of its calls.
+
+    python -m tests.bench.native_gpu FOLDER
+
+FOLDER is a converted language model. The device and the Python are those of ``make test-gpu``.
+"""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from p2pfleet.tables.inputs.bundle_file import read_bundles
+from p2pfleet.tasks.builder import prepare_task
+from p2pfleet.tasks.generate import Generate
+from tests.native_gpu.environment import DEVICE, in_pytorch
+from tests.native_gpu.models import Published, distance
+
+PROMPTS = [
+    "What is the capital of Australia?", "Translate into French: the train is late.",
+    "Name three prime numbers above fifty.", "Why is the sky blue?", "今天天气怎么样",
+    "Write a line of Python that reverses a list.", "Is a whale a fish?",
+    "Summarise: the committee met twice, and postponed its vote both times.",
+]  # fmt: skip
+SCHEMA = {"type": "object", "properties": {"easy": {"type": "boolean"}}, "required": ["easy"]}
+TASKS = {
+    "free text": Generate(max_tokens=12, think=False),
+    "a schema": Generate(schema=SCHEMA, think=False),
+    "choices": Generate(choices=["science", "language", "other"], think=False),
+}
+
+
+def compare(model: Path, name: str, folder: Path) -> None:
+    task = prepare_task(TASKS[name], model, PROMPTS, folder)
+    units = [one for _, one in read_bundles(task.inputs)]
+    published = Published.of(model, task.decoding, task.masks and task.masks.read_text())
+    for number, unit in enumerate(units):
+        (folder / f"{number}.unit").write_bytes(unit)
+    checksum = float(in_pytorch("checksums.py", published.save(folder), DEVICE))
+    outputs = [(folder / f"{number}.out").read_bytes() for number in range(len(units))]
+    error = distance(published, units, outputs)
+    print(f"{name}: {len(units)} equal answers, sketches {error:.1e}, checksums {checksum:.1e}")
+    if name == "choices":
+        print(in_pytorch("fake_cuda.py", folder))
+
+
+if __name__ == "__main__":
+    for name in TASKS:
+        with TemporaryDirectory() as scratch:
+            compare(Path(sys.argv[1]), name, Path(scratch))
