@@ -12,8 +12,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from p2pfleet.tables.inputs.bundle_file import read_bundles
-from p2pfleet.tasks.builder import prepare_task
 from p2pfleet.tasks.generate import Generate
+from p2pfleet.tasks.task import prepare_task
 from tests.native_gpu.environment import DEVICE, in_pytorch
 from tests.native_gpu.models import Published, distance
 

@@ -1,4 +1,4 @@
-"""``checksums.py FOLDER DEVICE``: answer the units in FOLDER, and print the checksums' largest error."""
+"""``checksums.py FOLDER DEVICE``: answer FOLDER's units, and print the largest checksum error."""
 
 import json
 import sys

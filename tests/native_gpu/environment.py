@@ -60,6 +60,6 @@ def faulty_python(folder: Path, fault: str, after: int = 0) -> Path:
 def in_pytorch(module: str, *arguments: object) -> str:
     """Run a script beside this file in that Python, which finds our libraries after its own."""
     ours = [str(CHECKOUT), *(one for one in sys.path if one.endswith("site-packages"))]
-    start = f"import runpy, sys; sys.path += {ours!r}; runpy.run_path(sys.argv.pop(1), None, '__main__')"
+    start = f"import runpy, sys; sys.path += {ours!r}; runpy.run_path(sys.argv.pop(1))"
     command = [PYTHON, "-c", start, Path(__file__).with_name(module), *map(str, arguments)]
     return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout

@@ -33,7 +33,7 @@ HALF_TOLERANCE, HALF_RELATIVE = 5e-4, 5e-3
 
 
 def built(sees=False, **how):
-    """Return the tiny decoder. Like the builder, it takes the total length from the mask's shape."""
+    """Return the tiny decoder. Like the builder's, it has the mask's width as its total length."""
     model = onnx.load_from_string(seeing("genai", **how) if sees else decoder("genai", **how))
     model.graph.initializer.append(numpy_helper.from_array(np.array(1), "second"))
     first = [

@@ -12,8 +12,8 @@ from PIL import Image
 
 from p2pfleet.convert import Converter, find_model
 from p2pfleet.tables.inputs.bundle_file import read_bundles
-from p2pfleet.tasks.builder import prepare_task
 from p2pfleet.tasks.generate import Generate
+from p2pfleet.tasks.task import prepare_task
 from tests.convert.families import FAMILIES, LONG_TOKENS, OLDER_FAMILIES, TRACED
 from tests.generation.seeing import pixels
 from tests.generation.tiny_model import chat

@@ -1,7 +1,7 @@
 """``python -m tests.native_gpu.volunteer waiting|two ARGUMENT...``
 
-A tiny model ends on the processor before PyTorch has started. So native groups wait here for as long
-as a GPU takes the job, and a GPU need not be faster. With ``two``, the device is found twice.
+A tiny model ends on the processor before PyTorch has started. So native groups wait here
+while a GPU takes the job, and a GPU need not be faster. With ``two``, the device is found twice.
 """
 
 import sys

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -294,3 +295,22 @@ async def test_only_its_own_browser_reaches_the_server_for_the_gpu(tmp_path, mon
         await until(lambda: urls)
         assert place_of(urls[0])[0] == "127.0.0.1"
         assert "own browser" in await refusal(place_of(urls[0]), "")
+
+
+@guarded()
+async def test_a_gpu_that_fails_its_probe_leaves_its_memory_to_the_native_slots(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(own_browser.OwnBrowser, "run", AsyncMock())
+    whole = {"memory_mb": 8192, "total_memory_mb": 8192, "devices": DevicesConfig(gpu=True)}
+    async with open_node(config(tmp_path, **whole).with_room_for_gpu()) as node:
+
+        async def memory_after(passed: bool) -> tuple[int, int, int]:
+            await node.machine.browser._record({"adapter": "", "passed": passed, "verdict": ""})
+            limits, core = (await node.call("status"))["limits"], node.machine.nodes[0].driver.node
+            return limits["memory_mb"], limits["total_memory_mb"], core.consent.total_memory_mb
+
+        beside_gpu = await memory_after(True)
+        assert await memory_after(False) == (8192, 8192, 8192)
+        assert await memory_after(True) == beside_gpu
+        assert max(beside_gpu) < 8192

@@ -43,8 +43,8 @@ class ChoiceTree:
         if not np.isfinite(weights).all():
             raise ModelError("model", "its logits are not finite")
         for token, share in zip(children, weights - np.logaddexp.reduce(weights), strict=True):
-            self._log_shares[*node, token] = share
-            self._sketches[*node, token] = sketch(logits, token)
+            self._log_shares[(*node, token)] = share
+            self._sketches[(*node, token)] = sketch(logits, token)
 
     def knows(self, path: Tokens) -> bool:
         """Whether the logits before the last token of ``path`` were recorded."""

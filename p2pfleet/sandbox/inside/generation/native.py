@@ -102,7 +102,9 @@ class NativeEngine:
 
     def copy(self, target: Place, source: Place, count: int, axis: int) -> None:
         into, taken = (
-            tensor[row, *(slice(None),) * (axis - 1), at : at + count] if axis else tensor[row]
+            tensor[(row, *(slice(None),) * (axis - 1), slice(at, at + count))]
+            if axis
+            else tensor[row]
             for tensor, row, at in (target, source)
         )
         into[...] = taken
