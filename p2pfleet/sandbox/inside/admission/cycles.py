@@ -17,7 +17,8 @@ def acyclic(wire: Wire, graph: Graph) -> set[bytes]:
     """
     makers = {wire.copy(*span): at for at, node in enumerate(graph.nodes) for span in node.outputs}
     makers.pop(b"", None)  # an omitted optional value
-    order, outside = TopologicalSorter[int](), {value.name for value in graph.outputs}
+    order: TopologicalSorter[int] = TopologicalSorter()
+    outside = {value.name for value in graph.outputs}
     for at, node in enumerate(graph.nodes):
         names = {wire.copy(*span) for span in node.inputs}
         for attribute in node.attributes.values():

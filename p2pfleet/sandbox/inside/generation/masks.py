@@ -5,7 +5,7 @@ The publisher is not trusted, so every size and every index is checked before it
 
 from __future__ import annotations
 
-import binascii
+import base64
 import struct
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
@@ -84,7 +84,7 @@ def read_masks(text: str) -> list[Mask]:
         return []
     try:
         stream = zlib.decompressobj()
-        packed = binascii.a2b_base64(text.removeprefix(VERSION_2), strict_mode=True)
+        packed = base64.b64decode(text.removeprefix(VERSION_2), validate=True)
         data = stream.decompress(packed, MASKS_BYTES_MAX + 1)
         if len(data) > MASKS_BYTES_MAX or not stream.eof or stream.unused_data:
             raise ValueError(f"they are not one stream of at most {MASKS_BYTES_MAX} bytes")

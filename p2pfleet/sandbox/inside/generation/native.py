@@ -101,10 +101,9 @@ class NativeEngine:
         return np.ndarray(shape, dtype, memory)
 
     def copy(self, target: Place, source: Place, count: int, axis: int) -> None:
+        between = (slice(None),) * (axis - 1)
         into, taken = (
-            tensor[(row, *(slice(None),) * (axis - 1), slice(at, at + count))]
-            if axis
-            else tensor[row]
+            tensor[(row, *between, slice(at, at + count))] if axis else tensor[row]
             for tensor, row, at in (target, source)
         )
         into[...] = taken
