@@ -65,12 +65,12 @@ class ProbeModel:
             self._declare(GRAPH_INPUT, BIAS, "float32", 1, 1, None, None)
             self._declare(GRAPH_INPUT, LOGITS_AT, "int64", None)
             x = self._op("Gather", x, LOGITS_AT, axis=1)
-        last = (
+        op, inputs = (
             ("Identity", (self._product(x, width, VOCABULARY),))
             if int4_head
             else ("MatMul", (x, head))
         )
-        self._fields.append(writer.node_field(writer.Node(*last, ("logits",), {})))
+        self._fields.append(writer.node_field(writer.Node(op, inputs, ("logits",), {})))
         opsets = integer(2, writer.OPSET), delimited(1, "com.microsoft") + integer(2, 1)
         graph = writer.graph_field(b"".join(self._fields) + delimited(2, "probe"))
         imports = b"".join(delimited(8, each) for each in opsets)

@@ -454,8 +454,10 @@ class WorkerPool:
             return
         self.governor.set_paused(paused)
         self._slots.set_paused(paused)
-        for further in filter(None, (self.tabs, self.gpus)):
-            further.set_paused(paused)
+        if self.tabs is not None:
+            self.tabs.set_paused(paused)
+        if self.gpus is not None:
+            self.gpus.set_paused(paused)
         if paused:
             self._go = trio.Event()
             for job in list(self._ended):

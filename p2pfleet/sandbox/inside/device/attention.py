@@ -29,8 +29,8 @@ def group_query_attention(
     )
     if do_rotary:
         at = slots if positions is None else positions
-        tables = (put(put.once(_rows_of, one, at)) for one in (cos, sin))
-        turned = _rotated(turned, *tables, interleaved=rotary_interleaved)
+        cosines, sines = (put(put.once(_rows_of, one, at)) for one in (cos, sin))
+        turned = _rotated(turned, cosines, sines, rotary_interleaved)
     q, k = turned.split((num_heads, kv_num_heads), 2)
     places = put(slots)[:, None, :, None].expand(rows, kv_num_heads, new, size)
     keys.scatter_(2, places, k.transpose(1, 2))
@@ -54,8 +54,8 @@ def rotary_embedding(
 ) -> Tensor:  # fmt: skip
     """Rotate each head by its token's position. The tables tell how much of a head rotates."""
     heads = x.unflatten(-1, (num_heads, -1) if num_heads else (-1, 2 * cos.shape[1]))
-    tables = (put(put.once(_rows_of, one, positions)) for one in (cos, sin))
-    return _rotated(heads, *tables, interleaved=interleaved).flatten(2)
+    cosines, sines = (put(put.once(_rows_of, one, positions)) for one in (cos, sin))
+    return _rotated(heads, cosines, sines, interleaved).flatten(2)
 
 
 def multimodal_rotary_embedding(
