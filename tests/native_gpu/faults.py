@@ -55,6 +55,15 @@ def counting(tensor):
     return cpu(tensor)
 
 
+def only_the_second_card(size, device):
+    if device != "cuda:1":
+        raise RuntimeError("CUDA error: no kernel image is available for execution on the device")
+    return torch.zeros(size)
+
+
+if fault == "cards":
+    torch.ones, torch.version.cuda = only_the_second_card, "13.0"
+    torch.cuda.device_count, torch.cuda.get_device_name = lambda: 3, "card {}".format
 torch.nn.functional.linear, torch.Tensor.softmax = faulty_linear, faulty_softmax
 torch.Tensor.cpu = counting
 runpy.run_path(sys.argv[0], run_name="__main__")

@@ -10,17 +10,19 @@ import tomllib
 from contextlib import ExitStack
 from pathlib import Path
 
+import psutil
 import pytest
 
 from p2pfleet import Client, JobWarning
 from p2pfleet.local import gpu_volunteer
 from p2pfleet.node.project.trust import trusted_in
-from tests.e2e.local import document, p2pfleet
+from tests.e2e.local import document, p2pfleet, runs
 from tests.generation.tiny_model import write_model
 from tests.native_gpu.environment import DEVICE, PYTHON, faulty_python
 from tests.native_gpu.models import write_built
 from tests.support.e2e.workers import Lab
 from tests.support.generation.command import lines
+from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 
@@ -46,14 +48,18 @@ def on_processor():
     return [row["answer"] for row in lines("plain.jsonl")]
 
 
-def with_gpu(*options):
-    """Run the command with the volunteer that leaves the rows to its GPU."""
+def command_with_gpu(*options):
+    """Return the command with the volunteer that leaves the rows to its GPU."""
     start = (
         f"from p2pfleet.local import gpu_volunteer; gpu_volunteer.PROGRAM = {WAITING!r}; "
         "from p2pfleet.cli.main import main; main()"
     )
-    command = [sys.executable, "-c", start, *GENERATE, "--gpu", "--output", "out.jsonl", "--json"]
-    done = subprocess.run([*command, *options], capture_output=True, text=True, check=False)
+    return [sys.executable, "-c", start, *GENERATE, "--gpu", "--output", "out.jsonl", *options]
+
+
+def with_gpu(*options):
+    command = command_with_gpu("--json", *options)
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout), done.stderr
 
@@ -67,6 +73,18 @@ def test_rows_of_the_own_gpu_count_as_sampled_and_are_reused():
     again = document(*GENERATE, "--local", "--output", "again.jsonl")
     assert again["reused"] == len(PROMPTS), again
     assert [row["answer"] for row in lines("out.jsonl")] == on_processor()
+
+
+def test_a_killed_command_leaves_no_process_on_the_gpu(monkeypatch, tmp_path):
+    monkeypatch.setenv("P2PFLEET_GPU_PYTHON", str(faulty_python(tmp_path, "hang", after=1)))
+    with subprocess.Popen(command_with_gpu("--local", "--own-cores", "0")) as command:
+        try:
+            wait_until("the GPU hangs in a call", (tmp_path / "calls").exists)
+            started = psutil.Process(command.pid).children(recursive=True)
+        finally:
+            command.kill()
+    assert int((tmp_path / "calls").read_text().split()[0]) in [one.pid for one in started]
+    wait_until("all have ended", lambda: not any(map(runs, started)))
 
 
 def test_the_owner_of_a_closed_network_admits_its_own_gpu(tmp_path):

@@ -14,11 +14,13 @@ from p2pfleet.convert import quantiser
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.wire.generation import prompt_bundle, with_draft
 from p2pfleet.ports.sandbox import ExecutionFault
+from p2pfleet.sandbox.gpu_children import GpuChildren
 from tests.generation import seeing
 from tests.generation.tiny import decoder
 from tests.generation.tiny_model import END
 from tests.native_gpu.environment import faulty_python, in_pytorch
 from tests.native_gpu.models import (
+    CONFIG,
     HALF_TOLERANCE,
     Published,
     distance,
@@ -62,6 +64,14 @@ def test_a_checksum_fails_in_the_call_of_the_fault(tmp_path, fault):
     with pytest.raises(ExecutionFault, match="a checksum is off"):
         trio.run(on_gpu, published, free_text(), faulty_python(tmp_path, fault, after=3))
     assert len((tmp_path / "calls").read_text().splitlines()) == 4
+
+
+def test_a_card_that_runs_no_kernel_is_left_out_and_hides_no_other(tmp_path):
+    def find(wanted):
+        return trio.run(GpuChildren(faulty_python(tmp_path, "cards"), wanted, CONFIG).find)
+
+    assert find("cuda")[1:] == ((("cuda:1", "card 1"),), "")
+    assert "cannot use cuda:0: CUDA error: no kernel image" in find("cuda:0").problem
 
 
 def edited(change, folder):

@@ -118,6 +118,13 @@ def test_a_fault_drops_the_gpu_and_costs_no_row(net, with_gpu, tmp_path, fault, 
     wait_until("its memory is free", lambda: not gpu_children(volunteer))
 
 
+def test_a_slow_gpu_leaves_the_job_to_the_processor(net, with_gpu):
+    volunteer = with_gpu(role="demanding")
+    complete(net, publish(net, MODEL, PROMPTS, DECODING))
+    assert "times as fast as the processor, and must reach" in gpus(volunteer)["work"]["reason"]
+    assert gpus(volunteer)["work"]["units"] == 0
+
+
 def test_an_untrusted_publishers_job_never_reaches_the_gpu(net, with_gpu, tmp_path):
     volunteer = with_gpu(faulty_python(tmp_path, "none"), trusted_publishers=[])
     wait_until("it has found its GPU", lambda: gpus(volunteer)["devices"])

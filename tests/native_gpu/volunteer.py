@@ -1,13 +1,14 @@
-"""``python -m tests.native_gpu.volunteer waiting|two ARGUMENT...``
+"""``python -m tests.native_gpu.volunteer waiting|two|demanding ARGUMENT...``
 
 A tiny model ends on the processor before PyTorch has started. So native groups wait here
 while a GPU takes the job, and a GPU need not be faster. With ``two``, the device is found twice.
+With ``demanding``, no device is fast enough.
 """
 
 import sys
 
 from p2pfleet.cli.main import main
-from p2pfleet.runtime.executor.gpus import trial
+from p2pfleet.runtime.executor.gpus import runner, trial
 from p2pfleet.runtime.executor.gpus.runner import GpuRunner
 from p2pfleet.runtime.executor.pipeline.calls import NativeCalls
 from p2pfleet.sandbox.gpu_children import GpuChildren
@@ -19,9 +20,9 @@ def advance(calls, real=NativeCalls.advance):
         real(calls)
 
 
-def wake(runner, real=GpuRunner._wake):
-    real(runner)
-    runner._queue._schedule()
+def wake(one, real=GpuRunner._wake):
+    real(one)
+    one._queue._schedule()
 
 
 async def find(children, real=GpuChildren.find):
@@ -31,5 +32,7 @@ async def find(children, real=GpuChildren.find):
 
 if __name__ == "__main__":
     role, trial.LEAST_SPEED = sys.argv.pop(1), 0
+    if role == "demanding":
+        trial.LEAST_SPEED, runner.too_slow = 10**6, lambda _, speed: trial.too_slow("cuda", speed)
     NativeCalls.advance, GpuRunner._wake, GpuChildren.find = advance, wake, find
     main()

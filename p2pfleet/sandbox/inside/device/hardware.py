@@ -27,14 +27,16 @@ def find_devices(wanted: str) -> tuple[list[tuple[str, str]], str]:
         return [(kind, "the processor")], ""
     if kind == "cuda" and not (torch.version.cuda or torch.version.hip):
         return [], f"PyTorch {VERSION} was built without CUDA"
-    module = getattr(torch, kind)
-    try:
-        torch.zeros(1, device=wanted)  # its error names what is missing
-        numbers = [int(number)] if number else range(module.device_count())
-        describe = getattr(module, "get_device_name", lambda _: "the system's GPU")
-        return [(f"{kind}:{at}", describe(at)) for at in numbers], ""
-    except Exception as error:
-        return [], f"PyTorch cannot use {wanted}: {str(error).splitlines()[0].split('. ')[0]}"
+    module, found, problem = getattr(torch, kind), [], ""
+    describe = getattr(module, "get_device_name", lambda _: "the system's GPU")
+    # Each must run a kernel: the count includes cards that are too old, and unusable MIG slices.
+    for at in [int(number)] if number else range(module.device_count() or 1):
+        try:
+            torch.ones(1, device=f"{kind}:{at}").item()
+            found.append((f"{kind}:{at}", describe(at)))
+        except Exception as error:
+            problem = f"PyTorch cannot use {wanted}: {str(error).splitlines()[0].split('. ')[0]}"
+    return found, "" if found else problem
 
 
 @contextmanager
