@@ -13,6 +13,8 @@ from p2pfleet.node.app import open_node
 from p2pfleet.node.data_dir import join_network
 from p2pfleet.node.project.description import put_project
 from p2pfleet.node.tabs.own_browser import OwnBrowser
+from p2pfleet.ports.gpus import FoundGpus
+from p2pfleet.runtime.executor.gpu_slots import Gpu, NativeGpus
 from p2pfleet.ui import pages
 from p2pfleet.ui.fleet import Fleet
 from p2pfleet.ui.server import serving
@@ -51,6 +53,8 @@ async def test_trust_is_given_and_ended(tmp_path, leave_linux, monkeypatch) -> N
             expect(page.get_by_role("region", name="GPU")).to_contain_text(MARKUP)
             expect(page.get_by_role("region", name="GPU")).to_contain_text("75 % of the work")
             expect(page.get_by_role("region", name="GPU")).to_contain_text("It did not pass")
+            expect(page.get_by_role("region", name="GPU")).to_contain_text(f"cuda:0 ({MARKUP})")
+            expect(page.get_by_role("region", name="GPU")).to_contain_text("25 % of the work")
             check_layout(page, "trust")
             card = page.get_by_role("region", name="Trust")
             press(page, "Trust these publishers")
@@ -67,5 +71,7 @@ async def test_trust_is_given_and_ended(tmp_path, leave_linux, monkeypatch) -> N
     async with open_node(theirs) as node:
         node.machine.browser.probe = {"adapter": MARKUP, "passed": False, "verdict": "it errs"}
         node.machine.tabs.slots.all_units, node.machine.tabs.slots.browser.gpu_units = 4, 3
+        node.machine.workers.gpus = native = NativeGpus(None, node.machine.trusts)
+        native.found, native.present = FoundGpus("2.4"), [Gpu("cuda:0", MARKUP, units=1)]
         await trio.to_thread.run_sync(use)
     assert not load_config(None, data_dir=folder).devices.gpu
