@@ -25,7 +25,11 @@ __all__ = ["folder"]
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
-BUILT = {name: one for name, one in (FAMILIES | OLDER_FAMILIES).items() if name not in TRACED}
+BUILT = {
+    name: one
+    for name, one in (FAMILIES | OLDER_FAMILIES).items()
+    if name not in (*TRACED, "Olmo")  # PyTorch exports that too
+}
 
 
 @pytest.fixture(scope="module")
@@ -48,7 +52,8 @@ def test_a_family_is_within_half_of_the_tolerances(family):
 
 
 @pytest.mark.parametrize("name", ["qwen", "hf:HuggingFaceTB/SmolVLM-256M-Instruct"])
-def test_an_encoder_of_pictures_is_within_half_of_the_tolerances(folder, tmp_path, name):
+def test_an_encoder_of_pictures_is_within_half_of_the_tolerances(folder, tmp_path, name, monkeypatch):
+    monkeypatch.setenv("USE_HUB_KERNELS", "NO")
     for seed, size in enumerate([(420, 200), (150, 500)]):
         Image.fromarray(pixels(seed)).resize(size).save(f"{seed}.png")
     if name == "qwen":

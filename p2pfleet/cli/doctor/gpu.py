@@ -17,7 +17,7 @@ from p2pfleet.sandbox import SandboxConfig, open_executors
 
 PATIENCE_S: Final = 600.0
 _ADVICE: Final = (
-    "The GPU is not used. If this machine has one, update its driver and the browser, and try "
+    "The browser uses no GPU. If this machine has one, update its driver and the browser, and try "
     "again; the node works on the processor meanwhile."
 )
 

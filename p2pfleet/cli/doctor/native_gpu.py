@@ -18,6 +18,10 @@ from p2pfleet.node.gpus import pytorch
 from p2pfleet.node.gpus.examination import Verdict, examine
 
 CHECK: Final = "native GPU"
+_REMEDY: Final = (
+    "If this machine has a card, update its driver, or name a PyTorch that supports it in the "
+    "setting gpu_python."
+)
 _REPORT: Final = "No real GPU has been tried yet, so please send us these lines."
 
 
@@ -37,14 +41,16 @@ def native_gpu(output: Output, data_dir: Path, yes: bool) -> list[Finding]:
             found, verdicts = trio.run(examine, devices)
     except P2pfleetError as error:
         return [Finding(CHECK, "warning", error.message, error.suggestion)]
-    if found.problem:
-        return [Finding(CHECK, "warning", found.problem, "See docs/gpu.md for gpu_python.")]
+    problems = [Finding(CHECK, "warning", found.problem, _REMEDY)] if found.problem else []
+    if not found.pytorch:
+        return problems
     versions = (
         f"{found.pytorch}, with p2pfleet {__version__} on {platform.system()} {platform.machine()}"
     )
     warning = pytorch.UNTRIED.get(devices.native_device.partition(":")[0], "")
     return [
         Finding("PyTorch", "warning" if warning else "ok", versions, warning),
+        *problems,
         *map(_finding, verdicts),
     ]
 

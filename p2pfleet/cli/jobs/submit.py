@@ -206,6 +206,8 @@ def launch(
 
     with interruptions.raised(), staying_awake(output.note), ExitStack() as held:
         gpus = find_gpus(output, place.folder, yes, detach, warn) if gpu and not dry_run else None
+        if gpu and dry_run:
+            output.note("the estimate leaves the GPU out; 'p2pfleet doctor --gpu' measures it")
         request = msgspec.structs.replace(request, gpu=local and gpus is not None)
         held.enter_context(claimed(target.path if target and not dry_run else None, source.inputs))
         if saves and to is None and not dry_run:

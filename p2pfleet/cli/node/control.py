@@ -123,8 +123,9 @@ def status(output: Output, place: DataDir) -> None:
         lines += [f"{'device':<10}{tabs['problem']}"] if tabs["problem"] else []
         browser, able = tabs["gpu"] or tabs["browser"], found.get("abilities")
         if browser and able and able["gpu"]["on"] and (work := browser.get("gpu_work")):
-            lines.append(f"{'GPU':<10}{probe_text(browser.get('probe'))}")
-            lines.append(f"{'GPU work':<10}{gpu_work_text(work)}")
+            where = "in the browser: " if tabs.get("native_gpus") else ""
+            lines.append(f"{'GPU':<10}{where}{probe_text(browser.get('probe'))}")
+            lines.append(f"{'GPU work':<10}{where}{gpu_work_text(work)}")
         lines += native_gpu_lines(tabs.get("native_gpus"))
     helped = found.get("projects", [])  # a running node of an older release has none
     for use in helped:

@@ -358,7 +358,7 @@ class OwnBrowser:
             wait_s = LIFETIME_S if found["verdict"].startswith(WRONG) else self._reprobe_s
             self._probe_at = trio.current_time() + wait_s
             self._reprobe_s = min(LIFETIME_S, 4 * wait_s)
-            demand.gpu_refusal = f"the GPU is not used: {found['verdict']}"
+            demand.gpu_refusal = f"the browser uses no GPU: {found['verdict']}"
         if before is not None and before["passed"] == found["passed"]:
             return
         if found["passed"]:

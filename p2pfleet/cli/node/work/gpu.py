@@ -17,6 +17,7 @@ from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.config.node_file import NODE_FILE, NodeConfig, load_config
 from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
 from p2pfleet.node.data_dir import DataDir
+from p2pfleet.node.gpus.pytorch import may_have_gpu
 from p2pfleet.node.project.description import read_project
 from p2pfleet.node.project.folders import project_folders
 from p2pfleet.node.project.transitions import with_or_without_node
@@ -48,7 +49,7 @@ def gpu(output: Output, place: DataDir, state: str, trust: bool = False) -> None
     ways = [
         way for way, used in (("in a browser", changes.get("gpu")), ("natively", native)) if used
     ]
-    how = f" ({' and '.join(ways)})" if native else ""
+    how = f" ({' and '.join(ways)})" if ways and may_have_gpu(config.devices) else ""
     restart = "; a change restarts the node" if running else ""
     output.result(
         {"gpu": on, "gpu_native": native, "warnings": warnings},

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable
 import msgspec
 
 from p2pfleet.core.effects import ReputationUpdate
-from p2pfleet.core.model.ids import PeerId
+from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.model.needs import CLASS, class_need
 from p2pfleet.core.rules.reputation import DIFFERED, EXECUTED, PROVED
 from p2pfleet.core.state.voting.settlement import Settlement
@@ -23,6 +23,7 @@ class Conduct(msgspec.Struct):
     - ``pinned``: the need that restricts the job to one numeric class, if any.
     - ``barred``: peers that the next round excludes.
     - ``started_ms``: when the job's task began, if that was before the job.
+    - ``lost_at``: when an output of a peer that could not be fetched last counted as a mismatch.
     - ``applied``: the state of the records that the job has followed last.
     """
 
@@ -33,6 +34,7 @@ class Conduct(msgspec.Struct):
     pinned: str = ""
     barred: list[PeerId] = []
     started_ms: int = 0
+    lost_at: dict[PeerId, Millis] = {}
     applied: tuple[int, int, bool] | None = None
 
     def pin(self, needs: Collection[str]) -> None:
@@ -62,6 +64,17 @@ class Conduct(msgspec.Struct):
             self.mismatches[peer] = self.mismatches.get(peer, 0) + 1
             return self.mismatches[peer] > MISMATCHES_FREE + self.passes.get(peer, 0)
         return kind in PROVED
+
+    def counts_loss(self, peer: PeerId, voted: Millis, now: Millis) -> bool:
+        """Whether an output that cannot be fetched is a further mismatch of its voter.
+
+        An honest machine that is switched off takes a whole group of outputs with it. So all that
+        it had voted for by then count as one.
+        """
+        if peer in self.lost_at and voted <= self.lost_at[peer]:
+            return False
+        self.lost_at[peer] = now
+        return True
 
     def expel(self, peer: PeerId) -> None:
         """Use up the peer's tolerated mismatches, so that its next one excludes it."""

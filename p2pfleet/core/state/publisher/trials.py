@@ -40,6 +40,11 @@ class OutputComparison(msgspec.Struct):
         if own == self.digest and self.waiting.pop(candidate, False):
             self.verdicts[candidate] = verdict
 
+    def is_lost(self, unit: Unit, peer: PeerId) -> bool:
+        """Whether a peer has voted for an output that could not be fetched."""
+        votes = unit.votes.get(peer, ())
+        return bool(votes) and self.verdicts.get(votes[0].digest) == "unavailable"
+
     def _backs(self, unit: Unit, peer: PeerId) -> bool:
         """Whether a peer has endorsed an answer, and only right ones."""
         return {self.verdict(one.digest) for one in unit.endorsed.get(peer, ())} == {"same"}

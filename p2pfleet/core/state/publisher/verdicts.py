@@ -132,7 +132,9 @@ def _audit(
     judge.repeats.running.pop(number, None)
     any_class = not settling.lots.audit_ppm
     for peer, kind in trial.outcomes(unit, context, any_class, settlement.drafting):
-        _update(judge, number, peer, kind)
+        lost = kind == DIFFERED and trial.is_lost(unit, peer)
+        if not lost or judge.conduct.counts_loss(peer, unit.commits[peer][0].seen, context.now):
+            _update(judge, number, peer, kind)
     if trial.certified is not None:
         verdict = trial.verdict(trial.certified)
         if verdict not in ("same", "unavailable"):

@@ -180,6 +180,21 @@ def test_a_voter_that_endorsed_the_right_answer_and_left_is_no_mismatch(endorsed
     assert (bench.state(0), kinds(told).get((0, BOB))) == ("settled", kind)
 
 
+def test_the_outputs_that_a_voter_takes_with_it_count_once_for_each_departure() -> None:
+    bench, _, poll = court(units=13, trust=ALL)
+    for first in range(0, 12, 4):
+        assert not bench.settlement().excluded
+        bench.meet(BOB)
+        group = range(first, first + 4)
+        said = {who: dict.fromkeys(group, GOOD) for who in (ALICE, CAROL, DAVE)}
+        told = bench.hear(*poll.closed({**said, BOB: dict.fromkeys(group, UGLY)}), source=ALICE)
+        bench.tell(ev.PeerDisconnected(BOB))
+        told = attend(bench, told, verdict=lambda *two: "unavailable")
+        assert [kind for (_, who), kind in kinds(told).items() if who == BOB] == ["differed"]
+        bench.wait(100)
+    assert list(bench.settlement().excluded) == [BOB]
+
+
 def test_a_liar_that_claims_another_class_is_excluded_after_three_mismatches() -> None:
     bench, _, poll = court(trust=ALL)
     foreigner(bench, MALLORY)
