@@ -13,6 +13,7 @@ from PIL import Image
 from p2pfleet.convert import Converter, find_model
 from p2pfleet.tables.inputs.bundle_file import read_bundles
 from p2pfleet.tasks.generate import Generate
+from p2pfleet.tasks.medium import PICTURE_ENCODER
 from p2pfleet.tasks.task import prepare_task
 from tests.convert.families import FAMILIES, LONG_TOKENS, OLDER_FAMILIES, TRACED
 from tests.generation.seeing import pixels
@@ -52,7 +53,9 @@ def test_a_family_is_within_half_of_the_tolerances(family):
 
 
 @pytest.mark.parametrize("name", ["qwen", "hf:HuggingFaceTB/SmolVLM-256M-Instruct"])
-def test_an_encoder_of_pictures_is_within_half_of_the_tolerances(folder, tmp_path, name, monkeypatch):
+def test_an_encoder_of_pictures_is_within_half_of_the_tolerances(
+    folder, tmp_path, name, monkeypatch
+):
     monkeypatch.setenv("USE_HUB_KERNELS", "NO")
     for seed, size in enumerate([(420, 200), (150, 500)]):
         Image.fromarray(pixels(seed)).resize(size).save(f"{seed}.png")
@@ -62,7 +65,7 @@ def test_an_encoder_of_pictures_is_within_half_of_the_tolerances(folder, tmp_pat
         python = Converter().python("a test")
         subprocess.run([python, script, "seeing", Converter().peft(python)], check=True)
     task = Generate(prompt="Describe {picture}", pictures=True, max_tokens=12, longest_side=512)
-    model = find_model(name, task, Converter()).onnx.parent
+    model = find_model(name, task, Converter(), tower=lambda: PICTURE_ENCODER).onnx.parent
     prepared = prepare_task(task, model, [{"picture": f"{n}.png"} for n in range(2)], tmp_path)
     published = Published.of(model, prepared.decoding)
     units = [one for _, one in read_bundles(prepared.inputs)]
