@@ -44,7 +44,7 @@ COMMANDS = all_commands()
 
 def test_the_commands_are_those_that_scripts_rely_on() -> None:
     assert {" ".join(path) for path in COMMANDS} == {
-        "profile", "work gpu", "work trust", "work untrust",
+        "profile", "work gpu", "work trust", "work untrust", "work beside",
         "init", "config check", "network create", "network show", "network require",
         "project require",
         "network members add", "network members remove", "network members list",

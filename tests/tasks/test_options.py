@@ -19,7 +19,7 @@ from tests.support.jobs.task_inputs import tasks_of_the_package
 KINDS = sorted(tasks_of_the_package())
 OF_EVERY_METHOD = {"sheet", "header", "limit", "install_converter", "progress", "on_bound"}
 OF_EVERY_METHOD |= {"output", "as_frame"}
-NO_FIELD = {"generate": {"precision"}, "transcribe": {"subtitles_dir"}}
+NO_FIELD = {"generate": {"precision", "gpu"}, "transcribe": {"subtitles_dir"}}
 NO_KEYWORD = {"prompt_file", "choices_file"}  # in Python, ``prompt`` takes a Path
 
 

@@ -40,6 +40,7 @@ HARMLESS = {
     "It stops new work on some volunteers, and ends no job": "project require, network require",
     "It does not use the project's data folder": """
         demo, convert, sim, cache remove, kept remove, testnet up, testnet down, testnet node,
+        work beside,
         testnet run, testnet status, testnet drive, testnet park, testnet kill, testnet restart
     """,
     "It publishes and replaces a task with the code that embed and classify use": """

@@ -120,7 +120,7 @@ def _require_file(config: NodeConfig) -> None:
         )
 
 
-@click.command(hidden=True)
+@click.command(hidden=True, epilog=exit_codes())
 @click.argument("publisher", type=click.Path(path_type=Path))
 @click.argument("addresses", nargs=-1)
 @with_output
