@@ -163,7 +163,9 @@ def test_only_a_consent_that_names_the_missing_sandbox_turns_the_native_gpu_on(t
     assert not settings(home)[0]
 
 
-@pytest.mark.parametrize(("fault", "words"), [("none", "times as fast"), ("tf32", "checksum")])
+@pytest.mark.parametrize(
+    ("fault", "words"), [("none", "times as fast"), ("tf32", "checksum"), ("attention", "differs")]
+)
 def test_the_doctor_gives_the_device_the_verdict_and_the_ratio(monkeypatch, tmp_path, fault, words):
     from p2pfleet.cli.doctor.native_gpu import native_gpu
     from p2pfleet.cli.output import Output
