@@ -33,7 +33,7 @@ help:
 	@echo 'make test-windows  the tests of the Windows port, under Wine'
 	@echo 'make test-gpu      the tests of the native GPU, on a card (DEVICE=cuda) or the processor'
 	@echo 'make durations     keep the times of the last test-all; they order the test files'
-	@echo 'make lint          ruff, mypy, import-linter and TypeScript only'
+	@echo 'make lint          ruff, mypy, import-linter, the ceiling of branches and TypeScript only'
 	@echo 'make format        apply the fixes and the format of ruff'
 	@echo 'make long          the tests that are too slow for CI, stalest first (MINUTES=60 ARGS=tests/sim)'
 	@echo 'make soak          8 nodes under load for half an hour'
@@ -107,7 +107,7 @@ demo: $(VENV)/.stamp
 	$(BIN)/p2pfleet demo $(ARGS)
 
 RUFF := $(BIN)/ruff check && $(BIN)/ruff format --check
-ANALYSE := $(BIN)/mypy && $(BIN)/lint-imports
+ANALYSE := $(BIN)/mypy && $(BIN)/lint-imports && $(BIN)/python -m tests.complexity
 
 lint: $(VENV)/.stamp
 	$(RUFF)

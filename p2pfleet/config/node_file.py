@@ -274,54 +274,20 @@ def load_config(
     text, table = ("", {}) if file is None else read_toml(file)
     mistakes = Mistakes(text, NODE_KEYS)
     values = checked(table, NODE_KEYS, mistakes)
-    if "patience" in table and "timeout_multiplier" in table:
-        mistakes.add("patience", "is an alias of timeout_multiplier; set only one of them")
-    elif "patience" in values:
-        values["timeout_multiplier"] = values["patience"]
+    _resolve_alias(table, values, mistakes)
     check_addresses(values.get("listen", ()), "listen", check_listen, mistakes)
     check_addresses(values.get("announce", ()), "announce", check_announced, mistakes)
     check_addresses(values.get("bootstrap", ()), "bootstrap", check_bootstrap, mistakes)
-    for given, check in ((listen, check_listen), (bootstrap, check_bootstrap)):
-        check_addresses(given, "command line", check, mistakes)
+    check_addresses(listen, "command line", check_listen, mistakes)
+    check_addresses(bootstrap, "command line", check_bootstrap, mistakes)
 
     chosen = tuple(dict.fromkeys(values.get("roles", ("volunteer",)) if roles is None else roles))
     found = _find_network(file, folder, network, values.get("network"), mistakes)
     donates = found is not None and not found.parameters.testnet and "volunteer" in chosen
-    if values.get("worker") and "volunteer" in chosen:
-        values |= worker_settings(values)
-    elif donates and (file is None or sized):
-        values |= default_settings(folder)
-    asked = values.get("slots") if slots is None else slots
-    if roles is not None and slots is None and "volunteer" not in chosen:
-        asked = 0  # the command decides; what the file says of volunteering does not apply
-    if asked and "volunteer" not in chosen:
-        mistakes.add(
-            "slots",
-            f'{asked} slots, but the node is not a volunteer: add "volunteer" to roles, or set '
-            "slots to 0",
-        )
-    elif asked == 0 and "volunteer" in chosen:
-        mistakes.add("slots", "a volunteer needs at least 1; to run nothing, remove the role")
-
-    if values.get("offline") and (values.get("visitors") or "bootstrap" in chosen):
-        mistakes.add("offline", "a gateway or a bootstrap node needs the network; remove this line")
-    if values.get("visitors") and found is not None and found.parameters.closed:
-        mistakes.add("visitors", "a closed network admits no visitors; pair the devices instead")
-
-    unit_mb = values.get("memory_mb", UNIT_MB)
-    if unit_mb > values.get("total_memory_mb", unit_mb):
-        mistakes.add(
-            "total_memory_mb",
-            f"{values['total_memory_mb']} MiB is less than memory_mb ({unit_mb} MiB); raise it or "
-            "lower memory_mb",
-        )
-    disk_mb = values.get("disk_mb", DISK_MB)
-    custody_mb = values.setdefault("custody_mb", disk_mb // 4)
-    if custody_mb > disk_mb:
-        mistakes.add(
-            "custody_mb",
-            f"{custody_mb} MiB exceeds disk_mb ({disk_mb} MiB); lower it or raise disk_mb",
-        )
+    values |= _sized(values, folder, chosen, by_machine=donates and (file is None or sized))
+    count = _slots(values, chosen, roles, slots, mistakes)
+    _check_network_use(values, chosen, found, mistakes)
+    _check_sizes(values, mistakes)
     meter = read_section(values.get("meter", {}), MeterConfig, "meter", mistakes)
     sections = Sections(values.get("telemetry", ()), values.get("home_assistant", {}))
     origin = folder if file is None else file.absolute().parent
@@ -358,7 +324,7 @@ def load_config(
             dict.fromkeys((*found.bootstrap, *values.get("bootstrap", ()), *bootstrap))
         ),
         roles=chosen,
-        slots=(asked or 1) if "volunteer" in chosen else 0,
+        slots=count,
         trusted_publishers=trusted,
         energy=energy,
         based_on=section.get("based_on", "none"),
@@ -432,6 +398,68 @@ def default_listen(network: NetworkFile) -> tuple[str, ...]:
     if network.parameters.testnet and local:
         return ("/ip4/127.0.0.1/tcp/0",)
     return ("/ip4/0.0.0.0/tcp/0", "/ip6/::/tcp/0")
+
+
+def _resolve_alias(table: dict[str, Any], values: dict[str, Any], mistakes: Mistakes) -> None:
+    if "patience" in table and "timeout_multiplier" in table:
+        mistakes.add("patience", "is an alias of timeout_multiplier; set only one of them")
+    elif "patience" in values:
+        values["timeout_multiplier"] = values["patience"]
+
+
+def _sized(
+    values: dict[str, Any], folder: Path, chosen: Sequence[str], by_machine: bool
+) -> dict[str, Any]:
+    """Return the cores and memory that follow from a worker's allocation, or from the machine."""
+    if values.get("worker") and "volunteer" in chosen:
+        return dict(worker_settings(values))
+    return dict(default_settings(folder)) if by_machine else {}
+
+
+def _slots(
+    values: dict[str, Any], chosen: Sequence[str], roles: Sequence[str] | None, slots: int | None,
+    mistakes: Mistakes,
+) -> int:  # fmt: skip
+    """Return the slots for the ``chosen`` roles. ``roles`` and ``slots`` are the command's."""
+    asked = values.get("slots") if slots is None else slots
+    if roles is not None and slots is None and "volunteer" not in chosen:
+        asked = 0  # the command decides; what the file says of volunteering does not apply
+    if asked and "volunteer" not in chosen:
+        mistakes.add(
+            "slots",
+            f'{asked} slots, but the node is not a volunteer: add "volunteer" to roles, or set '
+            "slots to 0",
+        )
+    elif asked == 0 and "volunteer" in chosen:
+        mistakes.add("slots", "a volunteer needs at least 1; to run nothing, remove the role")
+    return (asked or 1) if "volunteer" in chosen else 0
+
+
+def _check_network_use(
+    values: dict[str, Any], chosen: Sequence[str], found: NetworkFile | None, mistakes: Mistakes
+) -> None:
+    if values.get("offline") and (values.get("visitors") or "bootstrap" in chosen):
+        mistakes.add("offline", "a gateway or a bootstrap node needs the network; remove this line")
+    if values.get("visitors") and found is not None and found.parameters.closed:
+        mistakes.add("visitors", "a closed network admits no visitors; pair the devices instead")
+
+
+def _check_sizes(values: dict[str, Any], mistakes: Mistakes) -> None:
+    """Check that each part fits its total, and set the default of ``custody_mb``."""
+    unit_mb = values.get("memory_mb", UNIT_MB)
+    if unit_mb > values.get("total_memory_mb", unit_mb):
+        mistakes.add(
+            "total_memory_mb",
+            f"{values['total_memory_mb']} MiB is less than memory_mb ({unit_mb} MiB); raise it or "
+            "lower memory_mb",
+        )
+    disk_mb = values.get("disk_mb", DISK_MB)
+    custody_mb = values.setdefault("custody_mb", disk_mb // 4)
+    if custody_mb > disk_mb:
+        mistakes.add(
+            "custody_mb",
+            f"{custody_mb} MiB exceeds disk_mb ({disk_mb} MiB); lower it or raise disk_mb",
+        )
 
 
 def _find_network(

@@ -169,14 +169,10 @@ def _embed_texts(
     folder = next((one.path for one in modules if one.kind == "Pooling"), "1_Pooling")
     modes, with_prompt = read_pooling(source, f"{folder}/config.json")
     skip = texts.prefix_length() if has_prompt and not with_prompt else 0
-    unsupported = _unsupported(modules)
     after = [one for one in modules if one.kind in AFTER_POOLING]
-    normalize = bool(after) and after[-1].kind == "Normalize"
-    dense = [one for one in after if one.kind == "Dense"]
+    normalize = _normalizes(after)
     # The pooled output may be normalised already, which only pooling again can avoid.
-    again = task.normalize is False and tokens and modes and not unsupported
-    if dense and not (normalize and all(source.file(one.file(WEIGHTS)) for one in dense)):
-        again = False
+    again = task.normalize is False and _can_pool_again(source, modules, tokens, modes)
     assumed: dict[str, str] = {}
     if pooled is not None and task.pooling is None and not again and not skip:
         like, vector, width = pooled, graph.cast(pooled.name), _width(pooled)
@@ -184,25 +180,8 @@ def _embed_texts(
         if task.normalize is False:
             job.notes.append(f"the model's output {pooled.name!r} may already be normalised")
     else:
-        if tokens is None and task.pooling is not None:
-            raise usage_error(f"{graph.name} does its own pooling.", f"Omit {option('pooling')}.")
-        if tokens is None:
-            raise usage_error(
-                f"{graph.name} must leave its prompt out of the pooling (include_prompt in "
-                f"{folder}/config.json), but its ONNX file pools every token.",
-                "Use an export with the output last_hidden_state or token_embeddings.",
-            )
-        if unsupported:
-            raise usage_error(
-                f"{graph.name} needs the module {unsupported:.80} (modules.json), which is not "
-                "supported in that place.",
-                "Use an export of the whole pipeline, which has the output sentence_embedding.",
-            )
-        if task.pooling is not None:
-            modes = [_mode(task.pooling)]
-        elif not modes:
-            modes = ["lasttoken" if _is_causal(source) else "mean"]
-            assumed["pooling"] = f"{modes[0].replace('lasttoken', 'last-token')} pooling"
+        tokens = _poolable(graph, task, tokens, modules, folder)
+        modes = _pooling_modes(source, task, modes, assumed)
         like, width = tokens, (_width(tokens) or 0) * len(modes) or None
         vector = pool(graph, graph.cast(tokens.name), texts.mask, modes, skip)
         if not modules and task.normalize is None:
@@ -215,22 +194,79 @@ def _embed_texts(
         vector = graph.add("Gather", vector, graph.constant(range(size), np.int64), axis=1)
         width = size
     graph.finish(normalized(graph, vector) if task.normalize else vector, OUTPUT, like, width)
-    if not modules and task.max_tokens is None and not transformer_config(source):
-        assumed["max_tokens"] = f"a limit of {texts.limit:,} tokens"
-    if task.pooling is None and read_json(source, "conversion.json").get("assumes_pooling"):
+    _state_assumptions(job, task, graph.name, modules, folder, modes, texts.limit, assumed)
+    return width
+
+
+def _normalizes(after: list[Module]) -> bool:
+    return bool(after) and after[-1].kind == "Normalize"
+
+
+def _can_pool_again(
+    source: ModelSource, modules: list[Module], tokens: Value | None, modes: list[str]
+) -> bool:
+    """Whether the graph's own pooling and the modules after it can be rebuilt from its tokens."""
+    after = [one for one in modules if one.kind in AFTER_POOLING]
+    dense = [one for one in after if one.kind == "Dense"]
+    if dense and not (_normalizes(after) and all(source.file(one.file(WEIGHTS)) for one in dense)):
+        return False
+    return bool(tokens and modes and not _unsupported(modules))
+
+
+def _poolable(
+    graph: Graph, task: Embed, tokens: Value | None, modules: list[Module], folder: str
+) -> Value:
+    """Return the output to pool. Raises :class:`P2pfleetError` if that would be wrong."""
+    if tokens is None and task.pooling is not None:
+        raise usage_error(f"{graph.name} does its own pooling.", f"Omit {option('pooling')}.")
+    if tokens is None:
+        raise usage_error(
+            f"{graph.name} must leave its prompt out of the pooling (include_prompt in "
+            f"{folder}/config.json), but its ONNX file pools every token.",
+            "Use an export with the output last_hidden_state or token_embeddings.",
+        )
+    if unsupported := _unsupported(modules):
+        raise usage_error(
+            f"{graph.name} needs the module {unsupported:.80} (modules.json), which is not "
+            "supported in that place.",
+            "Use an export of the whole pipeline, which has the output sentence_embedding.",
+        )
+    return tokens
+
+
+def _pooling_modes(
+    source: ModelSource, task: Embed, stated: list[str], assumed: dict[str, str]
+) -> list[str]:
+    """Return the user's pooling, or else the model's, or else one that is added to ``assumed``."""
+    if task.pooling is not None:
+        return [_mode(task.pooling)]
+    if stated:
+        return stated
+    mode = "lasttoken" if _is_causal(source) else "mean"
+    assumed["pooling"] = f"{mode.replace('lasttoken', 'last-token')} pooling"
+    return [mode]
+
+
+def _state_assumptions(
+    job: JobBuilder, task: Embed, name: str, modules: list[Module], folder: str,
+    modes: list[str], limit: int, assumed: dict[str, str],
+) -> None:  # fmt: skip
+    """Tell the user what was guessed because the model's files do not say it."""
+    if not modules and task.max_tokens is None and not transformer_config(job.model):
+        assumed["max_tokens"] = f"a limit of {limit:,} tokens"
+    if task.pooling is None and read_json(job.model, "conversion.json").get("assumes_pooling"):
         job.assumptions.append(
-            f"{graph.name} does not state its pooling, so this job assumes {modes[0]} pooling, as "
+            f"{name} does not state its pooling, so this job assumes {modes[0]} pooling, as "
             f"sentence-transformers does. Set {option('pooling')} by its model card, or choose a "
             "model that was trained for embeddings."
         )
     if assumed:
         job.assumptions.append(
-            f"{graph.name} has no {f'{folder}/config.json' if modules else 'modules.json'}, so "
+            f"{name} has no {f'{folder}/config.json' if modules else 'modules.json'}, so "
             f"this job assumes {', '.join(assumed.values())}. If it is an export of a "
             "sentence-transformers model, give the original's hub name, which is converted "
             f"automatically. Otherwise set {', '.join(map(option, assumed))} by its model card."
         )
-    return width
 
 
 def _truncate_dim(source: ModelSource) -> int | None:

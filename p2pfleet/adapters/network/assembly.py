@@ -32,7 +32,7 @@ from p2pfleet.adapters.network.discovery.dialer import Dialler
 from p2pfleet.adapters.network.discovery.mdns import Lan
 from p2pfleet.adapters.network.discovery.no_dht import NoRendezvous
 from p2pfleet.adapters.network.discovery.peerstore import BoundedPeerStore
-from p2pfleet.adapters.network.gossip import Announcements
+from p2pfleet.adapters.network.gossip.announcements import Announcements
 from p2pfleet.adapters.network.guard.admission import Admission
 from p2pfleet.adapters.network.guard.bans import Bans
 from p2pfleet.adapters.network.guard.connection_gater import ConnectionGater

@@ -26,6 +26,28 @@ VEHICLES_MAX = 100_000_000
 STORY_LINES = 200
 NEWS_AFTER_S = 20.0
 ALL = "all"
+_OF_SCALE = {"--units", "--seconds", "--quorum", "--unit-seconds"}
+_OF_SCENARIOS = {"--seeds", "--story", "--traces"}
+_MISPLACED = (
+    (
+        {"table", "scale", "scenario"}, {"--vehicles"},
+        "--vehicles needs a fleet model, such as: sim fleet.",
+    ),
+    (
+        {"home"}, {"SCENARIO", "--table", "--scale", "--vehicles", *_OF_SCALE, *_OF_SCENARIOS},
+        "--home takes only --volunteers, --hours and --seed.",
+    ),
+    (
+        {"table", "scale", "fleet", "scenario"}, {"--volunteers", "--hours"},
+        "--volunteers and --hours need --home.",
+    ),
+    (
+        {"fleet", "scenario"}, _OF_SCALE,
+        "--units, --seconds, --quorum and --unit-seconds need --scale.",
+    ),
+    ({"fleet"}, _OF_SCENARIOS, "a fleet model does not take --seeds, --story or --traces."),
+)  # fmt: skip
+"""The modes that refuse some options, and the error."""
 
 
 @click.command(epilog=exit_codes())
@@ -143,45 +165,57 @@ def sim(
 
     A scenario of kind "fleet" runs a statistical model of parked cars instead of the simulator.
     """
-    if check and table_name is None:
-        raise click.UsageError("--check needs --table.")
-    if vehicles is not None and (table_name is not None or sizes is not None):
-        raise click.UsageError("--vehicles needs a fleet model, such as: sim fleet.")
+    mode = _mode(scenario, table_name, sizes, home)
+    given = {
+        "SCENARIO": scenario, "--table": table_name, "--check": check or None, "--scale": sizes,
+        "--units": units, "--seconds": seconds, "--quorum": quorum, "--unit-seconds": unit_seconds,
+        "--volunteers": volunteers, "--hours": hours, "--seeds": None if seeds == 1 else seeds,
+        "--vehicles": vehicles, "--story": story, "--traces": traces,
+    }  # fmt: skip
+    _refuse_options(mode, {name for name, value in given.items() if value is not None})
     if home is not None:
-        others = (scenario, table_name, sizes, units, seconds, quorum, unit_seconds, vehicles)
-        if seeds != 1 or any(one is not None for one in (*others, story, traces)):
-            raise click.UsageError("--home takes only --volunteers, --hours and --seed.")
         run_home(output, home, volunteers, hours, seed)
-        return
-    if volunteers is not None or hours is not None:
-        raise click.UsageError("--volunteers and --hours need --home.")
-    if table_name is not None:
+    elif table_name is not None:
         (_cross_check if check else _credibility)(output, seed, quick)
-        return
-    if sizes is not None:
+    elif sizes is not None:
         _scale(output, sizes, seed, units, seconds, quorum, unit_seconds)
-        return
-    if units or seconds or quorum or unit_seconds:
-        raise click.UsageError("--units, --seconds, --quorum and --unit-seconds need --scale.")
-    if scenario is None:
+    elif scenario is None:
         raise click.UsageError("name a SCENARIO, 'all', --table credibility, --scale, or --home.")
+    elif mode == "fleet":
+        _fleet(output, _path(scenario), vehicles, seed)
+    elif story is not None and (seeds != 1 or scenario == ALL):
+        raise click.UsageError("--story needs one scenario and one seed.")
+    else:
+        _run_scenarios(output, scenario, range(seed, seed + seeds), story, job, traces)
+
+
+def _mode(scenario: str | None, table_name: str | None, sizes: str | None, home: str | None) -> str:
+    for mode, value in (("home", home), ("table", table_name), ("scale", sizes)):
+        if value is not None:
+            return mode
     from p2pfleet.sim.fleet.assumptions import is_fleet
 
-    if scenario != ALL and is_fleet(fleet := _path(scenario)):
-        if seeds != 1 or story is not None or traces is not None:
-            raise click.UsageError("a fleet model does not take --seeds, --story or --traces.")
-        _fleet(output, fleet, vehicles, seed)
-        return
-    if vehicles is not None:
-        raise click.UsageError("--vehicles needs a fleet model, such as: sim fleet.")
+    is_named = scenario is not None and scenario != ALL
+    return "fleet" if is_named and is_fleet(_path(str(scenario))) else "scenario"
+
+
+def _refuse_options(mode: str, given: set[str]) -> None:
+    if "--check" in given and "--table" not in given:
+        raise click.UsageError("--check needs --table.")
+    for modes, options, message in _MISPLACED:
+        if mode in modes and given & options:
+            raise click.UsageError(message)
+
+
+def _run_scenarios(
+    output: Output, scenario: str, seeds: range, story: int | None, job: int, traces: Path | None
+) -> None:
     from p2pfleet.sim.rates import bound_rate, wrong_rate
     from p2pfleet.sim.run import simulate
 
     # A run makes much and leaves no cycles until it ends: looking for them often is a twentieth of
     # its time.
     gc.set_threshold(100_000, 20, 100)
-    if story is not None and (seeds != 1 or scenario == ALL):
-        raise click.UsageError("--story needs one scenario and one seed.")
     runs: list[dict[str, Any]] = []
     lines: list[str] = []
     hashes: list[str] = []
@@ -194,9 +228,9 @@ def sim(
             left = passed / count * (len(plans) - count)
             output.note(f"{count} of {len(plans)} scenarios are done, about {duration(left)} left")
         if story is not None:
-            lines += _story_lines(plan, seed, story, job)
+            lines += _story_lines(plan, seeds[0], story, job)
         outcomes = []
-        for number in range(seed, seed + seeds):
+        for number in seeds:
             before = time.process_time()
             outcome = simulate(plan, number)
             spent += time.process_time() - before

@@ -350,7 +350,7 @@ def _has_content(job: JobView, to: Destination) -> bool:
 
 def finish(output: Output, found: JobView, asked: Submission, made: Outcome) -> int:
     """Print the job's state and the next step, and return the command's exit code."""
-    saved, place = made.saved, asked.place
+    saved = made.saved
     whole = with_retries(found if saved is None else saved.job)
     document = {
         "job": found,
@@ -364,50 +364,67 @@ def finish(output: Output, found: JobView, asked: Submission, made: Outcome) -> 
         "basis": whole["basis"],
         **file_fields(saved),
     }
-    noun = asked.noun if whole["rows"] else None
     if not is_over(whole):
         output.result(document, [])
-        if made.detached and "expires_ms" in whole:
-            until = date_text(whole["expires_ms"])
-            output.note(
-                f"The host keeps the results until {until}."
-                if found["custody"] and found["custody"].get("hosted")
-                else f"Volunteers keep the results until {until}."
-            )
-        rows = found["rows"]
-        size = counted(rows["total"], noun) if noun and rows else f"{found['units']} units"
-        watch = command(place, "job", "watch", found["id"][:12])
-        output.note(
-            f"This machine may go offline. Get the results: {made.fetch_command(asked)}"
-            if made.detached
-            else f"published {size}; see: {watch}"
-        )
+        _tell_published(output, found, whole, asked, made)
         return ExitCode.OK
-    if noun is not None:
-        lines = row_summary(whole, saved, noun, checks=asked.shows_checks)
+    _tell_results(output, found, whole, asked, made)
+    _tell_retry(output, whole, asked, saved, (made.first or found["id"])[:12])
+    output.result(document, [])
+    complete = succeeded(whole) if saved is None else saved.complete
+    return ExitCode.OK if complete else ExitCode.FAILED
+
+
+def _tell_published(
+    output: Output, found: JobView, whole: JobView, asked: Submission, made: Outcome
+) -> None:
+    """Say how to follow a job that goes on, or how to get its results later."""
+    if not made.detached:
+        rows, noun = found["rows"], asked.noun if whole["rows"] else None
+        size = counted(rows["total"], noun) if noun and rows else f"{found['units']} units"
+        watch = command(asked.place, "job", "watch", found["id"][:12])
+        output.note(f"published {size}; see: {watch}")
+        return
+    if "expires_ms" in whole:
+        is_hosted = found["custody"] and found["custody"].get("hosted")
+        keeper = "The host keeps" if is_hosted else "Volunteers keep"
+        output.note(f"{keeper} the results until {date_text(whole['expires_ms'])}.")
+    output.note(f"This machine may go offline. Get the results: {made.fetch_command(asked)}")
+
+
+def _tell_results(
+    output: Output, found: JobView, whole: JobView, asked: Submission, made: Outcome
+) -> None:
+    """Sum up an ended job, and say where its results are."""
+    saved = made.saved
+    if whole["rows"] and asked.noun is not None:
+        lines = row_summary(whole, saved, asked.noun, checks=asked.shows_checks)
     else:
         lines = [] if output.as_json else outcome(whole, asked.shows_checks)
         lines += [] if saved is None else missing_lines(saved)
     if precision := output.fields.get("precision"):
         lines.append(f"precision: {precision}")
+    if saved is not None:
+        lines += saved_lines(saved, None if asked.local else asked.place, asked.shows_checks)
+    elif found["settled"] and not asked.local:
+        lines.append(f"get the results: {made.fetch_command(asked)}")
     for line in lines:
         output.note(line)
-    if saved is not None:
-        for line in saved_lines(saved, None if asked.local else place, asked.shows_checks):
-            output.note(line)
-    elif found["settled"] and not asked.local:
-        output.note(f"get the results: {made.fetch_command(asked)}")
     if saved is None and asked.to is not None:
         tell_left(output, asked.to)
+
+
+def _tell_retry(
+    output: Output, whole: JobView, asked: Submission, saved: Saved | None, job: str
+) -> None:
+    """Say how to get the rows that are missing, if any are."""
     if asked.task is not None and not succeeded(whole):
         output.note(asked.again)
     elif asked.task is not None and saved is not None and saved.rows and saved.rows[1]:
         output.note(f"Once you have corrected the rows with an error, {asked.again.lower()}")
     if (whole["failed"] or whole["state"] in ("expired", CLOSED)) and not asked.local:
         again = () if asked.suggested is None else ("--output", asked.suggested)
-        retry = command(place, "job", "retry", (made.first or found["id"])[:12], *again)
+        retry = command(asked.place, "job", "retry", job, *again)
         which = "failed" if whole["state"] == "completed" else "missing"
+        noun = asked.noun if whole["rows"] else None
         output.note(f"to try the {which} {noun or 'unit'}s again: {retry}")
-    output.result(document, [])
-    complete = succeeded(whole) if saved is None else saved.complete
-    return ExitCode.OK if complete else ExitCode.FAILED

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -181,21 +181,11 @@ def launch(
     """Check the options, prepare and publish a job, save its results, and return the exit code."""
     if local:
         _check_local(place, options, detach)
-    if upload_mbit is not None and not dry_run:
-        output.note("note: --upload-mbit only affects estimates, as of --dry-run; it sets no limit")
-    terms = {word: options.pop(word, None) for word in TERMS} | {"resume": not anew}
-    terms["tolerance"] = parse_tolerances(terms["tolerance"])
-    if terms["volunteers"] is not None:
-        terms["volunteers"] = parse_volunteers(terms["volunteers"])
-    if detach and terms["own_cores"] is None:
-        terms["own_cores"] = 0  # results computed here would be lost with this machine
-    request = request_from(terms, **options, weighted=source.always_saves and not detach)
+    _note_estimate(output, dry_run, upload_mbit, gpu)
+    request = _request(source, options, anew, detach)
     _check_detach(request, detach, wait or to is not None)
     check_complete(request)
-    saves = (local or source.always_saves) and not detach
-    target = None
-    if to is not None or saves:
-        target = source.destination(to or source.default_output)
+    target = _target(source, to, saves=(local or source.always_saves) and not detach)
     if not local:
         _check_network(place)
     suggested = source.default_output if source.always_saves else None
@@ -206,12 +196,8 @@ def launch(
 
     with interruptions.raised(), staying_awake(output.note), ExitStack() as held:
         gpus = find_gpus(output, place.folder, yes, detach, warn) if gpu and not dry_run else None
-        if gpu and dry_run:
-            output.note("the estimate leaves the GPU out; 'p2pfleet doctor --gpu' measures it")
         request = msgspec.structs.replace(request, gpu=local and gpus is not None)
-        held.enter_context(claimed(target.path if target and not dry_run else None, source.inputs))
-        if saves and to is None and not dry_run:
-            output.note(f"the results will be written to {source.default_output}")
+        held.enter_context(_claim(output, source, None if dry_run else target, chosen=to))
         run = None
         if local:
             from p2pfleet.cli.jobs.local_network import local_run
@@ -227,12 +213,7 @@ def launch(
         convert = converter(output, yes, announce, warn)
         job = source.prepare(held, place.folder, request, convert)
         prepared_s = time.monotonic() - began
-        start: Start
-        if isinstance(job, SubmitRequest):
-            task, start = None, partial(SUBMIT.call, **job.params())
-        else:
-            task, start = job, partial(job.submit)
-            job.when_ready(lambda one: made.tell(output, one.assumptions + one.warnings, one.notes))
+        task, start = _starter(output, job, made)
         if run is not None:
             run.wait(output)
         if dry_run:
@@ -257,6 +238,51 @@ def launch(
     if run is not None:
         run.tell_kept(output, asked, made)
     return code
+
+
+def _note_estimate(output: Output, dry_run: bool, upload_mbit: float | None, gpu: bool) -> None:
+    """Say which options have less effect than they suggest."""
+    if upload_mbit is not None and not dry_run:
+        output.note("note: --upload-mbit only affects estimates, as of --dry-run; it sets no limit")
+    if gpu and dry_run:
+        output.note("the estimate leaves the GPU out; 'p2pfleet doctor --gpu' measures it")
+
+
+def _request(source: JobSource, options: dict[str, Any], anew: bool, detach: bool) -> SubmitRequest:
+    terms = {word: options.pop(word, None) for word in TERMS} | {"resume": not anew}
+    terms["tolerance"] = parse_tolerances(terms["tolerance"])
+    if terms["volunteers"] is not None:
+        terms["volunteers"] = parse_volunteers(terms["volunteers"])
+    if detach and terms["own_cores"] is None:
+        terms["own_cores"] = 0  # results computed here would be lost with this machine
+    return request_from(terms, **options, weighted=source.always_saves and not detach)
+
+
+def _target(source: JobSource, to: Path | None, saves: bool) -> Destination | None:
+    if to is None and not saves:
+        return None
+    return source.destination(to or source.default_output)
+
+
+@contextmanager
+def _claim(
+    output: Output, source: JobSource, target: Destination | None, chosen: Path | None
+) -> Iterator[None]:
+    """Be the only writer of the results' file, and name it if the user has not ``chosen`` it."""
+    with claimed(target.path if target else None, source.inputs):
+        if target and chosen is None:
+            output.note(f"the results will be written to {source.default_output}")
+        yield
+
+
+def _starter(
+    output: Output, job: SubmitRequest | Preparation, made: Outcome
+) -> tuple[Preparation | None, Start]:
+    """Return the task, if the job is one, and the call that publishes it."""
+    if isinstance(job, SubmitRequest):
+        return None, partial(SUBMIT.call, **job.params())
+    job.when_ready(lambda one: made.tell(output, one.assumptions + one.warnings, one.notes))
+    return job, partial(job.submit)
 
 
 def _remove_unfinished(made: Outcome) -> None:

@@ -28,7 +28,7 @@ from p2pfleet.core.rules.energy.words import RULES, rule_name
 from p2pfleet.installation.build import described
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.replies.energy import FINISH, PAUSE, RESUME, DecisionView
-from p2pfleet.ports.replies.node import MEASURING, MORE_DISK, STATUS, Grants, WorkedJob
+from p2pfleet.ports.replies.node import MEASURING, MORE_DISK, STATUS, Grants, Status, WorkedJob
 from p2pfleet.ports.replies.peers import BANS, PEERS, PeerView
 from p2pfleet.ports.replies.sandbox import (
     BrowserView,
@@ -40,6 +40,9 @@ from p2pfleet.ports.replies.sandbox import (
 )
 
 NEEDS_NODE = exit_codes(ExitCode.NO_NODE)
+_NOTICE_LABELS = {
+    "required": "stopped", "release": "upgrade", "name": "name", "host": "host", "places": "host",
+}  # fmt: skip
 _FOUND_BY = {"dht": "DHT", "mdns": "mDNS", "inbound": "it dialled us", "page": "project's page"}
 
 
@@ -55,79 +58,150 @@ def status(output: Output, place: DataDir) -> None:
 
     Your unfinished tasks are listed with their files and expiry, even if no node is running.
     """
-    from p2pfleet.core.model.network import plain_name
-    from p2pfleet.evidence.row_text import counted
-    from p2pfleet.node.project.description.document import key_change_text
-    from p2pfleet.node.project.owner.recovery_file import left_behind
-
     if pools := selected_pools(place.folder):
         show_workers(output, pools)
         return
     mention_workers(output, place.folder, "status")
     reply = _status_reply(output, place)  # --json shows it as the node's release wrote it
-    found = STATUS.decode(reply)
-    energy = found["energy"]
-    if "state" in found:
-        state = found["state"]["sentence"]
-    elif found["paused"]:  # a running node of an older release has no state
-        state = found["reason"] or "paused"
-    elif found["reason"]:
-        state = f"idle: {found['reason']}"
-    else:
-        state = energy["sentence"] if energy["code"] != "free" else "computing"
+    lines = _status_lines(STATUS.decode(reply))
+    tasks = own_tasks(place, client_of(place))
+    advised = [find_commands(line, "resume", "doctor", "ui") for line in lines]
+    output.result(reply | tasks.fields, [*advised, *tasks.lines])
+
+
+def _labelled(*rows: tuple[str, object]) -> list[str]:
+    """Return a line for each row that has something to say."""
+    return [f"{label:<10}{value}" for label, value in rows if value not in (None, "")]
+
+
+def _status_lines(found: Status) -> list[str]:
+    """Describe a node. One of an older release leaves out the keys that are optional."""
+    from p2pfleet.core.model.network import plain_name
+    from p2pfleet.evidence.row_text import counted
+
+    network, jobs = found["network"], sorted(found["jobs"].items())
+    return [
+        f"{'node':<10}{found['peer']}",
+        f"{'network':<10}{plain_name(network['name'])} ({network['id'][:8]})",
+        *_alert_lines(found),
+        *_state_lines(found),
+        f"{'roles':<10}{', '.join(found['roles'])}",
+        *_labelled(
+            ("slots", found["slots"]),
+            ("peers", found["peers"]),
+            ("jobs", ", ".join(f"{count} {name}" for name, count in jobs) or "none"),
+            ("works on", works_on_text(found["works_on"])),
+            ("executed", f"{counted(found['executed'], 'unit')} since the start"),
+            ("sandbox", sandbox_text(found["sandbox"])),
+            ("limits", limits_text(found["limits"])),
+            ("up", duration(found["uptime_s"])),
+            ("memory", f"{found['memory_mb']} MB"),
+            ("version", found["version"]),
+            ("folder", found["data_dir"]),
+            ("process", found["pid"]),
+        ),
+        *_burden_lines(found),
+        *_device_lines(found),
+        *_project_lines(found),
+        *(f"{'address':<10}{address}" for address in found["addresses"]),
+    ]
+
+
+def _must_upgrade(found: Status) -> bool:
+    """Whether a notice already has the advice to upgrade, which is then given only once."""
+    return any(one["kind"] == "required" for one in found.get("project_notices", []))
+
+
+def _alert_lines(found: Status) -> list[str]:
+    """List what needs the owner's attention. It stands above the state."""
+    from p2pfleet.node.project.description.document import key_change_text
+    from p2pfleet.node.project.owner.recovery_file import left_behind
+
+    network, project = found["network"], found.get("project")
+    left = left_behind(Path(found["data_dir"]), network["name"], bytes.fromhex(network["id"]))
+    changed = key_change_text(project) if project else None
+    notices = [
+        (_NOTICE_LABELS.get(one["kind"], "page"), f"{one['text']} {one['remedy']}")
+        for one in reversed(found.get("project_notices", []))
+        if not (one["kind"] == "release" and _must_upgrade(found))
+    ]
+    is_other_build = described(found) != described()
+    return _labelled(
+        ("clock", found["clock"]["warning"]),
+        ("recovery", left and f"the recovery key protects nothing here: move {left}"),
+        ("key", changed and f"the project's key was {changed}"),
+        ("identity", found["identity"]["warning"] if "identity" in found else None),
+        ("member", network["outside"] and f"no: {network['outside']}"),
+        ("upgrade", found["upgrade"]),
+        *notices,
+        ("restart", f"restart the node to use job commands of {described()}" * is_other_build),
+    )
+
+
+def _state_lines(found: Status) -> list[str]:
+    """Say what the node does. For a pause, add the setting behind it and the remedies."""
+    state = found["state"]["sentence"] if "state" in found else _state_of_older_node(found)
     if found["paused"] and found["resumes_ms"] is not None:
         state += f" (in {duration(found['resumes_ms'] / 1000)})"
-    notices = found.get("project_notices", [])
-    if any(one["kind"] == "required" for one in notices):  # it has the advice to upgrade
-        notices = [one for one in notices if one["kind"] != "release"]
+    if _must_upgrade(found):
         state = state.replace("; run 'p2pfleet upgrade'", "")
-    jobs = ", ".join(f"{count} {name}" for name, count in sorted(found["jobs"].items())) or "none"
-    network = found["network"]
-    rows = {
-        "node": found["peer"],
-        "network": f"{plain_name(network['name'])} ({network['id'][:8]})",
-        "state": state,
-        "roles": ", ".join(found["roles"]),
-        "slots": found["slots"],
-        "peers": found["peers"],
-        "jobs": jobs,
-        "works on": works_on_text(found["works_on"]),
-        "executed": f"{counted(found['executed'], 'unit')} since the start",
-        "sandbox": sandbox_text(found["sandbox"]),
-        "limits": limits_text(found["limits"]),
-        "up": duration(found["uptime_s"]),
-        "memory": f"{found['memory_mb']} MB",
-        "version": found["version"],
-        "folder": found["data_dir"],
-        "process": found["pid"],
-    }
-    lines = [f"{key:<10}{value}" for key, value in rows.items()]
+    lines = [f"{'state':<10}{state}"]
+    if "state" in found and (setting := found["state"]["setting"]) and MORE_DISK not in state:
+        name = rule_name(setting) if setting in RULES else setting
+        lines.append(f"{'setting':<10}{name}; change it with 'p2pfleet ui'")
+    if found["paused"] and state != MEASURING:
+        lines += _pause_lines(found["energy"])
+    return lines
+
+
+def _state_of_older_node(found: Status) -> str:
+    if found["paused"]:
+        return found["reason"] or "paused"
+    if found["reason"]:
+        return f"idle: {found['reason']}"
+    return "computing" if found["energy"]["code"] == "free" else found["energy"]["sentence"]
+
+
+def _burden_lines(found: Status) -> list[str]:
+    """Give today's traffic, and each way in which the node cannot spare its machine."""
+    lines = []
     if traffic := found.get("traffic_today"):
         most = "" if traffic["limit_mb"] is None else f" of {traffic['limit_mb']:,.10g}"
         offline = "; offline until midnight" if traffic["offline"] else ""
         lines.append(f"{'traffic':<10}{traffic['used_mb']:,.1f}{most} MB today{offline}")
-    if heat := found.get("heat_warning"):
-        lines.append(f"{'heat':<10}{heat}")
-    if hidden := found.get("programs_warning"):
-        lines.append(f"{'programs':<10}{hidden}")
+    lines += _labelled(
+        ("heat", found.get("heat_warning")), ("programs", found.get("programs_warning"))
+    )
     if (priority := found.get("priority")) and priority["standing"] == "competes":
         lines.append(f"{'priority':<10}{priority['text']}")
-    if tabs := found.get("devices"):
-        own = {"the GPU's browser": tabs["gpu"], "this machine's browser": tabs["browser"]}
-        named = [*own.items(), *((one["name"], one) for one in tabs["paired"])]
-        lines += [
-            f"{'device':<10}{name}: {device_text(one).rstrip('.')}; {counted(one['units'], 'unit')}"
-            for name, one in named
-            if one
-        ]
-        lines += [f"{'device':<10}{tabs['problem']}"] if tabs["problem"] else []
-        browser, able = tabs["gpu"] or tabs["browser"], found.get("abilities")
-        if browser and able and able["gpu"]["on"] and (work := browser.get("gpu_work")):
-            where = "in the browser: " if tabs.get("native_gpus") else ""
-            lines.append(f"{'GPU':<10}{where}{probe_text(browser.get('probe'))}")
-            lines.append(f"{'GPU work':<10}{where}{gpu_work_text(work)}")
-        lines += native_gpu_lines(tabs.get("native_gpus"))
-    helped = found.get("projects", [])  # a running node of an older release has none
+    return lines
+
+
+def _device_lines(found: Status) -> list[str]:
+    from p2pfleet.evidence.row_text import counted
+
+    if not (tabs := found.get("devices")):
+        return []
+    own = {"the GPU's browser": tabs["gpu"], "this machine's browser": tabs["browser"]}
+    named = [*own.items(), *((one["name"], one) for one in tabs["paired"])]
+    lines = [
+        f"{'device':<10}{name}: {device_text(one).rstrip('.')}; {counted(one['units'], 'unit')}"
+        for name, one in named
+        if one
+    ]
+    lines += _labelled(("device", tabs["problem"]))
+    browser, able = tabs["gpu"] or tabs["browser"], found.get("abilities")
+    if browser and able and able["gpu"]["on"] and (work := browser.get("gpu_work")):
+        where = "in the browser: " if tabs.get("native_gpus") else ""
+        lines.append(f"{'GPU':<10}{where}{probe_text(browser.get('probe'))}")
+        lines.append(f"{'GPU work':<10}{where}{gpu_work_text(work)}")
+    return lines + native_gpu_lines(tabs.get("native_gpus"))
+
+
+def _project_lines(found: Status) -> list[str]:
+    from p2pfleet.evidence.row_text import counted
+
+    helped, lines = found.get("projects", []), []
     for use in helped:
         if len(helped) > 1:
             lines.append(
@@ -141,38 +215,11 @@ def status(output: Output, place: DataDir) -> None:
         for one in helped
         for url in one.get("through_pages", [])
     ]
-    if found["paused"] and state != MEASURING:
-        lines[3:3] = _pause_lines(energy)
-    if "state" in found and (setting := found["state"]["setting"]) and MORE_DISK not in state:
-        name = rule_name(setting) if setting in RULES else setting
-        lines.insert(3, f"{'setting':<10}{name}; change it with 'p2pfleet ui'")
-    if described(found) != described():
-        lines.insert(2, f"{'restart':<10}restart the node to use job commands of {described()}")
     lines += [f"{'server':<10}{one['page']}: {one['summary']}" for one in found.get("hosts", [])]
-    lines += [
+    return lines + [
         f"{'places':<10}{one['taken']:,} of {one['places']:,} taken at {one['page']}"
         for one in found.get("host_places", [])
     ]
-    labels = {"release": "upgrade", "name": "name", "host": "host", "places": "host"}
-    for notice in notices:
-        label = "stopped" if notice["kind"] == "required" else labels.get(notice["kind"], "page")
-        lines.insert(2, f"{label:<10}{notice['text']} {notice['remedy']}")
-    if found["upgrade"]:
-        lines.insert(2, f"{'upgrade':<10}{found['upgrade']}")
-    if network["outside"]:
-        lines.insert(2, f"{'member':<10}no: {network['outside']}")
-    if "identity" in found and (copied := found["identity"]["warning"]):
-        lines.insert(2, f"{'identity':<10}{copied}")
-    if (project := found.get("project")) and (changed := key_change_text(project)):
-        lines.insert(2, f"{'key':<10}the project's key was {changed}")
-    if left := left_behind(Path(found["data_dir"]), network["name"], bytes.fromhex(network["id"])):
-        lines.insert(2, f"{'recovery':<10}the recovery key protects nothing here: move {left}")
-    if found["clock"]["warning"]:
-        lines.insert(2, f"{'clock':<10}{found['clock']['warning']}")
-    lines += [f"{'address':<10}{address}" for address in found["addresses"]]
-    tasks = own_tasks(place, client_of(place))
-    advised = [find_commands(line, "resume", "doctor", "ui") for line in lines]
-    output.result(reply | tasks.fields, [*advised, *tasks.lines])
 
 
 def _pause_lines(energy: DecisionView) -> list[str]:

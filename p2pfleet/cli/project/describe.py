@@ -7,7 +7,7 @@ import shlex
 import time
 from collections.abc import Callable, Collection
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
@@ -34,7 +34,7 @@ from p2pfleet.cli.project.visitors import (
     visitors_option,
     visitors_setting,
 )
-from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE, load_config
+from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE
 from p2pfleet.config.page import DEFAULT_PAGE_PORT
 from p2pfleet.core.errors import ExitCode, suggest, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
@@ -49,7 +49,7 @@ from p2pfleet.node.project import folders
 from p2pfleet.node.project.description import Project, check_owner, read_project, sign_project
 from p2pfleet.node.project.description.links import parse_page
 from p2pfleet.node.project.description.source import PAGE_ITSELF, named_source, source_of
-from p2pfleet.node.project.owner import description, hosting, hosts
+from p2pfleet.node.project.owner import description, hosting
 from p2pfleet.node.project.owner.entry_points import FIRST_PORT, own_addresses
 from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.node.project.owner.recovery_file import (
@@ -58,9 +58,8 @@ from p2pfleet.node.project.owner.recovery_file import (
     left_behind,
     write_recovery,
 )
+from p2pfleet.node.project.owner.update import DOWNLOAD_MB, MEMORY_MB, Edits, Update
 
-DOWNLOAD_MB = 500
-MEMORY_MB = 1024
 _RECOVERY = {
     "link": "yes; the link names it",
     "added": "yes; added after the project's start",
@@ -318,91 +317,91 @@ def update(
     signer, known = folder_key(holder, existing=True), read_project(folder)
     check_owner(network.parameters, known, signer.peer)
     me = folder_key(folder, existing=True).peer
-    if known is None and not {"purpose", "contact"} <= fields.keys():
-        raise usage_error(
-            f"The network {network.parameters.name} has no description yet.",
-            "Give --about FILE and --contact, and --name if you like.",
-        )
-    before = (me,) if known is None else known.description.publishers
-    fields["publishers"] = description.publishers_after(network, before, added, removed)
-    plan = hosts.planned(known, wanted, retired, dropped, fields["publishers"])
-    reserved = 0 if known is None else len(known.required.entries)
-    room = reserved + (2 if wanted else 0)
-    listed = description.addresses_after(plan.entries, entries, dropped, room)
-    was_own = known is not None and hosting.is_own_page(folder, known)
-    if "page" not in fields and (page := plan.page(known, was_own and host is None)):
-        fields["page"] = page
-    serves = "page" not in fields and (known is None or plan.orphans(known))
-    settings = hosting.new_settings(folder, host, first=serves)
-    here = serves or not plan.pages or load_config(None, data_dir=folder).page.port is not None
-    if visitors is not None and wanted:
-        visitors_setting(visitors, network.parameters.closed)  # it goes into the host's command
-    elif here:
-        settings |= visitors_change(visitors, network.parameters.closed, folder)
-    if not (here or wanted) and (visitors is not None or source is not None):
-        option = "--source URL" if visitors is None else f"--{'' if visitors else 'no-'}visitors"
-        raise usage_error(
-            f"This machine serves no page, so {option.split(maxsplit=1)[0]} has no effect here.",
-            f"Nothing was changed. On each host, run: p2pfleet project host {option}",
-        )
+    edits = Edits(host, wanted, retired, added, removed, entries, dropped)
+    change = Update(folder, network, known, me, fields, edits)
+    page = _PageOptions(visitors, source, change.has_page_here())
+    settings, gone = change.settings, change.plan.gone
+    settings |= page.settings(folder, network.parameters.closed, adds_host=bool(wanted))
     if settings and not (folder / NODE_FILE).exists():
         raise usage_error(f"{folder} has no {NODE_FILE}.", suggest("Run '{}' there first.", "init"))
     if known is not None:
-        _collect_orphans(output, folder, known, fields["publishers"], bool(plan.gone), no_collect)
+        _collect_orphans(output, folder, known, fields["publishers"], bool(gone), no_collect)
     made = servers.make_host(output, wanted, network.parameters) if wanted else None
 
     if settings:
         set_keys(folder, settings)
-    end = f"/p2p/{peer_text(me)}"
-    others = network.bootstrap if known is None else ()
-    if host is not None or serves or (not plan.pages and (known is None or plan.gone)):
-        found = [one + end for one in settings.get("announce", ())]
-        found = found or list(own_addresses(folder, network, peer_text(me)))
-        listed = [*hosting.listed(found, network.parameters.closed), *listed]
-        listed = [one for one in listed if one in found or not one.endswith(end)]
-    elif made:
-        listed = [one for one in listed if not one.endswith(end) or hosting.is_reachable([one])]
-    listed = [*(made.entries if made else ()), *listed, *others]
-    if known is None:
-        first = {
-            "name": network.parameters.name,
-            "download_mb": DOWNLOAD_MB,
-            "memory_mb": MEMORY_MB,
-        }
-        fields = first | fields
-    if "page" not in fields and (serves or (host and was_own)):
-        fields["page"] = hosting.own_page(folder)
-    fields["addresses"] = hosts.fitted(listed, reserved)
+    change.complete(made.entries if made else ())
     if made:
         servers.admit(folder, holder, made, ())
     project = sign_project(folder, network.parameters, signer, time.time_ns() // 10**6, **fields)
-
     running = folders.reload_network(folder)
     if running and settings:
         folders.apply_projects(folder)
-    if known is None:
-        output.note("Volunteers will run only the jobs of the publishers below; see --publisher.")
-    if known is None or host or "page" in fields or plan.gone:
-        note_reach(output, folder, project)
-    if visitors is not None and not made:
-        note_visitors(output, folder, project)
-    if here and (known is None or source is not None):
-        keep_source(output, folder, source)
-    elif source is not None:
-        named_source(folder).save(source)
-    if here and project.hosts and not made and (visitors is not None or source is not None):
-        output.note("That holds for this machine's page. A host's has: p2pfleet project host")
+
+    _note_reach(output, folder, project, change, renamed=bool(host))
+    page.apply(output, folder, project, first=known is None, adds_host=bool(made))
     if known is not None:
-        servers.note_change(output, known, project, made, was_own)
+        servers.note_change(output, known, project, made, change.was_own)
     project = note_spread(
         output, folder, project, running, known, fresh=made.peer if made else None
     )
-    if plan.gone:  # after they were told, since a closed project then shuts them out
-        servers.admit(folder, holder, None, plan.gone)
+    if gone:  # after they were told, since a closed project then shuts them out
+        servers.admit(folder, holder, None, gone)
     setup, steps = servers.instructions(folder, project, made, visitors) if made else (None, [])
     output.result(
         document(folder, project) | ({"server": setup} if setup else {}), lines(project) + steps
     )
+
+
+def _note_reach(
+    output: Output, folder: Path, project: Project, change: Update, renamed: bool
+) -> None:
+    """Say who can reach the project, if it is new or the way to it has changed."""
+    if change.known is None:
+        output.note("Volunteers will run only the jobs of the publishers below; see --publisher.")
+    if change.known is None or renamed or "page" in change.fields or change.plan.gone:
+        note_reach(output, folder, project)
+
+
+class _PageOptions(NamedTuple):
+    """``--visitors`` and ``--source``. They apply to a page ``here``, or to a new host's."""
+
+    visitors: bool | None
+    source: str | None
+    here: bool
+
+    @property
+    def given(self) -> bool:
+        return self.visitors is not None or self.source is not None
+
+    def settings(self, folder: Path, closed: bool, adds_host: bool) -> dict[str, Any]:
+        """Check the options, and return this node's keys. Raises :class:`P2pfleetError`."""
+        if self.visitors is not None and adds_host:
+            visitors_setting(self.visitors, closed)  # it goes into the host's command
+        elif self.here:
+            return visitors_change(self.visitors, closed, folder)
+        elif self.given and not adds_host:
+            option = {None: "--source URL", True: "--visitors", False: "--no-visitors"}[
+                self.visitors
+            ]
+            raise usage_error(
+                f"This machine serves no page, so {option.split()[0]} has no effect here.",
+                f"Nothing was changed. On each host, run: p2pfleet project host {option}",
+            )
+        return {}
+
+    def apply(
+        self, output: Output, folder: Path, project: Project, first: bool, adds_host: bool
+    ) -> None:
+        """Save the source, and say what the options do."""
+        if self.visitors is not None and not adds_host:
+            note_visitors(output, folder, project)
+        if self.here and (first or self.source is not None):
+            keep_source(output, folder, self.source)
+        elif self.source is not None:
+            named_source(folder).save(self.source)
+        if self.here and self.given and project.hosts and not adds_host:
+            output.note("That holds for this machine's page. A host's has: p2pfleet project host")
 
 
 def _collect_orphans(

@@ -29,7 +29,7 @@ from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.rules.hosts import Host
 from p2pfleet.node.data_dir import DataDir, folder_option
 from p2pfleet.node.project import folders
-from p2pfleet.node.project.description import read_project
+from p2pfleet.node.project.description import Project, read_project
 from p2pfleet.node.project.description.source import named_source
 from p2pfleet.node.project.owner.host_texts import (
     COPY,
@@ -118,16 +118,13 @@ def host(
     Repeat the command, with or without TOKEN, after a failure or to change an option.
     Whatever is not given stays as it is.
     """
-    from p2pfleet.node.renewal import NEXT_FILE
-
     serviced = not no_service and service.has_systemd()
     place = DataDir(data_dir, None)
     folder = service.host_folder(place, serviced)
     output.place = DataDir(folder, None)
     given, source = read_token("".join(token)) if token else None, given_source(source)
     before, me = host_folder.host_config(folder), host_folder.host_peer(folder)
-    if before is None and me is not None and (given is None or me != given.peer):
-        raise usage_error(f"{folder} holds another identity.", "Choose another --data-dir.")
+    _refuse_other_identity(folder, before, me, given)
     project, this = host_folder.listed_host(folder, given or _stored(folder, me))
     moved = before is None or before.page.url != this.page or me != this.peer
 
@@ -136,12 +133,7 @@ def host(
         behind_proxy = before is not None and not before.page.acme and not acme_directory
     known = "" if before is None else before.page.acme
     directory = _directory(this, behind_proxy, acme_directory, known, numbers["page_port"])
-    if before is None or (directory or "") != known:
-        settings |= host_folder.page_settings(this, directory)
-    if before is None or visitors is not None:
-        settings |= visitors_setting(visitors, project.parameters.closed)
-    if before is None:
-        settings["disk_mb"] = host_folder.disk_quota_mb(folder)
+    settings |= _changed_settings(folder, before, project, this, directory, visitors)
     settings |= {key: value for key, value in numbers.items() if value is not None}
     running = ControlClient(folder).alive()
     if serviced:
@@ -154,12 +146,47 @@ def host(
     host_folder.write_host(folder, project, this, key, settings)
     if source is not None:
         named_source(folder).save(source)
+    _start(
+        output, folder, project, this, bool(directory), "visitors" in settings, serviced, running
+    )
+
+
+def _refuse_other_identity(
+    folder: Path, before: NodeConfig | None, me: PeerId | None, given: Token | None
+) -> None:
+    """A key in a folder that is no host's must be the token's, left by an interrupted set-up."""
+    if before is None and me is not None and (given is None or me != given.peer):
+        raise usage_error(f"{folder} holds another identity.", "Choose another --data-dir.")
+
+
+def _changed_settings(
+    folder: Path, before: NodeConfig | None, project: Project, this: Host, directory: str | None,
+    visitors: bool | None,
+) -> dict[str, Any]:  # fmt: skip
+    """Return the defaults for a new host, and for an existing one only what was asked for."""
+    settings: dict[str, Any] = {}
+    if before is None or (directory or "") != before.page.acme:
+        settings |= host_folder.page_settings(this, directory)
+    if before is None or visitors is not None:
+        settings |= visitors_setting(visitors, project.parameters.closed)
+    if before is None:
+        settings["disk_mb"] = host_folder.disk_quota_mb(folder)
+    return settings
+
+
+def _start(
+    output: Output, folder: Path, project: Project, this: Host, certified: bool,
+    set_visitors: bool, serviced: bool, running: bool,
+) -> None:  # fmt: skip
+    """Start or restart the host that ``folder`` now has, wait for its page, and report."""
+    from p2pfleet.node.renewal import NEXT_FILE
+
     config = load_config(None, data_dir=folder)
-    renewal = Renewal(folder, config.page) if directory else None
+    renewal = Renewal(folder, config.page) if certified else None
     if renewal is not None:
         renewal.hurry()
     host_folder.hand_over(folder)
-    if config.visitors and "visitors" in settings:
+    if config.visitors and set_visitors:
         again = f"p2pfleet project host --no-visitors{folder_option(folder)}"
         output.note(f"{visitors_costs(config)} To turn that off: {again}")
 

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
-from msgspec.structs import replace
 
 from p2pfleet.adapters.control.client import RESTART
 from p2pfleet.cli.jobs.collection import collect_first, no_collect_option
@@ -24,14 +23,14 @@ from p2pfleet.cli.project.admission import restart_node
 from p2pfleet.cli.project.keep_before import note_kept, parse_date
 from p2pfleet.cli.project.reach import note_spread
 from p2pfleet.cli.project.texts import recovery_advice
-from p2pfleet.config.network_file import MAX_BOOTSTRAP, NETWORK_FILE, load_network, save_network
+from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import JobId, peer_text
 from p2pfleet.core.model.network import NetworkFile
-from p2pfleet.core.rules.hosts import KEPT_PREFIX, hosts_in, kept_before
+from p2pfleet.core.rules.hosts import KEPT_PREFIX, Host, hosts_in, kept_before
 from p2pfleet.core.state.peers.succession import appointed
-from p2pfleet.core.wire.messages import SEQUENCE_MAX, MemberEntry
+from p2pfleet.core.wire.messages import SEQUENCE_MAX
 from p2pfleet.installation.build import described
 from p2pfleet.jobs.job_note import SUBMITTED, JobNote
 from p2pfleet.node.data_dir import DataDir, folder_option, is_on, remembered_network, set_up
@@ -45,7 +44,6 @@ from p2pfleet.node.project.description import (
 )
 from p2pfleet.node.project.description.links import Link, fetch_project, parse_link
 from p2pfleet.node.project.owner import description, hosting, hosts
-from p2pfleet.node.project.owner.entry_points import own_addresses
 from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.node.project.owner.recovery_file import (
     TEXTS,
@@ -207,6 +205,7 @@ def recover(
     """
     from p2pfleet.config.editing import set_keys
     from p2pfleet.node.project.owner import key_changes
+    from p2pfleet.node.project.owner import recovery as recovering
     from p2pfleet.node.project.owner.kept import adopted_file
     from p2pfleet.node.project.owner.requirement import recovered_requirement
 
@@ -235,12 +234,8 @@ def recover(
     required, about_required = recovered_requirement(folder, seen)
     kept = hosts_in(tuple(hosted))
     away = host is None and any(one.page == fields["page"] for one in kept)
-    if away:
-        settings = hosting.hosted_settings(port) if fresh or port else {}
-    elif fresh or port or page_port or no_upnp:
-        settings = hosting.first_settings(port, page_port, no_upnp, host, fields["page"])
-    else:
-        settings = hosting.new_settings(folder, host, first=True, page=fields["page"])
+    asked = recovering.NodeOptions(host, port, page_port, no_upnp)
+    settings = recovering.recovered_settings(folder, asked, fields["page"], fresh, away)
 
     if not is_on(folder, network):
         folders.make_place(folder, network)
@@ -248,16 +243,9 @@ def recover(
     if fresh:
         set_up(folder, profile, network)
     set_keys(folder, settings)
-    owned = old is not None and old.peer == network.owner and network.parameters.closed
-    members = key_changes.own_members(network, folder) if owned else []
-    known = {one.peer for one in members}
-    if network.parameters.closed:
-        members += [MemberEntry(one.peer, "", True) for one in kept if one.peer not in known]
+    members = recovering.recovered_members(network, folder, old, kept)
     with _next_key(output, folder, network, folder) as new:
-        here = [f"{one}/p2p/" for one in settings.get("announce", ())]
-        if not (here or away):
-            here = list(own_addresses(folder, network, peer_text(new.peer)))
-        here = [key_changes.with_peer(one, new.peer) for one in here]
+        here = recovering.addresses_here(folder, network, settings, new.peer, away)
         listed = (*hosting.listed(here, network.parameters.closed), *others)
         fields |= {
             "publishers": (new.peer, *publishers),
@@ -269,12 +257,7 @@ def recover(
         after = key_changes.signed_again(network, project, new, members, now_ms)
         adopted_file(folder).save(-1 if before_ms else None)
         put_project(folder, project, new.peer, after)
-    # The node also dials the addresses that it no longer lists, to tell whoever is there.
-    earlier = [one for project in seen for one in project.network.bootstrap]
-    earlier = [one for one in earlier if key_changes.with_peer(one, new.peer) not in here]
-    after = load_network(folder / NETWORK_FILE)
-    bootstrap = tuple(dict.fromkeys((*after.bootstrap, *earlier)))[:MAX_BOOTSTRAP]
-    save_network(folder / NETWORK_FILE, replace(after, bootstrap=bootstrap))
+    recovering.dial_earlier(folder, seen, new.peer, here)
 
     if fresh:
         finish_setup(output, folder, agree)
@@ -282,18 +265,7 @@ def recover(
     hosts.record_hosts(folder, hosted)
     if about_required:
         output.note(about_required)
-    for one in kept:
-        if one.entry not in own:
-            output.note(
-                f"The host at {one.page} is kept. If 'p2pfleet status' there names another node "
-                f"than {peer_text(one.peer)}, run 'p2pfleet project update --add-host' with its "
-                "name."
-            )
-    for one in left:
-        output.note(
-            f"The host at {one.page} is left out, since a thief may have added it. If it is yours, "
-            f"add it again: p2pfleet project update{folder_option(folder)} --add-host {one.page}"
-        )
+    _note_hosts(output, folder, [one for one in kept if one.entry not in own], left)
     page = f": make sure that {place.page} leads to this machine or to a new export"
     output.note(
         f"Members learn of it from each other, and from the page{'' if away else page}. Add your "
@@ -322,6 +294,21 @@ def _owned(folder: Path, key_dir: Path | None) -> tuple[NetworkFile, Project, Si
     signer = folder_key(holder, existing=True)
     check_owner(network.parameters, known, signer.peer)
     return network, known, signer
+
+
+def _note_hosts(output: Output, folder: Path, unknown: list[Host], left: list[Host]) -> None:
+    """Name the hosts that were not added in this folder: those kept, and those ``left`` out."""
+    for one in unknown:
+        output.note(
+            f"The host at {one.page} is kept. If 'p2pfleet status' there names another node "
+            f"than {peer_text(one.peer)}, run 'p2pfleet project update --add-host' with its "
+            "name."
+        )
+    for one in left:
+        output.note(
+            f"The host at {one.page} is left out, since a thief may have added it. If it is yours, "
+            f"add it again: p2pfleet project update{folder_option(folder)} --add-host {one.page}"
+        )
 
 
 def _key_in(folder: Path) -> Signer | None:

@@ -1,14 +1,37 @@
-"""Reputation records and their updates (``protocol/reputation.md``).
+"""Reputation: the record of a peer, and how each verdict moves it. Start reading here.
 
-A job's publisher makes one update per unit and peer. ``checks`` is the k of the credibility rule:
-each passed check decays it by 1/320 and adds one, and a caught peer drops to zero. The score shown
-to users is the mean of a Beta distribution over all verdicts.
+The problem
+-----------
+Computing every unit twice halves the network, so one vote of a reliable volunteer should suffice.
+But keys are cheap. A liar can earn a good record first, can have its other keys vouch for it, and
+can return under a new key when it is caught.
+
+The invariant
+-------------
+A vote weighs only as much as the ``checks`` that its key has passed since it was last caught. An
+honest machine never loses any for being slow, absent, outvoted or numerically different.
+
+Why the rule keeps it
+---------------------
+1. Records are not shared. Each publisher keeps its own, by class of model, from its own jobs
+   (``state/peers/reputation.py``). So nobody can slander a peer. Volunteers get them as a signed
+   trust snapshot, to predict which units still need a vote.
+2. A vote that its certificate needed earns no check, since it would confirm itself. Trust for a
+   single vote also needs ``own`` checks, by the publisher's executions, which no peer can give.
+3. Only proof lowers a record: the publisher's own execution, or a commitment that does not open.
+   Then all checks are lost at once, while they are gained one by one, and decay towards a maximum.
+   A caught key is on probation: it certifies nothing without a voter that is not. Each catch
+   doubles the checks that end the probation.
+4. A new key has no checks, so returning under one gains no weight.
+
+A peer that lies rarely may never be caught. The audit sample bounds the share of such rows
+(``rules/audit.py``); reputation does not. ``protocol/reputation.md`` has the details.
 """
 
 from __future__ import annotations
 
 from collections.abc import Container, Sequence
-from typing import Literal
+from typing import Final, Literal, NamedTuple
 
 import msgspec
 
@@ -43,22 +66,48 @@ Kind = Literal[
 - contradicted: outvoted; found only in stores of release 0.1.0.
 """
 
-DIFFERED = "differed"
-EXECUTED: tuple[str, ...] = ("audited", "ringer")
-PASSED: tuple[str, ...] = ("confirmed", *EXECUTED)
-PROVED: tuple[str, ...] = ("failed audit", "failed ringer", "false commitment")
-CAUGHT: tuple[str, ...] = ("contradicted", *PROVED)
+DIFFERED: Final = "differed"
+
+
+class Change(NamedTuple):
+    """What an update does: the peer has ``agreed``, has ``passed`` a check, or is ``caught``.
+
+    With ``own``, the check was the publisher's execution.
+    """
+
+    agreed: bool = False
+    passed: bool = False
+    own: bool = False
+    caught: bool = False
+
+
+CHANGES: Final[dict[str, Change]] = {
+    "matched": Change(agreed=True),
+    "confirmed": Change(agreed=True, passed=True),
+    "audited": Change(agreed=True, passed=True, own=True),
+    "ringer": Change(agreed=True, passed=True, own=True),
+    "differed": Change(),
+    "contradicted": Change(caught=True),
+    "failed audit": Change(caught=True),
+    "failed ringer": Change(caught=True),
+    "false commitment": Change(caught=True),
+}
+EXECUTED: Final = tuple(kind for kind, change in CHANGES.items() if change.own)
+PASSED: Final = tuple(kind for kind, change in CHANGES.items() if change.passed)
+CAUGHT: Final = tuple(kind for kind, change in CHANGES.items() if change.caught)
+PROVED: Final = tuple(kind for kind in CAUGHT if kind != "contradicted")
 
 
 def moved(record: Record, kind: str) -> Record:
     """Return the record after one update. A caught peer loses all its checks."""
-    if kind == DIFFERED:
-        return record
-    if kind in CAUGHT:
+    change = CHANGES[kind]
+    if change.caught:
         return Record(record.agreed, record.contradicted + 1, 0, record.faults)
-    gained = MILLI - record.milli // FORGETTING if kind in PASSED else 0
-    own = record.own + (kind in EXECUTED)
-    return Record(record.agreed + 1, record.contradicted, record.milli + gained, record.faults, own)
+    if not change.agreed:
+        return record
+    milli = record.milli + (MILLI - record.milli // FORGETTING if change.passed else 0)
+    own = record.own + change.own
+    return Record(record.agreed + 1, record.contradicted, milli, record.faults, own)
 
 
 def on_probation(record: Record) -> bool:
@@ -94,7 +143,7 @@ class Gate(msgspec.Struct, frozen=True):
 
 
 def score(record: Record) -> float:
-    """Return the expected share of correct answers; 0 after a proved fault."""
+    """Return the expected share of correct answers (a Beta mean); 0 after a proved fault."""
     if record.faults:
         return 0.0
     return (record.agreed + 1) / (record.agreed + record.contradicted + 2)

@@ -62,47 +62,66 @@ def task_view(
 ) -> JobView:
     """Merge the ``views`` of the parts, each published ``delays_s`` after the first own one."""
     of_task: dict[str, Any] = {"reused": record.reused} if record.reused else {}
-    if record.has_keys and not record.cancelled and all(view["budget"] is None for view in views):
+    if _is_steerable(record, views):
         of_task["steerable"] = True
-    if record.prepared and len(views) == 1 and record.usage is None and not record.postponed:
+    if _is_one_job(record, views):
         return cast("JobView", {**views[0], "name": record.name, **of_task})
     preparing = record.preparing and not record.cancelled and record.is_held()
     active = [view for view in views if view["state"] == "active"]
     unusual = [view for view in views if view["state"] != "completed"]
     lead = (active or unusual or views)[0]
-    state, reason = lead["state"], lead["reason"]
-    if preparing or active:
-        state = "active"
-    elif record.cancelled and not record.prepared:
-        state = "cancelled"
-    elif not record.prepared:
-        state = INTERRUPTED
-    elif state == "completed" and record.lacks_long_rows():
-        state = INTERRUPTED
-        reason = (
-            "its long rows were not published; the command that published the job computes them"
-        )
+    state, reason = _state(record, lead, is_active=preparing or bool(active))
     if not record.prepared and not preparing:
         reason = f"only the first {record.rows:,} rows of the input were published"
         then = "computes the missing rows" if record.cancelled or record.closed else "continues it"
         reason += f"; the command that published the job {then}"
         lead = {**lead, "alone": False} if "alone" in lead else lead
-    parts: list[PartView] = [
-        {"job": part.job, "units": len(part.items), "state": view["state"]}
-        for part, view in zip(group.parts, views, strict=True)
-    ]
-    for shown, part, view in zip(parts if record.usage else (), record.parts, views, strict=False):
-        shown["used"], shown["reused"] = view["units"], part.reused
-    done, rows = [view["done"] for view in views], [view["rows"] for view in views]
     merged = {
         **lead,
-        **{name: sum(cast("Any", view)[name] for view in views) for name in _SUMS},
+        **_totals(views, active, delays_s),
         **of_task,
         **_warnings(active),
+        **_progress(record, views, lead),
         "id": record.task,
         "name": record.name or views[0]["name"],
         "state": state,
         "reason": reason,
+        "failures": _failures(group.parts, views),
+        "parts": _part_views(record, group, views),
+        "prepared": record.prepared,
+        "preparing": preparing,
+    }
+    return cast("JobView", merged)
+
+
+def _is_steerable(record: Record, views: Sequence[JobView]) -> bool:
+    """Whether its missing rows can be published again. A further part would exceed a budget."""
+    return record.has_keys and not record.cancelled and all(v["budget"] is None for v in views)
+
+
+def _is_one_job(record: Record, views: Sequence[JobView]) -> bool:
+    return record.prepared and len(views) == 1 and record.usage is None and not record.postponed
+
+
+def _state(record: Record, lead: JobView, is_active: bool) -> tuple[str, str]:
+    """Return a task's state and reason. It has not completed while rows are unpublished."""
+    if is_active:
+        return "active", lead["reason"]
+    if not record.prepared:
+        return "cancelled" if record.cancelled else INTERRUPTED, lead["reason"]
+    if lead["state"] == "completed" and record.lacks_long_rows():
+        return INTERRUPTED, (
+            "its long rows were not published; the command that published the job computes them"
+        )
+    return lead["state"], lead["reason"]
+
+
+def _totals(
+    views: Sequence[JobView], active: Sequence[JobView], delays_s: Sequence[float]
+) -> dict[str, Any]:
+    done, rows = [view["done"] for view in views], [view["rows"] for view in views]
+    return {
+        **{name: sum(cast("Any", view)[name] for view in views) for name in _SUMS},
         "counted": all(view["counted"] for view in views),
         "done": None if None in done else sum(filter(None, done)),
         "auditing": any(view["auditing"] for view in views),
@@ -111,7 +130,6 @@ def task_view(
             view["seconds"] and view["seconds"] + delay_s
             for view, delay_s in zip(views, delays_s, strict=True)
         ),
-        "failures": _failures(group.parts, views),
         "basis": joint_basis([view["basis"] for view in views]),
         "rows": None if None in rows else merged_fields(rows),
         "custody": merged_fields(
@@ -122,19 +140,31 @@ def task_view(
             hosted=all,
         ),
         "energy": joint_energy([view["energy"] for view in views]),
-        "parts": parts,
-        "prepared": record.prepared,
-        "preparing": preparing,
     }
+
+
+def _part_views(record: Record, group: JobGroup, views: Sequence[JobView]) -> list[PartView]:
+    parts: list[PartView] = [
+        {"job": part.job, "units": len(part.items), "state": view["state"]}
+        for part, view in zip(group.parts, views, strict=True)
+    ]
+    for shown, part, view in zip(parts if record.usage else (), record.parts, views, strict=False):
+        shown["used"], shown["reused"] = view["units"], part.reused
+    return parts
+
+
+def _progress(record: Record, views: Sequence[JobView], lead: JobView) -> dict[str, Any]:
+    """Return when the task was published, and what of it is not published yet."""
+    found: dict[str, Any] = {}
     own = (view for view, part in zip(views, record.parts, strict=False) if not part.reused)
     if published_ms := next(own, lead).get("published_ms"):
-        merged["published_ms"] = published_ms
+        found["published_ms"] = published_ms
     if record.postponed:
-        merged["postponed"] = record.postponed
+        found["postponed"] = record.postponed
     if record.expected is not None and not record.prepared:
         left = max(0, record.expected.rows - record.rows)
-        merged["unpublished"] = {"rows": left, "exact": record.expected.exact}
-    return cast("JobView", merged)
+        found["unpublished"] = {"rows": left, "exact": record.expected.exact}
+    return found
 
 
 def retried_view(view: JobView, retries: Sequence[Member], again: Sequence[JobView]) -> JobView:

@@ -31,7 +31,7 @@ from p2pfleet.core.model.ids import (
     sha256,
 )
 from p2pfleet.core.model.job import BlobRef, Exact, PrivateTable, UnitTable
-from p2pfleet.core.model.memory import UNSHARED, as_held
+from p2pfleet.core.model.memory import UNSHARED, Sharing, as_held
 from p2pfleet.core.rules.admission import table_fault
 from p2pfleet.core.rules.commitment import SEED_BYTES
 from p2pfleet.core.rules.consent import unaccepted
@@ -60,7 +60,7 @@ from p2pfleet.runtime.executor.outputs import UNAVAILABLE, Outputs, ReadOutputs,
 from p2pfleet.runtime.executor.pipeline import JobPipeline
 from p2pfleet.runtime.executor.pipeline.job import OpenedJob, PipelineContext
 from p2pfleet.runtime.executor.pipeline.queue import GONE
-from p2pfleet.runtime.executor.pipeline.workload import ONE_THREAD, workload_of
+from p2pfleet.runtime.executor.pipeline.workload import ONE_THREAD, Workload, workload_of
 from p2pfleet.runtime.executor.storage_challenges import UNASKED, StorageChallenges
 from p2pfleet.runtime.executor.tabs.tab_runner import Outdated, TabRunner
 from p2pfleet.runtime.executor.tabs.visitors import VisitorRuns
@@ -94,6 +94,14 @@ TWO_COPIES = (
     "its weights would be held twice here, so a unit may take {} MiB of memory, more than the "
     "owner allows with memory_mb in node.toml"
 )
+
+
+class _Unavailable(Exception):
+    """A job cannot be opened. If that is ``final``, this node does not try again."""
+
+    def __init__(self, reason: str, final: bool) -> None:
+        super().__init__(reason)
+        self.final = final
 
 
 class Executor:
@@ -369,68 +377,16 @@ class Executor:
     async def _load(self, effect: ef.OpenJob) -> list[ev.Event]:
         manifest = effect.manifest
         own = manifest.publisher == self._me
-        model = BlobRef(manifest.model, 0, manifest.model_bytes, cid_sha256(manifest.model))
-        table = BlobRef(manifest.table, 0, manifest.table_bytes, cid_sha256(manifest.table))
-        opening = (
-            Opening(effect.job, manifest, self._openings) if self._openings and not own else None
-        )
-        fetch = partial(self.fetch if opening is None else opening.fetch, swarm=not own)
-        hosting = self._is_host and not own
+        hosting, context = self._is_host and not own, self._own_context if own else self._context
         try:
-            if not own:
-                await self._check_room(effect.job, (table, model), 0)
-            await fetch(effect.job, table, effect.sources)
-            raw = await trio.to_thread.run_sync(self._packs.read, manifest.table)
-            units = await trio.to_thread.run_sync(checked_table, raw, manifest)
-            needs, exact = needs_of(units), isinstance(manifest.comparison, Exact)
-            backend, accepts = self._offer_to(manifest.publisher)
-            why = backend.refusal(needs, exact) or unaccepted(needs, accepts)
-            held = as_held(manifest.limits, accepts)
-            if not why and model.length + options_of(units).weights_bytes > held.memory_bytes:
-                why = "its memory limit has no room for the packed weights that it states"
-            why = why if may_read(units, self._me) else NOT_CHOSEN
-            if why and not (own or hosting):
-                return [ev.JobUnavailable(effect.job, why, final=True)]
-            weights = [blob.ref for blob in options_of(units).weights]
-            if not own:
-                smallest = min(unit.length for unit in units.units)
-                await self._check_room(effect.job, (table, model, *weights), smallest)
-                cids = [ref.cid for ref in (model, *weights)]
-                await trio.to_thread.run_sync(self._packs.add_models, bytes(effect.job), cids)
-            if self._link_blob is not None:
-                for ref in (model, *weights):
-                    await trio.to_thread.run_sync(self._link_blob, ref)
-            if opening is not None:
-                opening.expect(weights)
-            await fetch_model(effect.job, model, effect.sources, self._packs, self._bulk, fetch)
-            await fetch_weights(weights, partial(fetch, effect.job, sources=effect.sources))
-            # The core relies on the declared lengths, and no download checked those of cached
-            # blobs.
-            for ref in (model, table, *weights):
-                place = await trio.to_thread.run_sync(self._packs.locate, ref.cid)
-                if place is not None and place[2] != ref.length:
-                    why = f"the manifest gives {ref.length} bytes for a blob of {place[2]} bytes"
-                    return [ev.JobUnavailable(effect.job, why, final=True)]
-            if opening is not None and hosting:
-                await opening.keep_inputs(units, effect.sources)
-            elif opening is not None:
-                await opening.inputs_uploaded()
-            context = self._own_context if own else self._context
+            units = await self._download(effect, own, hosting)
             tabs, sharing, workload = context.children.tabs, UNSHARED, ONE_THREAD
             if native := not hosting and (tabs is None or tabs.native(manifest.publisher)):
-                read = partial(self._packs.read, manifest.model)
-                child = read, manifest.limits, manifest.publisher, options_of(units)
-                all_fit = context.children.slots_for(manifest.limits) == context.children.slots
-                if not (own and all_fit and context.children.holds(manifest.limits)):
-                    sharing = await context.children.sharing(*child)
-                discounted = not own and held != manifest.limits
-                if discounted and not context.children.holds(manifest.limits, sharing):
-                    why = TWO_COPIES.format(manifest.limits.memory_mb)
-                    return [ev.JobUnavailable(effect.job, why, final=False)]
-                if weights and not exact and context.children.slots > 1:
-                    sandbox = context.children.sandbox_of(manifest.publisher)
-                    graph = await trio.to_thread.run_sync(read)
-                    workload = await workload_of(sandbox, graph, manifest.limits, units)
+                sharing, workload = await self._size_children(
+                    manifest, units, context.children, own
+                )
+        except _Unavailable as why:
+            return [ev.JobUnavailable(effect.job, str(why), final=why.final)]
         except (BlobNotFound, P2pfleetError) as error:
             return [ev.JobUnavailable(effect.job, str(error)[:300], final=False)]
         except KeyError:
@@ -462,6 +418,78 @@ class Executor:
         if not hosting:
             self._add_consumers(pipeline)
         return []
+
+    async def _download(self, effect: ef.OpenJob, own: bool, hosting: bool) -> UnitTable:
+        """Fetch a job's table, and its model unless the table shows that this node refuses it."""
+        manifest, job = effect.manifest, effect.job
+        model = BlobRef(manifest.model, 0, manifest.model_bytes, cid_sha256(manifest.model))
+        table = BlobRef(manifest.table, 0, manifest.table_bytes, cid_sha256(manifest.table))
+        opening = Opening(job, manifest, self._openings) if self._openings and not own else None
+        fetch = partial(self.fetch if opening is None else opening.fetch, swarm=not own)
+        if not own:
+            await self._check_room(job, (table, model), 0)
+        await fetch(job, table, effect.sources)
+        raw = await trio.to_thread.run_sync(self._packs.read, manifest.table)
+        units = await trio.to_thread.run_sync(checked_table, raw, manifest)
+        if (why := self._refusal(manifest, units)) and not (own or hosting):
+            raise _Unavailable(why, final=True)
+        weights = [blob.ref for blob in options_of(units).weights]
+        if not own:
+            smallest = min(unit.length for unit in units.units)
+            await self._check_room(job, (table, model, *weights), smallest)
+            cids = [ref.cid for ref in (model, *weights)]
+            await trio.to_thread.run_sync(self._packs.add_models, bytes(job), cids)
+        if self._link_blob is not None:
+            for ref in (model, *weights):
+                await trio.to_thread.run_sync(self._link_blob, ref)
+        if opening is not None:
+            opening.expect(weights)
+        await fetch_model(job, model, effect.sources, self._packs, self._bulk, fetch)
+        await fetch_weights(weights, partial(fetch, job, sources=effect.sources))
+        await self._check_lengths((model, table, *weights))
+        if opening is not None and hosting:
+            await opening.keep_inputs(units, effect.sources)
+        elif opening is not None:
+            await opening.inputs_uploaded()
+        return units
+
+    def _refusal(self, manifest: Manifest, units: UnitTable) -> str:
+        """Return why this node would not compute a job, if it would not."""
+        if not may_read(units, self._me):
+            return NOT_CHOSEN
+        needs, exact = needs_of(units), isinstance(manifest.comparison, Exact)
+        backend, accepts = self._offer_to(manifest.publisher)
+        if why := backend.refusal(needs, exact) or unaccepted(needs, accepts):
+            return why
+        size = manifest.model_bytes + options_of(units).weights_bytes
+        if size > as_held(manifest.limits, accepts).memory_bytes:
+            return "its memory limit has no room for the packed weights that it states"
+        return ""
+
+    async def _check_lengths(self, refs: Sequence[BlobRef]) -> None:
+        """The core relies on the declared lengths, and no download has checked a cached blob's."""
+        for ref in refs:
+            place = await trio.to_thread.run_sync(self._packs.locate, ref.cid)
+            if place is not None and place[2] != ref.length:
+                why = f"the manifest gives {ref.length} bytes for a blob of {place[2]} bytes"
+                raise _Unavailable(why, final=True)
+
+    async def _size_children(
+        self, manifest: Manifest, units: UnitTable, pool: WorkerPool, own: bool
+    ) -> tuple[Sharing, Workload]:
+        """Find out what memory a job's children share, and whether threads speed them up."""
+        limits, options, sharing = manifest.limits, options_of(units), UNSHARED
+        read = partial(self._packs.read, manifest.model)
+        if not (own and pool.slots_for(limits) == pool.slots and pool.holds(limits)):
+            sharing = await pool.sharing(read, limits, manifest.publisher, options)
+        _, accepts = self._offer_to(manifest.publisher)
+        discounted = not own and as_held(limits, accepts) != limits
+        if discounted and not pool.holds(limits, sharing):
+            raise _Unavailable(TWO_COPIES.format(limits.memory_mb), final=False)
+        if not options.weights or isinstance(manifest.comparison, Exact) or pool.slots <= 1:
+            return sharing, ONE_THREAD
+        graph = await trio.to_thread.run_sync(read)
+        return sharing, await workload_of(pool.sandbox_of(manifest.publisher), graph, limits, units)
 
     def _add_consumers(self, pipeline: JobPipeline) -> None:
         """Let tabs and GPUs help. The pool of own jobs, whose results judge others, has none."""

@@ -99,6 +99,28 @@ class WarmChildFault(ExecutionFault):
 THREAD_FAULTS: Final = ("memory", "cpu", "wall", "crash")
 
 
+class _Order(NamedTuple):
+    """The child that a call needs. It is in the family ``kin`` if it runs ``together`` with it."""
+
+    job: JobId
+    publisher: PeerId
+    limits: Limits
+    options: RunOptions
+    new: bool
+    estimated: bool
+    charge: Charge
+    kin: Family
+    together: bool
+    loaded: Loaded | None
+
+    def may_pass_in_new_child(self, fault: ExecutionFault, fresh: bool, threads: int) -> bool:
+        """Whether the fault is a :class:`WarmChildFault`. A ``fresh`` child has run nothing yet."""
+        had_less_room = (self.together or self.estimated or not fresh) and not self.new
+        if fault.kind == "memory" and had_less_room:
+            return True
+        return threads > 1 and fault.kind in THREAD_FAULTS
+
+
 def _is_measured(child: SandboxJob) -> bool:
     return not child.shares and child.peak_memory() is not None
 
@@ -263,7 +285,61 @@ class WorkerPool:
             threads: The child's threads, each of which occupies a slot. Without ``cores``, a warm
                 child with fewer may serve, so that audits do not load the model again.
         """
-        threads = 1 if new else min(threads, self.slots)
+        order = self._order(job, limits, publisher, options, shared, charged, sharing, new)
+        threads, charge = 1 if new else min(threads, self.slots), order.charge
+        async with (
+            self._share(cores) if cores else nullcontext(),
+            nullcontext() if ramp is None else ramp.admit(),
+            self._room(PeerId(project + publisher), job, charge, threads) as slot,
+        ):
+            idle, began = self._take_suitable(order, threads, cores > 0), trio.current_time()
+            if idle is None:
+                child = await self._start(order, model, threads, ramp)
+            else:
+                child, threads = idle.child, idle.threads
+            key = self._next
+            self._next += 1
+            self._busy[key] = (job, child, project)
+            self._running.append(charge)
+            if self.tabs is not None:
+                self.tabs.shed()
+            self.governor.take(child)
+            fresh = loading = idle is None
+            healthy, load_s = False, 0.0
+            try:
+                if idle is None:
+                    await child.load()
+                    slot.loaded()
+                    fresh, loading = not child.shares, False
+                elif self.resident and options.decoding and idle.job != job:
+                    await child.set_decoding(options.decoding)
+                load_s = trio.current_time() - began if idle is None else idle.load_s
+                if ramp is not None:
+                    ramp.ready(load_s, self._children_of(order))
+                yield child
+                healthy = True
+            except ExecutionFault as fault:
+                healthy = fault.kind in ("input", "output")
+                if fault.kind == "memory" and order.together and loading:
+                    self._unfit.append(order.kin)
+                if order.may_pass_in_new_child(fault, fresh, threads):
+                    raise WarmChildFault(fault.kind, fault.reason) from fault
+                raise
+            finally:
+                self.governor.drop(child)
+                self._running.remove(charge)
+                if self._busy.pop(key, None) is not None and healthy:
+                    self._keep(
+                        _Idle(job, child, order.loaded, charge, load_s, project, threads, new)
+                    )
+                else:
+                    child.kill()
+
+    def _order(
+        self, job: JobId, limits: Limits, publisher: PeerId, options: RunOptions,
+        shared: Cid | None, charged: Limits | None, sharing: Sharing, new: bool,
+    ) -> _Order:  # fmt: skip
+        """Decide a child's limits, whether it shares memory, and which jobs it can serve."""
         # An offline node has only estimated the memory of a job with drafts.
         estimated = self.resident and options.decoding is not None and options.decoding.gap_ppm > 0
         if new and estimated:
@@ -276,76 +352,48 @@ class WorkerPool:
         loaded = None if shared is None else Loaded.of(publisher, shared, limits, options)
         if self.resident and loaded is not None:
             loaded = loaded.any_decoding()
-        async with (
-            self._share(cores) if cores else nullcontext(),
-            nullcontext() if ramp is None else ramp.admit(),
-            self._room(PeerId(project + publisher), job, charge, threads) as slot,
+        return _Order(
+            job, publisher, limits, options, new, estimated, charge, kin, together, loaded
+        )
+
+    def _take_suitable(self, order: _Order, threads: int, exactly: bool) -> _Idle | None:
+        """Take an idle child for the job. One that does not suit is killed, to make room."""
+        idle = self._take(order.job, order.loaded)
+        if idle is not None and (
+            order.new
+            or idle.charge.family != order.charge.family
+            or not idle.suits(threads, exactly)
         ):
-            idle = self._take(job, loaded)
-            if idle is not None and (
-                new or idle.charge.family != charge.family or not idle.suits(threads, cores > 0)
-            ):
-                idle.child.kill()
-                idle = None
-            fresh, began = idle is None, trio.current_time()
-            if idle is None:
-                if self.resident:
-                    self._kill_idle(lambda one: one.job in self._ended and one.loaded != loaded)
-                self._evict()
-                data = await trio.to_thread.run_sync(model)
-                await self._unpaused()
-                # Sharing doubles the time of a load, and a ramp's first child often stays alone.
-                alone = self.slots_for(limits) == 1 or 2 * threads > self.slots
-                alone |= ramp is not None and ramp.single
-                family = kin if together else None if new or alone else loaded or job
-                sandbox = self.sandbox_of(publisher)
-                started = self._within_cores(threads)
-                child = await sandbox.start_threaded_in(family, started, data, limits, options)
-                del data
-            else:
-                child, threads = idle.child, idle.threads
-            key = self._next
-            self._next += 1
-            self._busy[key] = (job, child, project)
-            self._running.append(charge)
-            if self.tabs is not None:
-                self.tabs.shed()
-            self.governor.take(child)
-            healthy, loading, load_s = False, fresh, 0.0
-            try:
-                if fresh:
-                    await child.load()
-                    slot.loaded()
-                    fresh, loading = not child.shares, False
-                elif self.resident and options.decoding and idle and idle.job != job:
-                    await child.set_decoding(options.decoding)
-                load_s = trio.current_time() - began if idle is None else idle.load_s
-                if ramp is not None:
-                    busy = sum(owner == job for owner, *_ in self._busy.values())
-                    ramp.ready(load_s, busy + sum(one.serves(job, loaded) for one in self._idle))
-                yield child
-                healthy = True
-            except ExecutionFault as fault:
-                healthy = fault.kind in ("input", "output")
-                if fault.kind == "memory" and together and loading:
-                    self._unfit.append(kin)
-                used = fault.kind == "memory" and (together or estimated or not fresh) and not new
-                if used or (threads > 1 and fault.kind in THREAD_FAULTS):
-                    raise WarmChildFault(fault.kind, fault.reason) from fault
-                raise
-            finally:
-                self.governor.drop(child)
-                self._running.remove(charge)
-                known = self._busy.pop(key, None)
-                if healthy and known is not None:
-                    child.freeze()
-                    self._idle.append(
-                        _Idle(job, child, loaded, charge, load_s, project, threads, new)
-                    )
-                    while self._memory_bytes is None and len(self._idle) > self.slots:
-                        self._idle.pop(0).child.kill()
-                else:
-                    child.kill()
+            idle.child.kill()
+            return None
+        return idle
+
+    async def _start(
+        self, order: _Order, model: Callable[[], bytes], threads: int, ramp: Ramp | None
+    ) -> SandboxJob:
+        if self.resident:
+            self._kill_idle(lambda one: one.job in self._ended and one.loaded != order.loaded)
+        self._evict()
+        data = await trio.to_thread.run_sync(model)
+        await self._unpaused()
+        # Sharing doubles the time of a load, and a ramp's first child often stays alone.
+        alone = self.slots_for(order.limits) == 1 or 2 * threads > self.slots
+        alone |= order.new or (ramp is not None and ramp.single)
+        family = order.kin if order.together else None if alone else order.loaded or order.job
+        return await self.sandbox_of(order.publisher).start_threaded_in(
+            family, self._within_cores(threads), data, order.limits, order.options
+        )
+
+    def _children_of(self, order: _Order) -> int:
+        busy = sum(owner == order.job for owner, *_ in self._busy.values())
+        return busy + sum(one.serves(order.job, order.loaded) for one in self._idle)
+
+    def _keep(self, idle: _Idle) -> None:
+        """Freeze a child for later calls. Without a memory limit, only one for each slot stays."""
+        idle.child.freeze()
+        self._idle.append(idle)
+        while self._memory_bytes is None and len(self._idle) > self.slots:
+            self._idle.pop(0).child.kill()
 
     def _within_cores(self, slots: int) -> int:
         """Return the threads for so many slots: fewer if the pool has more slots than cores.

@@ -1,8 +1,33 @@
-"""Drop a child's privileges after the fork and before it reads the model.
+"""The lockdown: what a child gives up before it reads a model. Start reading here.
 
-:func:`lock_down` runs once everything that the child needs is open and mapped. Each step is
-irreversible, and their order matters. The server has already run :func:`drop_root` and entered its
-namespaces, if any.
+The problem
+-----------
+A model is a stranger's input to onnxruntime, a large native library. Assume that it can take over
+the process that loads it.
+
+The invariant
+-------------
+By the time a child reads a model, it can only compute, use its own memory, and talk to its node. No
+code in that process can undo this. If a step fails, the child ends and the model stays unread.
+
+Why the rule keeps it
+---------------------
+1. The child needs nothing more. It is forked from a server that has already loaded onnxruntime and
+   has never read a model (``server.py``). The model and the inputs are mapped into it beforehand,
+   and all descriptors but its channel are closed or lead nowhere (``child.py``).
+2. Every step of :func:`lock_down` is irreversible, and each uses system calls that a later one
+   forbids. First go privileges, new executable memory and, by Landlock, all files. Then threads
+   start, so that they inherit this. Then come the limits on memory, processes and descriptors.
+   The filter of system calls is last: it has an allowlist, and binds every thread
+   (``seccomp.py``).
+3. The layers overlap. Where the kernel allows it, the server has entered namespaces without
+   network, files or other processes. So a hole in the filter alone opens no file.
+4. None of this is assumed. At each start, real children try to escape (``self_test.py``). The
+   result is the node's grade. After an escape, no stranger's model runs in this sandbox.
+
+A child that was taken over can still compute a wrong answer, which is left to the quorum. It can
+also reset its own CPU timer, so the node keeps a wall limit and kills it. A flaw in the kernel is
+not protected against.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from p2pfleet.core.rules.shards import SERVED_MAX
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.publisher.publisher import FETCHES_MAX
-from p2pfleet.core.state.voting.settlement import DECIDED
+from p2pfleet.core.state.voting.unit_states import DECIDED
 from p2pfleet.core.state.voting.units import PRUNED, Unit
 from p2pfleet.sim.checkers.checker import Checker
 from p2pfleet.sim.cluster import Cluster

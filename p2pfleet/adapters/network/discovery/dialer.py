@@ -1,11 +1,31 @@
-"""The address book and the dial queue, with back-off and reconnection.
+"""Discovery: whom a node dials, and when. Start reading here.
 
-Addresses come from the bootstrap list, the saved address book, the LAN, the DHT and the peers
-themselves. They are dialled one by one; each failure doubles the peer's delay, with jitter. A peer
-that has connected before is *proven*: it is dialled first and kept through an outage. A node with
-no peers dials more addresses at once, since most of an old address book may be stale. A peer's page
-is dialled after its first addresses have failed. A node whose peers are all on its LAN keeps
-dialling the bootstrap nodes, since the machines of a room fill each other's ``target_peers``.
+The problem
+-----------
+No server lists the nodes. Cars come and go, addresses change, and any peer may name addresses that
+are stale or false. A node must still find its network, also after a week offline.
+
+The invariant
+-------------
+An address is only a hint. A peer's id is its public key, which the handshake proves, so a false
+address costs a failed dial and never gives a false peer. While a node has fewer than
+``target_peers`` sessions, it keeps dialling, and it never forgets a bootstrap node.
+
+Why the rule keeps it
+---------------------
+1. No source is needed alone. Addresses come from the bootstrap list, the saved address book, the
+   LAN (``mdns.py``), the peers themselves, and the DHT, where every node provides its network's
+   rendezvous key (``dht.py``). All end in :meth:`Dialler.learn` or its private form.
+2. Hints cannot displace experience. A peer whose session has opened before is *proven*: it is
+   dialled first and kept through an outage. When the book is full, unproven peers go first, and
+   one that has failed more than ten times is forgotten.
+3. Each failure doubles that peer's delay, with jitter, so dead peers do not keep the dial slots.
+   A node with no peers dials more at once, since most of an old address book may be stale.
+4. The machines of one room would fill each other's ``target_peers``. So a node whose peers are all
+   on its LAN keeps dialling the bootstrap nodes.
+
+A peer's addresses are tried one by one. If it serves a project's page, that port is tried after its
+first addresses have failed, since some firewalls let only the web through.
 """
 
 from __future__ import annotations

@@ -23,7 +23,8 @@ from p2pfleet.core.effects import (
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.rules.sortition import allowance
 from p2pfleet.core.state.job.delegation import Delegation
-from p2pfleet.core.state.voting.settlement import DECIDED, Counts, Settlement
+from p2pfleet.core.state.voting.settlement import Counts, Settlement
+from p2pfleet.core.state.voting.unit_states import DECIDED
 from p2pfleet.core.wire.messages import KEYS_MAX, Claim, Entry, Reader
 
 ASK_AGAIN_MS = 1_000

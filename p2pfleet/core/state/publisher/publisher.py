@@ -120,46 +120,69 @@ class Publisher(msgspec.Struct):
             self.behind.pop(digest, None)
             if digest in self.fetching or digest not in self.wanted:
                 continue
-            voters, length = self._voters(settlement, digest)
-            made = (settlement.units[number].audit for number in self.wanted[digest])
-            own = not voters and any(audit is not None and audit[0] == digest for audit in made)
-            # Look on disk first: a second execution may give other bytes than the Audit entry.
-            if own and digest not in self.stored:
-                self._later(digest, now)
-                continue
-            if not (voters or own):  # the unit's certified answer has changed
-                del self.wanted[digest]
-                self.failures.pop(digest, None)
-                self.unreached.pop(digest, None)
-                continue
-            nodes = settlement.nodes_of(voters)
-            sources = tuple(filter(here, nodes))
-            if not own:  # only a vote gives the length that a download needs
-                sources += tuple(peer for peer in keepers(digest, here) if peer not in sources)
-            local = self.stored.pop(digest, False) or settlement.manifest.publisher in nodes
-            if not (local or sources):
-                since = self.unreached.setdefault(digest, now)
-                dialled = any(peer in relayed for peer in voters)
-                if now - since >= max(self.reach_ms, PATIENCE_MS if dialled else 0):
-                    self._later(digest, now)
-                else:
-                    self._retry(digest, Millis(now + REACH_AGAIN_MS))
-                continue
-            if sources and length > LARGE_BYTES:
-                if not local and self._is_busy(sources[0]):
-                    self.behind[digest] = sources[0]
-                    waiting.append(digest)
-                    continue
-                self.serving[sources[0]] = self.serving.get(sources[0], 0) + 1
-            self.fetching[digest], self.lengths[digest] = sources, length
-            self.unchecked_bytes += length
-            self.queued_bytes += length
-            ref = BlobRef(cid_from_sha256(digest), 0, length, bytes(digest))
-            effects.append(Fetch(settlement.job, ref, sources))
+            fetch = self._fetch(settlement, digest, now, here, keepers, relayed)
+            if fetch is not None:
+                effects.append(fetch)
+            elif digest in self.behind:
+                waiting.append(digest)
         if waiting:  # they keep their places, so that no peer is left with a long queue at the end
             left = {*self.ready, *waiting}
             self.ready = {digest: True for digest in order if digest in left}
         return effects
+
+    def _fetch(
+        self,
+        settlement: Settlement,
+        digest: Digest,
+        now: Millis,
+        here: Callable[[PeerId], bool],
+        keepers: Callable[[Digest, Callable[[PeerId], bool]], list[PeerId]],
+        relayed: Container[PeerId],
+    ) -> Fetch | None:
+        """Start to fetch an output. Otherwise put it off, or queue it ``behind`` a busy source."""
+        voters, length = self._voters(settlement, digest)
+        if not voters and not self._is_own_and_stored(settlement, digest, now):
+            return None
+        nodes = settlement.nodes_of(voters)
+        sources = tuple(filter(here, nodes))
+        if voters:  # only a vote gives the length that a download needs
+            sources += tuple(peer for peer in keepers(digest, here) if peer not in sources)
+        local = self.stored.pop(digest, False) or settlement.manifest.publisher in nodes
+        if not (local or sources):
+            self._await_source(digest, now, dialled=any(peer in relayed for peer in voters))
+            return None
+        if sources and length > LARGE_BYTES:
+            if not local and self._is_busy(sources[0]):
+                self.behind[digest] = sources[0]
+                return None
+            self.serving[sources[0]] = self.serving.get(sources[0], 0) + 1
+        self.fetching[digest], self.lengths[digest] = sources, length
+        self.unchecked_bytes += length
+        self.queued_bytes += length
+        ref = BlobRef(cid_from_sha256(digest), 0, length, bytes(digest))
+        return Fetch(settlement.job, ref, sources)
+
+    def _is_own_and_stored(self, settlement: Settlement, digest: Digest, now: Millis) -> bool:
+        """Whether an output without voters can be read from disk. If not, put it off or drop it."""
+        made = (settlement.units[number].audit for number in self.wanted[digest])
+        if not any(audit is not None and audit[0] == digest for audit in made):
+            del self.wanted[digest]  # the unit's certified answer has changed
+            self.failures.pop(digest, None)
+            self.unreached.pop(digest, None)
+            return False
+        # Look on disk first: a second execution may give other bytes than the Audit entry.
+        if digest not in self.stored:
+            self._later(digest, now)
+            return False
+        return True
+
+    def _await_source(self, digest: Digest, now: Millis, dialled: bool) -> None:
+        """Look for a source again soon, until the wait is so long that it counts as a failure."""
+        since = self.unreached.setdefault(digest, now)
+        if now - since >= max(self.reach_ms, PATIENCE_MS if dialled else 0):
+            self._later(digest, now)
+        else:
+            self._retry(digest, Millis(now + REACH_AGAIN_MS))
 
     def _is_busy(self, peer: PeerId) -> bool:
         return self.serving.get(peer, 0) > 0 and len(self.fetching) >= SPREAD_FROM

@@ -1,6 +1,7 @@
 """Decide a unit from its votes: certified, contested, failed or still open.
 
-Applies ``rules/certificate`` to the votes that currently count.
+``unit_states`` has the theory. This module applies the stop rule of ``rules/certificate`` to the
+votes that count now (``ballots``), and decides units again when those change.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence, Set
 
 from p2pfleet.core.model.ids import Millis, PeerId
-from p2pfleet.core.model.job import FixedQuorum
+from p2pfleet.core.model.job import FixedQuorum, StopRule
 from p2pfleet.core.rules import certificate as rule
 from p2pfleet.core.rules.reputation import Gate
 from p2pfleet.core.state.voting import ballots, budget
@@ -26,72 +27,127 @@ def decide(
     outcome: Outcome,
     keep: bool = False,
 ) -> None:
-    """Apply the stop rule. With ``keep``, a certificate stays unless a voter is excluded."""
+    """Derive a unit's state from the votes that count now.
+
+    With ``keep``, a certificate stays unless one of the unit's voters is excluded. That is for a
+    restart, after which the trust snapshot that it was made under is gone.
+    """
     unit = settlement.unit(number)
     outcome.touched.append(number)
     settlement.touched[number] = settlement.dirty[number] = True
     if unit.final:
         return
-    unit.used = len(_answering(unit, now, counts))
-    if unit.failures:
-        unit.used += sum(peer not in unit.votes and counts(peer) for peer in unit.failures)
+    unit.used = _replicas_used(unit, now, counts)
     if unit.state == "open" and not (unit.votes or unit.failures or unit.audit):
         return
-    counted = ballots.counted(settlement, number, now, counts)
-    ranking = rule.ranking(counted, settlement.manifest.stop, settlement.manifest.salt, number)
-    stop, trusting = settlement.manifest.stop, settlement.trusting
-    first = ranking[0] if ranking else None
-    unit.leading = None if first is None else first.digest
-    unit.voters_for = () if first is None else tuple([b.peer for b in first.votes])
-    unit.votes_for = () if first is None else first.checks
-    apart = {
-        ballot.peer: ballot.checks
-        for ballot in counted
-        if ballot.digest == unit.leading and ballot.peer not in unit.voters_for
-    }
-    unit.votes_apart = tuple(apart.values())
-    unit.votes_against = tuple(map(tuple, first.others)) if first and first.against else ()
+    ranking = _rank(settlement, number, now, counts)
     settlement.stuck.pop(number, None)
-    if unit.audit is not None:
+    if unit.audit is not None:  # the publisher's own execution overrules every vote
         _audited(settlement, number, now, counts, outcome)
         return
     if keep and unit.state == "certified" and settlement.excluded.keys().isdisjoint(unit.votes):
         return
-    winner = None
-    if first is not None and rule.holds(stop, unit.votes_for, unit.votes_against, trusting):
-        winner = first
-    elif len(ranking) > 1:
-        winner = next((each for each in ranking[1:] if each.holds(stop, trusting)), None)
-    if winner is None and settlement.excluded and not (settlement.judge or unit.asked):
+    winner = _winner(settlement, number, ranking, now, counts)
+    if winner is None:
+        _without_winner(settlement, number, ranking, now, counts, outcome)
+    elif not _certificate_stands(unit, winner):
+        settlement.apply(number, "holds", outcome, _certificate(settlement, number, winner))
+
+
+def _replicas_used(unit: Unit, now: Millis, counts: Counts) -> int:
+    used = len(_answering(unit, now, counts))
+    if unit.failures:
+        used += sum(peer not in unit.votes and counts(peer) for peer in unit.failures)
+    return used
+
+
+def _rank(settlement: Settlement, number: int, now: Millis, counts: Counts) -> list[rule.Candidate]:
+    """Rank the unit's results, and note the leader's support, which tells what is still missing."""
+    unit, terms = settlement.units[number], settlement.manifest
+    counted = ballots.counted(settlement, number, now, counts)
+    ranking = rule.ranking(counted, terms.stop, terms.salt, number)
+    if not ranking:
+        unit.leading = None
+        unit.voters_for = unit.votes_for = unit.votes_apart = unit.votes_against = ()
+        return ranking
+    leader = ranking[0]
+    unit.leading = leader.digest
+    unit.voters_for = tuple([ballot.peer for ballot in leader.votes])
+    unit.votes_for = leader.checks
+    apart = {
+        ballot.peer: ballot.checks
+        for ballot in counted
+        if ballot.digest == leader.digest and ballot.peer not in unit.voters_for
+    }
+    unit.votes_apart = tuple(apart.values())
+    unit.votes_against = tuple(map(tuple, leader.others))
+    return ranking
+
+
+def _winner(
+    settlement: Settlement, number: int, ranking: list[rule.Candidate], now: Millis, counts: Counts
+) -> rule.Candidate | None:
+    """Return the best result that satisfies the stop rule, if the publisher admits its voters."""
+    winner = _first_that_holds(settlement, ranking)
+    is_unasked_volunteer = not (settlement.judge or settlement.units[number].asked)
+    if winner is None and settlement.excluded and is_unasked_volunteer:
         winner = _winner_before_exclusions(settlement, number, now, counts)
-    if winner is not None and settlement.gate.admits(
-        [ballot.peer for ballot in winner.votes], settlement.gateways
-    ):
-        if (
-            unit.state == "certified"
-            and unit.certificate is not None
-            and (unit.certificate.digest == winner.digest)
-            and set(unit.certificate.votes) <= {ballot.ref for ballot in winner.votes}
-            and set(unit.certificate.against) == {ballot.ref for ballot in winner.against}
-        ):
-            return  # further votes for the same answer change nothing
-        settlement.enter(number, "certified", _certificate(settlement, number, winner), "", outcome)
-        return
-    reason = _hopeless(settlement, unit, ranking, now, counts)
-    until = Millis(unit.latest_vote + ENDORSED_BY_MS)
-    if reason and unit.votes and settlement.soft and now < until:
-        settlement.look_again(number, until)  # endorsements come after the votes
-        reason = ""
-    if reason and not settlement.judge:
-        settlement.enter(number, "failed", None, reason, outcome)
-        return
-    if reason:
-        settlement.stuck[number] = reason  # the publisher executes it itself
-    split = len(ranking) > 1 and (
-        unit.certificate is not None
-        or (isinstance(stop, FixedQuorum) and len(ranking[1].votes) >= stop.quorum)
+    if winner is None:
+        return None
+    voters = [ballot.peer for ballot in winner.votes]
+    return winner if settlement.gate.admits(voters, settlement.gateways) else None
+
+
+def _first_that_holds(
+    settlement: Settlement, ranking: list[rule.Candidate]
+) -> rule.Candidate | None:
+    for result in ranking:
+        if result.holds(settlement.manifest.stop, settlement.trusting):
+            return result
+    return None
+
+
+def _certificate_stands(unit: Unit, winner: rule.Candidate) -> bool:
+    """Whether only further votes for the certified result have come, which need no new row."""
+    certificate = unit.certificate
+    return (
+        unit.state == "certified"
+        and certificate is not None
+        and certificate.digest == winner.digest
+        and set(certificate.votes) <= {ballot.ref for ballot in winner.votes}
+        and set(certificate.against) == {ballot.ref for ballot in winner.against}
     )
-    settlement.enter(number, "contested" if split else "open", None, "", outcome)
+
+
+def _without_winner(
+    settlement: Settlement,
+    number: int,
+    ranking: list[rule.Candidate],
+    now: Millis,
+    counts: Counts,
+    outcome: Outcome,
+) -> None:
+    """Wait for further votes. If none can help, a volunteer gives up and the publisher executes."""
+    unit = settlement.units[number]
+    if reason := _hopeless(settlement, unit, ranking, now, counts):
+        endorsed_by = Millis(unit.latest_vote + ENDORSED_BY_MS)
+        if unit.votes and settlement.soft and now < endorsed_by:
+            settlement.look_again(number, endorsed_by)  # endorsements come after the votes
+        elif settlement.judge:
+            settlement.stuck[number] = reason
+        else:
+            settlement.apply(number, "gives up", outcome, reason=reason)
+            return
+    is_split = _is_split(unit, ranking, settlement.manifest.stop)
+    settlement.apply(number, "splits" if is_split else "falls short", outcome)
+
+
+def _is_split(unit: Unit, ranking: list[rule.Candidate], stop: StopRule) -> bool:
+    """Whether a second result has overturned a certificate, or has a quorum of its own."""
+    if len(ranking) < 2:
+        return False
+    has_quorum = isinstance(stop, FixedQuorum) and len(ranking[1].votes) >= stop.quorum
+    return has_quorum or unit.certificate is not None
 
 
 def _winner_before_exclusions(
@@ -108,8 +164,7 @@ def _winner_before_exclusions(
     votes = ballots.counted(
         settlement, number, now, lambda p: p in settlement.excluded or counts(p)
     )
-    ranking = rule.ranking(votes, terms.stop, terms.salt, number)
-    return next((each for each in ranking if each.holds(terms.stop, settlement.trusting)), None)
+    return _first_that_holds(settlement, rule.ranking(votes, terms.stop, terms.salt, number))
 
 
 def _hopeless(
@@ -125,10 +180,8 @@ def _hopeless(
     checks = [settlement.checks(peer) for peer in sorted(failures)]
     if failures and not voters and rule.holds(stop, checks, (), settlement.trusting):
         return _commonest(failures)
-    peers = {*answered, *failures}  # a vote with a false commitment still used a replica
-    newcomers = sum(not settlement.checks(peer) for peer in peers)
-    known = len(peers) - newcomers
-    replicas = known + (min(newcomers, max(1, known)) if settlement.trusting else newcomers)
+    # A vote with a false commitment has still used a replica.
+    replicas = _countable_replicas(settlement, {*answered, *failures})
     if replicas < stop.replicas_max:
         return ""
     for each in ranking:
@@ -141,6 +194,13 @@ def _hopeless(
     if failures and len(failures) >= best:
         return _commonest(failures)
     return f"{replicas} replicas gave {len(ranking)} different answers"
+
+
+def _countable_replicas(settlement: Settlement, peers: Set[PeerId]) -> int:
+    """Cap the newcomers under a snapshot, so that new keys cannot use up a unit's replicas."""
+    newcomers = sum(not settlement.checks(peer) for peer in peers)
+    known = len(peers) - newcomers
+    return known + (min(newcomers, max(1, known)) if settlement.trusting else newcomers)
 
 
 def _certificate(
@@ -170,7 +230,7 @@ def _audited(
         if counts(ballot.peer) or (ballot.peer in settlement.excluded and ballot.digest != digest)
     ]
     mine = rule.candidate(digest, listed)
-    settlement.enter(number, "certified", _certificate(settlement, number, mine, ref), "", outcome)
+    settlement.apply(number, "holds", outcome, _certificate(settlement, number, mine, ref))
     if not settlement.judge:
         outcome.rows.append(settlement.settle(number))
 
@@ -229,7 +289,7 @@ def _recount(
     settlement.all_dirty, settlement.active_at = True, now
     for number in sorted(numbers):
         if settlement.units[number].state == "failed" and not settlement.judge:
-            settlement.enter(number, "open", None, "", outcome)
+            settlement.apply(number, "is wanted", outcome)
         decide(settlement, number, now, counts, outcome)
     return outcome
 

@@ -1,9 +1,7 @@
 """The units of one job as one node sees them: states, answers in progress and eligible peers.
 
-Every participant derives this from the frames it has; the publisher's copy is authoritative. A unit
-goes from open to certified to settled. A certified unit becomes contested or open again if its
-certificate stops holding. A unit fails when the publisher's own execution fails or, at a volunteer,
-when its replicas are used up. Settled and failed are final.
+Every participant derives this from the frames it has; the publisher's copy is authoritative.
+``unit_states`` explains the states.
 
 ``intake`` applies frames, ``ballots`` selects the votes that count, ``decision`` evaluates them,
 and ``budget`` limits further executions.
@@ -26,6 +24,13 @@ from p2pfleet.core.rules.claims import gives_way, run_of
 from p2pfleet.core.rules.reputation import Gate
 from p2pfleet.core.state.voting.grants import Grants
 from p2pfleet.core.state.voting.leases import HOLD_LEASES, Leases
+from p2pfleet.core.state.voting.unit_states import (
+    DECIDED,
+    FINAL,
+    TRANSITIONS,
+    UnitEvent,
+    UnitState,
+)
 from p2pfleet.core.state.voting.units import PRUNED, EntryPosition, Unit
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Certificate, Commit, Failure, Manifest, Reveal
@@ -35,8 +40,6 @@ ENDORSE_MS = 3_000
 DEBT_WINDOWS = 4
 OVERDUE_HOLDS = 2
 UNHELD_HOLDS = 6
-FINAL = ("settled", "failed")
-DECIDED = ("certified", "settled", "failed")
 
 Counts = Callable[[PeerId], bool]
 Corner = Callable[[PeerId, Sequence[PeerId]], bool]
@@ -437,7 +440,7 @@ class Settlement(msgspec.Struct):
                 unit.asked = unit.replicas + 1
                 self.touched[number] = True
                 if unit.state == "failed":
-                    self.enter(number, "open", None, "", outcome)
+                    self.apply(number, "is wanted", outcome)
         return outcome
 
     def forget_wanted(self) -> set[int]:
@@ -457,16 +460,17 @@ class Settlement(msgspec.Struct):
 
     # ---- states ------------------------------------------------------------------------------
 
-    def enter(
+    def apply(
         self,
         number: int,
-        state: str,
-        certificate: Certificate | None,
-        reason: str,
+        event: UnitEvent,
         outcome: Outcome,
+        certificate: Certificate | None = None,
+        reason: str = "",
     ) -> None:
-        """Set a unit's state and certificate, and emit a ledger row if either changed."""
+        """Take a transition, and emit a ledger row if the state or the certificate changes."""
         unit = self.units[number]
+        state = TRANSITIONS[unit.state][event]
         if state == unit.state and certificate == unit.certificate:
             return
         self.move(number, state)
@@ -476,7 +480,7 @@ class Settlement(msgspec.Struct):
             self.leases.clear(number)
         outcome.rows.append(self.row(number))
 
-    def move(self, number: int, state: str) -> None:
+    def move(self, number: int, state: UnitState) -> None:
         """Set a unit's state and update the indexes, without a ledger row."""
         unit = self.units[number]
         if state in ("open", "contested"):
@@ -502,7 +506,7 @@ class Settlement(msgspec.Struct):
         """Fail a unit, unless it is final."""
         if not self.unit(number).final:
             self.stuck.pop(number, None)
-            self.enter(number, "failed", None, reason, outcome)
+            self.apply(number, "gives up", outcome, reason=reason)
 
     def weigh(self, snapshot: VerifiedSnapshot) -> None:
         """Weigh votes by this trust snapshot from now on, or by this further page too."""
@@ -530,8 +534,7 @@ class Settlement(msgspec.Struct):
     def settle(self, number: int) -> UnitRow:
         """Make a certified unit final, and return its ledger row."""
         unit = self.units[number]
-        assert unit.state == "certified"
-        self.move(number, "settled")
+        self.move(number, TRANSITIONS[unit.state]["is accepted"])
         # Only false commitments still matter, and there may be a million units.
         unit.opened = {key: held for key, held in unit.opened.items() if not held}
         self.leases.clear(number)
@@ -540,6 +543,7 @@ class Settlement(msgspec.Struct):
     def restore(self, number: int, state: str, certificate: Certificate | None, why: str) -> None:
         """Restore a ledger row, before the frames are replayed."""
         unit = self.unit(number)
+        assert state in TRANSITIONS
         self.move(number, state)
         self.touched[number] = self.dirty[number] = True
         unit.certificate = certificate

@@ -10,6 +10,7 @@ from __future__ import annotations
 import msgspec
 
 from p2pfleet.core.model.ids import Digest, FrameHash, Millis, PeerId
+from p2pfleet.core.state.voting.unit_states import FINAL, UnitState
 from p2pfleet.core.wire.messages import Certificate, VoteRef
 
 ATTEMPT_MAX = 255
@@ -62,7 +63,7 @@ class Endorsement(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Unit(msgspec.Struct, gc=False):
-    """One unit. ``state`` is open, certified, settled, contested or failed.
+    """One unit, whose ``state`` follows ``unit_states``.
 
     - ``commits``, ``votes``, ``endorsed``: by peer, in order of attempts.
     - ``unrevealed``: each peer's last commitment, until it is revealed.
@@ -76,7 +77,7 @@ class Unit(msgspec.Struct, gc=False):
       ``replicas_max`` at the last decision.
     """
 
-    state: str = "open"
+    state: UnitState = "open"
     attempt: int = 0
     revealed: tuple[int, ...] = ()
     asked: int = 0
@@ -107,7 +108,7 @@ class Unit(msgspec.Struct, gc=False):
 
     @property
     def final(self) -> bool:
-        return self.state in ("settled", "failed")
+        return self.state in FINAL
 
     def vote(self, peer: PeerId, attempt: int) -> Vote | None:
         """Return a peer's vote in an attempt."""

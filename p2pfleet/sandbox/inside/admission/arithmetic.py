@@ -83,43 +83,50 @@ class Arithmetic:
         integer = [one for site in sites for one in _integer_weights(site)]
         self.mixed_signs = [one for one in integer if _has_unsigned_input(one.site)]
 
-        # onnxruntime copies a DequantizeLinear for each reader, and can convert a tensor only once.
-        readers = Counter(wire.copy(*span) for site in sites for span in site.node.inputs)
-        readers.update(value.name for value in model.graph.outputs)
-        uses = Counter(name for one in (*stored, *integer) for name in one.names)
-
-        def is_shared(one: SignedWeights) -> bool:
-            return any(uses[name] > 1 for name in one.names)
-
-        def is_overlooked(one: SignedWeights) -> bool:
-            return one.site.node.op == "QLinearMatMul" and model.opset >= _UNCONVERTED_OPSET
-
-        must_stay_signed = any(
-            is_shared(one) or one.site.node.op in ("QGemm", "QLinearConv", "QLinearMatMul")
-            for one in integer
-            if not _has_unsigned_input(one.site) and not is_overlooked(one)
-        )
-        self.overflowing = list(filter(is_overlooked, self.mixed_signs))
+        self._opset = model.opset
+        self._uses = Counter(name for one in (*stored, *integer) for name in one.names)
+        stays_signed = any(map(self._must_stay_signed, integer))
+        self.overflowing = list(filter(self._is_overlooked, self.mixed_signs))
         self.unconverted = [
             one
             for one in self.mixed_signs
-            if must_stay_signed or is_shared(one) or is_overlooked(one)
+            if stays_signed or self._is_shared(one) or self._is_overlooked(one)
         ]
+        self.mode = self._required_mode(wire, model, stored, bool(unpacking), stays_signed)
 
-        products = [site for site in sites if unpacking and site.node.op in _PRODUCTS]
+    def _is_shared(self, one: SignedWeights) -> bool:
+        """onnxruntime can convert a tensor only once."""
+        return any(self._uses[name] > 1 for name in one.names)
+
+    def _is_overlooked(self, one: SignedWeights) -> bool:
+        return one.site.node.op == "QLinearMatMul" and self._opset >= _UNCONVERTED_OPSET
+
+    def _must_stay_signed(self, one: SignedWeights) -> bool:
+        """Whether the conversion would stop a product of int8 by these weights from loading."""
+        if _has_unsigned_input(one.site) or self._is_overlooked(one):
+            return False
+        return self._is_shared(one) or one.site.node.op in ("QGemm", "QLinearConv", "QLinearMatMul")
+
+    def _required_mode(
+        self, wire: Wire, model: OnnxModel, stored: list[SignedWeights], unpacks: bool,
+        stays_signed: bool,
+    ) -> str:  # fmt: skip
+        # onnxruntime copies a DequantizeLinear for each reader.
+        readers = Counter(wire.copy(*span) for site in self._sites for span in site.node.inputs)
+        readers.update(value.name for value in model.graph.outputs)
+        products = [site for site in self._sites if unpacks and site.node.op in _PRODUCTS]
         modes = set(map(_mode_of_product, products))
         for one in stored:
-            lacks_zeros = not one.site.input(2) and not _has_one_scale(one.site)
-            if lacks_zeros or is_shared(one) or readers[one.site.output(0)] > 1:
+            if _lacks_zeros(one.site) or self._is_shared(one) or readers[one.site.output(0)] > 1:
                 modes.add(FLOAT_PRODUCTS)
-        if must_stay_signed or (unpacking and model.functions):
+        if stays_signed or (unpacks and model.functions):
             modes.add(UNFUSED)
         # That mode leaves int8 as it is, so it must not let onnxruntime make integer products.
         if FLOAT_PRODUCTS in modes and (
             quantises(model) or any(_dequantiser(site, 0) for site in products)
         ):
             modes.add(UNFUSED)
-        self.mode = next((mode for mode in MODE_KEYS if mode in modes), "")
+        return next((mode for mode in MODE_KEYS if mode in modes), "")
 
     def ignores_signs(self) -> bool:
         """Whether converting its int8 weights to uint8 changes no result, barring overflow.
@@ -153,6 +160,10 @@ def _integer_weights(site: Site) -> Iterator[SignedWeights]:
     for codes, zero in SIDES[op][1:] if op in SIDES else DYNAMIC.get(op, ()):
         if may_be(INT8, site, codes, zero) and _is_constant(site, codes):
             yield SignedWeights(site, codes, zero)
+
+
+def _lacks_zeros(site: Site) -> bool:
+    return not site.input(2) and not _has_one_scale(site)
 
 
 def _has_unsigned_input(site: Site) -> bool:

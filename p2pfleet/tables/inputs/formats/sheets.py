@@ -46,6 +46,8 @@ MAX_CELLS = 100_000_000
 _EXACT_BELOW = 10**15
 _TITLES = 6
 _Cells = Mapping[int, Value]
+_Wide = Mapping[tuple[int, int], Merge]
+"""The merges of several columns, by their first row and column."""
 
 
 def open_sheet(path: InputFile, stream: IO[bytes], asked: str | None, hints: Hints) -> Table:
@@ -278,12 +280,8 @@ def _header(
         raise usage_error(f"{where} is empty.", f"Choose another with {option('sheet')}.")
     wide = {(one.top, one.left): one for one in survey.merges if one.right > one.left}
     first = head[0].number if head else 0
-    # A title is merged across the table, but so may be every row of a single column.
-    lone = [len(row.cells) == 1 and (row.number, *row.cells) in wide for row in head]
-    if hints.lines is None and not all(lone[:_TITLES]):
-        titles = [wide[row.number, min(row.cells)] for row in head[: lone.index(False)]]
-        end = max((title.bottom for title in titles), default=0)
-        head = [row for row in head if row.number > end] or head
+    if hints.lines is None:
+        head = _below_titles(head, wide)
     found = find_header(_records(head), hints, where, "row")
     top = next(row for row in head if row.number == found.top.first)
     if top is head[0] and top.number > first:
@@ -293,9 +291,31 @@ def _header(
     if not found.named:
         return {}, found.skip + 1
     guessed = hints.lines is None and found.skip == top.number
-    if guessed:  # of a header in several rows, the last has a name for each column
-        bottom = max((one.bottom for one in survey.merges if one.top == top.number), default=0)
-        top = next((row for row in reversed(head) if top.number < row.number <= bottom), top)
+    if guessed:
+        top = _last_row_of_header(top, head, survey)
+    _refuse_merged_names(top, head, wide, where)
+    if guessed and not warnings and _is_doubtful(top, head):
+        notes.append(f"row {top.number} of {where} is taken as its header; check that it is")
+    return top.cells, max(top.number, found.skip) + 1
+
+
+def _below_titles(head: list[Row], wide: _Wide) -> list[Row]:
+    """Skip the titles. One is merged across the table, but so may be every row of one column."""
+    lone = [len(row.cells) == 1 and (row.number, *row.cells) in wide for row in head]
+    if all(lone[:_TITLES]):
+        return head
+    titles = [wide[row.number, min(row.cells)] for row in head[: lone.index(False)]]
+    end = max((title.bottom for title in titles), default=0)
+    return [row for row in head if row.number > end] or head
+
+
+def _last_row_of_header(top: Row, head: list[Row], survey: _Survey) -> Row:
+    """Of a header in several rows, the last has a name for each column."""
+    bottom = max((one.bottom for one in survey.merges if one.top == top.number), default=0)
+    return next((row for row in reversed(head) if top.number < row.number <= bottom), top)
+
+
+def _refuse_merged_names(top: Row, head: list[Row], wide: _Wide, where: str) -> None:
     below = set[int]().union(*(row.cells for row in head if row.number > top.number))
     for (number, left), merge in wide.items():
         if number == top.number and any(left < column <= merge.right for column in below):
@@ -304,11 +324,12 @@ def _header(
                 f"{cell_name(number, left)}:{cell_name(merge.bottom, merge.right)}.",
                 "Give each column a name of its own, in one row.",
             )
+
+
+def _is_doubtful(top: Row, head: list[Row]) -> bool:
+    """Whether a header has a gap below it, or a cell that is no text."""
     following = next((row.number for row in head if row.number > top.number), 0)
-    are_texts = all(isinstance(one, str) for one in top.cells.values())
-    if guessed and not warnings and (following > top.number + 1 or not are_texts):
-        notes.append(f"row {top.number} of {where} is taken as its header; check that it is")
-    return top.cells, max(top.number, found.skip) + 1
+    return following > top.number + 1 or not all(isinstance(one, str) for one in top.cells.values())
 
 
 def _filled(rows: Iterable[Row], merges: Sequence[Merge]) -> Iterator[Row]:

@@ -299,7 +299,7 @@ def test_empty_frames_and_messages_are_rate_limited(flood: bytes) -> None:
 
 
 def test_empty_gossip_messages_do_not_hold_up_everything_else() -> None:
-    from p2pfleet.adapters.network.gossip import _Pubsub
+    from p2pfleet.adapters.network.gossip.router import Reader
 
     taken: list[float] = []
 
@@ -310,7 +310,7 @@ def test_empty_gossip_messages_do_not_hold_up_everything_else() -> None:
         received = Budget(
             AddressGroups(CONFIG), CONFIG.gossip_bytes_per_s, CONFIG.gossip_bytes_per_s
         )
-        pubsub: Any = _Pubsub.__new__(_Pubsub)
+        pubsub: Any = Reader.__new__(Reader)
         pubsub._manager = SimpleNamespace(is_running=True)
         pubsub.fleet = SimpleNamespace(received=received)
         pubsub._take = take

@@ -10,7 +10,7 @@ import pytest
 import trio
 from libp2p.pubsub.score import PeerScorer
 
-from p2pfleet.adapters.network.gossip import PROTOCOL, next_framed
+from p2pfleet.adapters.network.gossip.router import PROTOCOL, next_framed
 from p2pfleet.adapters.network.guard.scoring import GRAYLIST_FROM, PUBLISH_FROM, Score, parameters
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.core.errors import ACCEPT, Ignore, Reject, Verdict

@@ -14,9 +14,16 @@ from p2pfleet.core.state.node.gateway import gateway_round
 from p2pfleet.core.state.node.handlers import models
 from p2pfleet.core.state.node.open_queue import AT_ONCE, DISTANT
 from p2pfleet.core.state.node.parts import EARLIER_PARTS, FINISHED
-from p2pfleet.core.state.node.rounds import counts, deferred_round, publisher_round, volunteer_round
+from p2pfleet.core.state.node.rounds import (
+    RoundContext,
+    counts,
+    deferred_round,
+    publisher_round,
+    volunteer_round,
+)
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.peers.reputation import pages_of
+from p2pfleet.core.state.volunteer.volunteer import Volunteer
 from p2pfleet.core.wire.messages import Closure, Snapshot
 
 SNAPSHOT_EVERY_MS = 2_000
@@ -53,87 +60,104 @@ def open_next(node: NodeState, now: Millis) -> list[Effect]:
 def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     """Run the publisher's or the volunteer's round of a job, or start opening the job."""
     around = node.round_context(job)
-    parts = node.parts
-    parts.look(node.jobs, node.openings.active_at, now)
+    node.parts.look(node.jobs, node.openings.active_at, now)
     if job.publisher is not None:
-        if job.deferred:  # it has not stalled meanwhile
-            job.settlement.active_at = now
-        job.deferred = job.id in parts.deferred
-        if job.deferred:
-            effects = enforce_bans(node, job, now) + deferred_round(job, around, now)
-            return effects + _collect(node, job, now)
-        share, awake = job.publisher.judge.share, parts.awake(node.jobs)
-        share.waits = bool(share.cores) and any(_goes_first(o, job) for o in awake)
-        behind = job.publisher.judge.repeats.behind = _is_behind(node, awake)
-        share.waits |= job.publisher.judge.settling.follows in parts.deferred
-        if behind and job.settlement.drafting:
-            share.calm_at = Millis(now + CALM_MS)
-        share.waits |= behind or now < share.calm_at or _is_catching_up(node, job, now)
-        share.followed = any(_continues(other, job) for other in awake)
-        filled = share.fills_cores(job.settlement)
-        effects = enforce_bans(node, job, now) + publisher_round(job, around, now)
-        if filled and not share.fills_cores(job.settlement):  # the next job takes the cores
-            for other in node.jobs_of(node.me):
-                if other.publisher is not None and other.publisher.judge.share.waits:
-                    effects.extend(advance(node, other, now))
-        judge, kinds = job.publisher.judge, node.standing.updates[job.id]
-        wall_ms = node.wall_ms(now)
-        effects.extend(node.ledger.settled(job.settlement, judge, kinds, effects, now, wall_ms))
-        job.prune(node.ledger.open[job.id].settled)
-        effects.extend(snapshot_due(node, job, now))
-        effects.extend(_drop_caught(node, job, effects, now))
-        waits = job.private is not None and job.private.delegation.awaited
-        if job.publisher.complete(job.settlement) and not (waits and waits(now)):
-            effects.extend(job.flush(node.me, node.incarnation))
-            effects.extend(close(node, job, completed=True, now=now))
-        return effects + _collect(node, job, now)
+        return _as_publisher(node, job, around, now) + _collect(node, job, now)
     job.note_presence(around.present, now)
     volunteer = job.volunteer
     if volunteer is None:
         return []
-    if job.id in parts.finished and volunteer.open:
-        return models.suspend(node, job, FINISHED, now)
     if not volunteer.open:
         # Commitments from before a restart must be revealed even so.
-        counting = counts(job, node.standing)
-        job.write(volunteer.answers.reveal(job.settlement, now, counting), now)
-        if job.dormant or (job.halted and not job.hosting and not volunteer.opening):
-            volunteer.open_at = None
-            return []
-        if (reason := parts.reason(job.id)) and not volunteer.opening:
-            node.openings.end(job.manifest.publisher, job.id)
-            volunteer.open_at, job.reason = None, reason
-            return []
-        begins = node.permission.takes_units and not node.still
-        # A delegate must see the job's claims, so it opens the job even while paused.
-        delegated = job.private is not None and bool(job.private.delegation.box)
-        if not (begins or delegated) or (volunteer.open_at or 0) > now:
-            return []
-        if volunteer.opening:
-            return []
-        publisher = job.manifest.publisher
-        turn_at = job.first_seen + neighbours.standby_ms(job.manifest, node.me)
-        if now < turn_at and not (job.hosting or _is_neighbour(node, job)):
-            volunteer.open_at, job.reason = Millis(turn_at), ENOUGH_VOLUNTEERS
-            return []
-        if job.reason in (ENOUGH_VOLUNTEERS, EARLIER_PARTS, FINISHED):
-            job.reason = ""
-        distant = not (job.hosting or node.prefers(publisher))
-        if node.openings.wait(publisher, job.id, now, node.waits_to_open, distant):
-            volunteer.open_at = None
-            return []
-        postponed = models.postpone(node, job, now)
-        if postponed is not None:
-            return postponed
-        begun = volunteer.start_opening(job.settlement, node.sources(job))
-        if begun:
-            node.openings.begin(publisher, job.id, distant)
-            if distant:
-                node.openings.pass_turn(node.book.sources, job.id)
-        else:
-            node.openings.end(publisher, job.id)
-        return begun
+        job.write(volunteer.answers.reveal(job.settlement, now, counts(job, node.standing)), now)
+        return _open(node, job, volunteer, now) if _wants_to_open(node, job, volunteer, now) else []
+    if job.id in node.parts.finished:
+        return models.suspend(node, job, FINISHED, now)
     return volunteer_round(job, around, now)
+
+
+def _as_publisher(node: NodeState, job: Job, around: RoundContext, now: Millis) -> list[Effect]:
+    """Judge and settle units, credit them, and close the job when all are final."""
+    assert job.publisher is not None
+    if job.deferred:  # it has not stalled meanwhile
+        job.settlement.active_at = now
+    job.deferred = job.id in node.parts.deferred
+    if job.deferred:
+        return enforce_bans(node, job, now) + deferred_round(job, around, now)
+    judge = job.publisher.judge
+    _rank_own_share(node, job, now)
+    filled = judge.share.fills_cores(job.settlement)
+    effects = enforce_bans(node, job, now) + publisher_round(job, around, now)
+    if filled and not judge.share.fills_cores(job.settlement):  # the next job takes the cores
+        for other in node.jobs_of(node.me):
+            if other.publisher is not None and other.publisher.judge.share.waits:
+                effects.extend(advance(node, other, now))
+    kinds, wall_ms = node.standing.updates[job.id], node.wall_ms(now)
+    effects.extend(node.ledger.settled(job.settlement, judge, kinds, effects, now, wall_ms))
+    job.prune(node.ledger.open[job.id].settled)
+    effects.extend(snapshot_due(node, job, now))
+    effects.extend(_drop_caught(node, job, effects, now))
+    awaits_delegate = job.private is not None and job.private.delegation.awaited
+    if job.publisher.complete(job.settlement) and not (awaits_delegate and awaits_delegate(now)):
+        effects.extend(job.flush(node.me, node.incarnation))
+        effects.extend(close(node, job, completed=True, now=now))
+    return effects
+
+
+def _rank_own_share(node: NodeState, job: Job, now: Millis) -> None:
+    """Decide whether the publisher's cores may compute units of this job. Checks go first."""
+    assert job.publisher is not None
+    judge, awake = job.publisher.judge, node.parts.awake(node.jobs)
+    share = judge.share
+    share.waits = bool(share.cores) and any(_goes_first(other, job) for other in awake)
+    behind = judge.repeats.behind = _is_behind(node, awake)
+    share.waits |= judge.settling.follows in node.parts.deferred
+    if behind and job.settlement.drafting:
+        share.calm_at = Millis(now + CALM_MS)
+    share.waits |= behind or now < share.calm_at or _is_catching_up(node, job, now)
+    share.followed = any(_continues(other, job) for other in awake)
+
+
+def _wants_to_open(node: NodeState, job: Job, volunteer: Volunteer, now: Millis) -> bool:
+    """Whether this node has a use for the job's model now. If not, note when to ask again."""
+    if job.dormant or (job.halted and not job.hosting and not volunteer.opening):
+        volunteer.open_at = None
+        return False
+    if volunteer.opening:
+        return False
+    if reason := node.parts.reason(job.id):
+        node.openings.end(job.manifest.publisher, job.id)
+        volunteer.open_at, job.reason = None, reason
+        return False
+    begins = node.permission.takes_units and not node.still
+    # A delegate must see the job's claims, so it opens the job even while paused.
+    delegated = job.private is not None and bool(job.private.delegation.box)
+    return (begins or delegated) and (volunteer.open_at or 0) <= now
+
+
+def _open(node: NodeState, job: Job, volunteer: Volunteer, now: Millis) -> list[Effect]:
+    """Open a job, unless it waits for the publisher's neighbours, for other jobs or for room."""
+    publisher = job.manifest.publisher
+    turn_at = job.first_seen + neighbours.standby_ms(job.manifest, node.me)
+    if now < turn_at and not (job.hosting or _is_neighbour(node, job)):
+        volunteer.open_at, job.reason = Millis(turn_at), ENOUGH_VOLUNTEERS
+        return []
+    if job.reason in (ENOUGH_VOLUNTEERS, EARLIER_PARTS, FINISHED):
+        job.reason = ""
+    distant = not (job.hosting or node.prefers(publisher))
+    if node.openings.wait(publisher, job.id, now, node.waits_to_open, distant):
+        volunteer.open_at = None
+        return []
+    if (postponed := models.postpone(node, job, now)) is not None:
+        return postponed
+    begun = volunteer.start_opening(job.settlement, node.sources(job))
+    if begun:
+        node.openings.begin(publisher, job.id, distant)
+        if distant:
+            node.openings.pass_turn(node.book.sources, job.id)
+    else:
+        node.openings.end(publisher, job.id)
+    return begun
 
 
 def _collect(node: NodeState, job: Job, now: Millis) -> list[Effect]:

@@ -33,96 +33,140 @@ _VOTES = (Reveal, Endorse)
 
 
 def on_frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effect]:
+    """Store a frame, pass it on, and apply it.
+
+    Its source is a peer, or this node, which signs for itself and for its visitors. A peer can
+    also return a frame that this node wrote in an earlier run.
+    """
     source, frame = event.source, event.frame
-    job = node.book.open.get(frame.frame.job)
-    told = source != node.me
+    job, told = node.book.open.get(frame.frame.job), source != node.me
     if job is None or (told and not job.joined):
         return []
     verdict = judge_frame(frame.frame, job.sealed.manifest, node.membership.terms)
     if not isinstance(verdict, Accept):
         return [Report(source, verdict)]
-    body = frame.frame
-    author, shard = body.author, body.shard
-    own = author == node.me
-    hosted = not told and not own  # signed here, for a visitor
-    if job.deferred and told and not own and author not in job.participants.hosts:
-        return []
-    if not (own or hosted or job.takes(shard)):  # it has just left the shard, or the sender errs
-        return (
-            []
-            if shard not in job.logs
-            else job.frame_sync.tell(job, source, shard, now, whole=False)
-        )
+    own = frame.author == node.me
+    foreign = told and not own
+    if foreign and (refusal := _refusal(node, job, source, frame, now)) is not None:
+        return refusal
     before = 0 if job.own else room_taken(job)  # only others' jobs count against the limit
-    connected = node.membership.here(author)
-    bounded = not (own or hosted)
-    if job.id in node.rationed and bounded and not _within_ration(node, job, frame, connected):
-        return []
-    taken = job.admit(frame, node.wall_ms(now), bounded, connected) is None
+    taken = job.admit(frame, node.wall_ms(now), foreign, node.membership.here(frame.author)) is None
     if told:
         job.frame_sync.heard(taken)
     if not taken:
-        if own or not job.log(shard).differs(frame):
-            return []
-        place = (frame.frame.incarnation, frame.frame.sequence)
-        return [Prove(job.id, frame.author, *place, frame.sealed, shard)]
+        return [] if own else _suspect_equivocation(job, frame)
     node.parts.resting.discard(job.id)
     effects: list[Effect] = [SaveFrame(job.id, frame.sealed)]
-    if not told:
-        node.openings.active_at[job.id] = now
-        others = job.participants.mates(shard, node.membership.present())
-        if others:
-            effects.append(Send(others, Deliver(frame.sealed)))
-            node.pace.left(len(others) if own else 0, now)
+    effects += _pass_on(node, job, source, frame, now) if told else _send(node, job, frame, now)
+    if job.archive is None:
+        effects += _apply(node, job, source, frame, now)
     else:
-        if connected:
-            job.participants.join(author, shard if source == author else None)
-        job.settlement.leases.heard_of(author, now)
-        job.shards.delivered_at[shard] = now
-        if job.logs[shard].ahead:
-            effects.extend(job.frame_sync.ask_back(job, source, frame, now))
-        effects.extend(_cross_check(node, job, frame))
-        if not own:
-            effects.extend(_relay(node, job, source, frame, now))
-        if source != author:
-            job.frame_sync.passed_on(source, shard, now)
-    past = own and told
-    if past:
-        node.outlive(frame.frame.incarnation)
-    if job.archive is not None:
         archiving.apply(job, frame, now)
-        return effects + advance(node, job, now) + grown(node, job, before, now)
-    counting = counts(job, node.standing)
+    return effects + advance(node, job, now) + grown(node, job, before, now)
+
+
+def _refusal(
+    node: NodeState, job: Job, source: PeerId, frame: VerifiedFrame, now: Millis
+) -> list[Effect] | None:
+    """Return the reply if this node has no use or no room for another peer's frame."""
+    author, shard = frame.author, frame.frame.shard
+    if job.deferred and author not in job.participants.hosts:
+        return []
+    if not job.takes(shard):  # it has just left the shard, or the sender errs
+        was_member = shard in job.logs
+        return job.frame_sync.tell(job, source, shard, now, whole=False) if was_member else []
+    if job.id in node.rationed and not _within_ration(
+        node, job, frame, node.membership.here(author)
+    ):
+        return []
+    return None
+
+
+def _suspect_equivocation(job: Job, frame: VerifiedFrame) -> list[Effect]:
+    """Another frame at the same position proves a fault of its author."""
+    body = frame.frame
+    if not job.log(body.shard).differs(frame):
+        return []
+    return [Prove(job.id, frame.author, body.incarnation, body.sequence, frame.sealed, body.shard)]
+
+
+def _send(node: NodeState, job: Job, frame: VerifiedFrame, now: Millis) -> list[Effect]:
+    """Send a frame that was signed here to the members of its shard."""
+    node.openings.active_at[job.id] = now
+    others = job.participants.mates(frame.frame.shard, node.membership.present())
+    if not others:
+        return []
+    node.pace.left(len(others) if frame.author == node.me else 0, now)
+    return [Send(others, Deliver(frame.sealed))]
+
+
+def _pass_on(
+    node: NodeState, job: Job, source: PeerId, frame: VerifiedFrame, now: Millis
+) -> list[Effect]:
+    """Note who is active, ask for the frames that were skipped, and relay a received one."""
+    author, shard = frame.author, frame.frame.shard
+    effects: list[Effect] = []
+    if node.membership.here(author):
+        job.participants.join(author, shard if source == author else None)
+    job.settlement.leases.heard_of(author, now)
+    job.shards.delivered_at[shard] = now
+    if job.logs[shard].ahead:
+        effects += job.frame_sync.ask_back(job, source, frame, now)
+    effects += _cross_check(node, job, frame)
+    if author != node.me:
+        effects += _relay(node, job, source, frame, now)
+    if source != author:
+        job.frame_sync.passed_on(source, shard, now)
+    if author == node.me:
+        node.outlive(frame.frame.incarnation)
+    return effects
+
+
+def _apply(
+    node: NodeState, job: Job, source: PeerId, frame: VerifiedFrame, now: Millis
+) -> list[Effect]:
+    """Apply a frame's entries to the units, and then to each role that this node has."""
+    body, own, told = frame.frame, frame.author == node.me, source != node.me
+    counting, corner = counts(job, node.standing), _subnet_limit(node)
     outcome = intake.apply(
-        job.settlement, frame, now, counting, corner=_subnet_limit(node), own=own, past=past
+        job.settlement, frame, now, counting, corner=corner, own=own, past=own and told
     )
-    job.custody.applied(frame.frame, now)
+    job.custody.applied(body, now)
+    effects: list[Effect] = []
     if job.publisher is not None:
         node.ledger.seen(source, job.settlement, body, now)
         if told:
-            effects.extend(_unserved(node, job, author))
+            effects += _unserved(node, job, frame.author)
         job.publisher.kept(
-            d for entry in body.entries if type(entry) is Keep for d in entry.digests
+            digest for entry in body.entries if type(entry) is Keep for digest in entry.digests
         )
-    volunteer = (job.volunteer or job.retired) if own else None
-    if volunteer is not None:
-        volunteer.written(job.settlement, frame.hash, body.entries, now)
-    if hosted and job.visitors is not None:
-        job.visitors.written(job.settlement, author, frame.hash, body.entries, now)
-    if past and volunteer is not None:
-        entries, more = volunteer.taken_back(job.settlement, frame.frame.entries)
-        job.write(entries, now)
-        effects.extend(more)
-    if not told and job.private is not None and job.volunteer is not None:
-        held = job.volunteer.started()
-        effects.extend(job.private.claimed(job.settlement, body.entries, held, now))
-    if outcome.rows:
-        effects.extend(rows(job, outcome))
-    for one in () if own else outcome.faults:
-        place = (one.place.incarnation, one.place.sequence)
-        effects.append(Prove(job.id, one.author, *place, frame.sealed, one.place.shard))
-    effects.extend(advance(node, job, now))
-    return effects + grown(node, job, before, now)
+    if own or not told:
+        effects += _confirm_written(job, frame, own, told, now)
+    effects += rows(job, outcome)
+    for fault in () if own else outcome.faults:
+        at = fault.place
+        effects.append(
+            Prove(job.id, fault.author, at.incarnation, at.sequence, frame.sealed, at.shard)
+        )
+    return effects
+
+
+def _confirm_written(
+    job: Job, frame: VerifiedFrame, own: bool, returned: bool, now: Millis
+) -> list[Effect]:
+    """Tell the writer of a frame its hash. A ``returned`` one is from before a restart."""
+    entries, volunteer = frame.frame.entries, job.volunteer or job.retired
+    effects: list[Effect] = []
+    if own and volunteer is not None:
+        volunteer.written(job.settlement, frame.hash, entries, now)
+        if returned:
+            due, effects = volunteer.taken_back(job.settlement, entries)
+            job.write(due, now)
+    if not own and job.visitors is not None:
+        job.visitors.written(job.settlement, frame.author, frame.hash, entries, now)
+    if not returned and job.private is not None and job.volunteer is not None:
+        effects += job.private.claimed(job.settlement, entries, job.volunteer.started(), now)
+    return effects
 
 
 def grown(node: NodeState, job: Job, before: int, now: Millis) -> list[Effect]:

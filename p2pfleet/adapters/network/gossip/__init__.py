@@ -1,0 +1,1 @@
+"""Announcements over GossipSub 1.1. ``announcements`` has the theory."""
