@@ -10,11 +10,11 @@ from pathlib import Path
 
 from p2pfleet.adapters.control.client import RESTART
 from p2pfleet.cli.doctor.finding import CheckContext, Finding
-from p2pfleet.cli.node.agreement import may_start
 from p2pfleet.core.errors import WHERE_TO_REPORT, P2pfleetError, suggest
 from p2pfleet.core.rules.consent import version_at_least
 from p2pfleet.installation.build import described
 from p2pfleet.node.crashes import last_crash
+from p2pfleet.node.project.joining.agreement import may_start
 from p2pfleet.system import files
 from p2pfleet.system.console import quote
 from p2pfleet.system.processes import is_root

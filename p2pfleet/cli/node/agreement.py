@@ -1,8 +1,4 @@
-"""The ``agreement`` command: informed consent to run other people's jobs.
-
-A volunteer node starts only after its owner has accepted the agreement. The answer is stored in the
-data folder with ``VERSION``, not with the text, so rewording does not invalidate it.
-"""
+"""The ``agreement`` command: show the terms of volunteering, and ask for consent to them."""
 
 from __future__ import annotations
 
@@ -10,7 +6,7 @@ import os
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 import msgspec
@@ -23,31 +19,35 @@ from p2pfleet.cli.node.sandbox_check import SandboxField, check_sandbox, warn_of
 from p2pfleet.cli.node.workers import mention_workers, selected_pools
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, can_ask, exit_codes
-from p2pfleet.config.machine_share import AGREEMENT_FILE, MachineShare
+from p2pfleet.config.machine_share import AGREEMENT_FILE
 from p2pfleet.config.node_file import NODE_FILE, NodeConfig, load_config
 from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.network import plain_name
 from p2pfleet.core.rules.energy.limits import below_critical
 from p2pfleet.core.rules.energy.metering import cpu_w
-from p2pfleet.node.data_dir import DataDir, folder_option, make_folder, pool_of
+from p2pfleet.node.data_dir import DataDir, folder_option, pool_of
 from p2pfleet.node.profiles import VEHICLE
 from p2pfleet.node.project.folders import PROJECTS, project_folders
+from p2pfleet.node.project.joining.agreement import (
+    VERSION,
+    Agreement,
+    How,
+    accepted,
+    answer_file,
+    has_agreed,
+    save_answer,
+    upnp_told,
+)
 from p2pfleet.node.project.transitions import tell_node, with_or_without_node
 from p2pfleet.ports.replies.node import STATUS
 from p2pfleet.system import HAS_NAMESPACES, usable_cores, usable_memory
 from p2pfleet.system.browsers import browser_name
 from p2pfleet.system.console import quote
-from p2pfleet.system.files import give_to_owner_of, is_own
+from p2pfleet.system.files import is_own
 
 if TYPE_CHECKING:
-    from p2pfleet.adapters.store import JsonFile
     from p2pfleet.ports.sandbox import Backend
 
-VERSION: Final = 1
-"""Increase when a node may do more than before: every volunteer then stops until it agrees again.
-
-Describing limits that have always applied, as the terms for a car do, is no such change.
-"""
 IP_NOTE: Final = "Other peers see this machine's IP address."
 UPNP_NOTE: Final = (
     "The node may ask your router to forward two ports for each project while it runs (UPnP); "
@@ -55,28 +55,6 @@ UPNP_NOTE: Final = (
 )
 _ROUTER: Final = "Your router may be asked to forward ports (UPnP). "
 _NAMED: Final = "A closed project's owner sees this machine's name. "
-How = Literal["terminal", "--agree", "node.toml"]
-
-
-class Agreement(msgspec.Struct, frozen=True):
-    """The owner's stored answer.
-
-    Attributes:
-        version: The agreement's version that was answered; 0 if none was.
-        told: The owner was told that peers see this machine's address.
-        upnp: The text or notice mentioned UPnP. If it did not, the answer holds, but no port is
-            mapped by default.
-        share: The cores and the memory that the text named, if there was a total for the memory.
-            They apply to a folder without ``node.toml``; ``None`` means one slot.
-    """
-
-    version: int = 0
-    agreed: bool = False
-    by: Literal["", "terminal", "--agree", "node.toml"] = ""
-    at_ms: int = 0
-    told: bool = False
-    upnp: bool = False
-    share: MachineShare | None = None
 
 
 def summary_text(config: NodeConfig, trusts: bool = False) -> list[str]:
@@ -274,19 +252,6 @@ def _traffic_text(config: NodeConfig) -> str:
     )
 
 
-def may_start(config: NodeConfig) -> bool:
-    """Whether the node can start without asking for consent."""
-    return config.network.parameters.testnet or not config.slots or has_agreed(config)
-
-
-def has_agreed(config: NodeConfig) -> bool:
-    """Whether the owner consents: by the stored answer, or without one by ``node.toml``."""
-    known = _file(config.data_dir).load()
-    if known.version == 0:
-        return config.agreed
-    return known.agreed and known.version == VERSION
-
-
 def settle_agreement(output: Output, config: NodeConfig, agree: bool) -> None:
     """Make sure that the owner has agreed to volunteer, asking if necessary.
 
@@ -298,7 +263,7 @@ def settle_agreement(output: Output, config: NodeConfig, agree: bool) -> None:
     if not config.slots:
         tell_address(output, config, upnp=True)
         return
-    file = _file(config.data_dir)
+    file = answer_file(config.data_dir)
     known = file.load()
     if known.agreed and known.version == VERSION:
         return
@@ -357,7 +322,7 @@ def consent_to_change(output: Output, config: NodeConfig, agree: bool) -> None:
             "there is no terminal to ask for your consent.",
             "Nothing was changed. To consent to the above, repeat the command with --agree.",
         )
-    if _file(config.data_dir).load().version and not has_agreed(config):
+    if answer_file(config.data_dir).load().version and not has_agreed(config):
         raise usage_error(
             "the agreement was withdrawn or has changed, and --agree does not renew it.",
             suggest(
@@ -391,9 +356,9 @@ def choose_browser(folder: Path) -> None:
 def record_consent(output: Output, config: NodeConfig, how: How) -> None:
     """Save a yes to :func:`agreement_text`. Only one from a terminal replaces an earlier answer."""
     if how == "terminal":
-        _save(config.data_dir, _accepted(config, how))
-    elif not _file(config.data_dir).load().version:
-        _save(config.data_dir, _accepted(config, how))
+        save_answer(config.data_dir, accepted(config, how))
+    elif not answer_file(config.data_dir).load().version:
+        save_answer(config.data_dir, accepted(config, how))
         output.note(f"agreed by {how}")
 
 
@@ -413,11 +378,6 @@ def offer_agreement(output: Output, folder: Path, agree: bool) -> SandboxField:
     return check_sandbox(config).view() if needed else None
 
 
-def upnp_told(config: NodeConfig) -> bool:
-    """Whether the owner has seen the notice about UPnP."""
-    return _file(config.data_dir).load().upnp
-
-
 def with_upnp_consent(output: Output, config: NodeConfig) -> NodeConfig:
     """Return ``config`` with UPnP allowed by default if the owner was told about it."""
     if config.upnp != "auto" or config.network.parameters.testnet:
@@ -434,13 +394,13 @@ def with_upnp_consent(output: Output, config: NodeConfig) -> NodeConfig:
 
 def tell_address(output: Output, config: NodeConfig, upnp: bool = False) -> None:
     """Tell a publisher, once, that peers see its address; with ``upnp``, also about UPnP."""
-    known = _file(config.data_dir).load()
+    known = answer_file(config.data_dir).load()
     if not known.told and not config.network.parameters.testnet:
         output.note(IP_NOTE)
         upnp = upnp and config.upnp is not False
         if upnp and config.upnp == "auto":  # a command that sets it to true has its own note
             output.note(UPNP_NOTE)
-        _save(config.data_dir, msgspec.structs.replace(known, told=True, upnp=upnp))
+        save_answer(config.data_dir, msgspec.structs.replace(known, told=True, upnp=upnp))
 
 
 @click.group(invoke_without_command=True, epilog=exit_codes())
@@ -452,7 +412,7 @@ def agreement(output: Output, place: DataDir) -> None:
             raise click.UsageError("put --data-dir and --network after the subcommand.")
         return
     config = _config(place)
-    known = _file(config.data_dir).load()
+    known = answer_file(config.data_dir).load()
     output.result(_document(config, known), [*agreement_text(config), "", _state(known)])
 
 
@@ -464,7 +424,7 @@ def accept(output: Output, place: DataDir, yes: bool) -> None:
     config = _config(place)
     if yes:
         _warn(output, config, asks=False)
-        _save(config.data_dir, _accepted(config, "--agree"))
+        save_answer(config.data_dir, accepted(config, "--agree"))
     elif not can_ask(output):
         raise usage_error(
             "there is no terminal for the prompt.",
@@ -472,7 +432,7 @@ def accept(output: Output, place: DataDir, yes: bool) -> None:
         )
     elif not ask(output, config):
         raise P2pfleetError("you did not agree; nothing has changed.")
-    known = _file(config.data_dir).load()
+    known = answer_file(config.data_dir).load()
     config = _config(place)  # the owner may have chosen the browser
     document = _document(config, known) | {"sandbox": check_sandbox(config).view()}
     output.result(document, [_state(known)])
@@ -498,9 +458,9 @@ def withdraw(output: Output, place: DataDir) -> None:
     mention_workers(output, folder, "leave")
     share = None
     with suppress(P2pfleetError):  # a damaged file must not prevent a withdrawal
-        share = _file(folder).load().share
+        share = answer_file(folder).load().share
     now_ms = time.time_ns() // 10**6
-    _save(folder, Agreement(VERSION, False, "terminal", now_ms, told=True, share=share))
+    save_answer(folder, Agreement(VERSION, False, "terminal", now_ms, told=True, share=share))
     try:
         status = with_or_without_node(folder, STATUS.call_sync, lambda: None, certain=True)
     except NotReady as error:  # it may have read the earlier answer
@@ -513,28 +473,8 @@ def withdraw(output: Output, place: DataDir) -> None:
     output.result({"agreed": False, "stopped": stopped}, lines)
 
 
-def _accepted(config: NodeConfig, how: How) -> Agreement:
-    share = None
-    if config.slots and config.total_memory_mb is not None:
-        share = MachineShare(config.slots, config.memory_mb, config.total_memory_mb)
-    now_ms = time.time_ns() // 10**6
-    return Agreement(VERSION, True, how, now_ms, told=True, upnp=bool(config.upnp), share=share)
-
-
 def _config(place: DataDir) -> NodeConfig:
     return load_config(None, data_dir=place.folder, network=place.network)
-
-
-def _file(folder: Path) -> JsonFile[Agreement]:
-    from p2pfleet.adapters.store import JsonFile
-
-    return JsonFile(folder / AGREEMENT_FILE, Agreement(), "Delete it to be asked again.")
-
-
-def _save(folder: Path, answer: Agreement) -> None:
-    make_folder(folder)
-    _file(folder).save(answer)
-    give_to_owner_of(folder / AGREEMENT_FILE, folder)  # under sudo, for the service's account
 
 
 def _document(config: NodeConfig, known: Agreement) -> dict[str, Any]:

@@ -6,7 +6,6 @@ import click
 import msgspec
 from msgspec.structs import replace
 
-from p2pfleet.cli.node.agreement import has_agreed, upnp_told
 from p2pfleet.cli.node.config_text import config_lines
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, exit_codes
@@ -15,6 +14,7 @@ from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.config.work import work_document
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.data_dir import DataDir, is_volunteer_profile, profile_file
+from p2pfleet.node.project.joining.agreement import has_agreed, upnp_told
 
 
 @click.group()

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import click
 from msgspec.structs import replace
 
-from p2pfleet.cli.node.agreement import may_start, settle_agreement, with_upnp_consent
+from p2pfleet.cli.node.agreement import settle_agreement, with_upnp_consent
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.node.init import agree_option
 from p2pfleet.cli.node.workers import check_can_compute, only_pool, selected_pools
@@ -35,6 +35,7 @@ from p2pfleet.node.data_dir import (
 )
 from p2pfleet.node.logs import log_to_stderr
 from p2pfleet.node.project.folders import finish_leaving, project_folders
+from p2pfleet.node.project.joining.agreement import may_start
 from p2pfleet.node.project.transitions import wait_for_folder
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.node.workers.lifetime import Lifetime

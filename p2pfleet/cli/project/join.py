@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 
 from p2pfleet.cli.desktop.background import add_launcher, offer_service, start_service
-from p2pfleet.cli.node.agreement import How, may_start, offer_agreement, record_consent
+from p2pfleet.cli.node.agreement import offer_agreement, record_consent
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.node.profiles.choice import ask_profile, finish_car
 from p2pfleet.cli.node.run import lifetime_options, run
@@ -29,6 +29,7 @@ from p2pfleet.core.wire.messages import DISPLAY_NAME_MAX
 from p2pfleet.node.data_dir import PROFILES, WORKER, DataDir
 from p2pfleet.node.profiles import VEHICLE
 from p2pfleet.node.project.folders import finish_leaving
+from p2pfleet.node.project.joining.agreement import How, may_start
 from p2pfleet.node.project.joining.checks import checked_offer
 from p2pfleet.node.project.joining.offer import UNCHANGED, Offer, open_offer
 from p2pfleet.node.project.joining.plan import JoinPlan, apply_join, plan_join, update_node

@@ -13,15 +13,17 @@ honest machine never loses any for being slow, absent, outvoted or numerically d
 
 Why the rule keeps it
 ---------------------
-1. Records are not shared. Each publisher keeps its own, by class of model, from its own jobs
-   (``state/peers/reputation.py``). So nobody can slander a peer. Volunteers get them as a signed
-   trust snapshot, to predict which units still need a vote.
-2. A vote that its certificate needed earns no check, since it would confirm itself. Trust for a
-   single vote also needs ``own`` checks, by the publisher's executions, which no peer can give.
+1. Nobody can slander a peer. Each publisher keeps its own records, by class of model, from its own
+   jobs alone (``state/peers/reputation.py``). It sends them to its volunteers as a signed trust
+   snapshot, only so that they can predict which units need another vote.
+2. Keys cannot simply vouch for each other. Agreeing with a certificate earns a check only if the
+   other votes would have sufficed. In a task that weighs votes, a vote stands alone only if its key
+   also has ``own`` checks, which are the publisher's executions.
 3. Only proof lowers a record: the publisher's own execution, or a commitment that does not open.
-   Then all checks are lost at once, while they are gained one by one, and decay towards a maximum.
-   A caught key is on probation: it certifies nothing without a voter that is not. Each catch
-   doubles the checks that end the probation.
+   (Release 0.1.0 also stored ``contradicted``.) Checks are gained one by one, up to a maximum. A
+   caught key loses all at once, in every related class. It is then on probation: its vote needs a
+   second one from a key that is not on probation. Each catch doubles the ``own`` checks that end
+   the probation; catches in jobs that ran together count once.
 4. A new key has no checks, so returning under one gains no weight.
 
 A peer that lies rarely may never be caught. The audit sample bounds the share of such rows

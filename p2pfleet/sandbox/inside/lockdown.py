@@ -15,15 +15,16 @@ Why the rule keeps it
 1. The child needs nothing more. It is forked from a server that has already loaded onnxruntime and
    has never read a model (``server.py``). The model and the inputs are mapped into it beforehand,
    and all descriptors but its channel are closed or lead nowhere (``child.py``).
-2. Every step of :func:`lock_down` is irreversible, and each uses system calls that a later one
-   forbids. First go privileges, new executable memory and, by Landlock, all files. Then threads
-   start, so that they inherit this. Then come the limits on memory, processes and descriptors.
-   The filter of system calls is last: it has an allowlist, and binds every thread
-   (``seccomp.py``).
+2. :func:`lock_down` takes its steps in an order in which each is still allowed. First it gives up
+   privileges and, where the kernel can enforce that, new executable memory and all files
+   (Landlock). Landlock binds only the calling thread and its later threads, so the child's threads
+   start next. Then come the limits on memory, descriptors and further threads. Last is the filter
+   of system calls (``seccomp.py``). It binds every thread, cannot be removed, and allows no call
+   that could undo an earlier step.
 3. The layers overlap. Where the kernel allows it, the server has entered namespaces without
    network, files or other processes. So a hole in the filter alone opens no file.
 4. None of this is assumed. At each start, real children try to escape (``self_test.py``). The
-   result is the node's grade. After an escape, no stranger's model runs in this sandbox.
+   result is the node's grade. If one succeeds, no stranger's model runs in this sandbox.
 
 A child that was taken over can still compute a wrong answer, which is left to the quorum. It can
 also reset its own CPU timer, so the node keeps a wall limit and kills it. A flaw in the kernel is

@@ -15,7 +15,6 @@ from p2pfleet.adapters.store import SqliteStore
 from p2pfleet.cli.doctor import membership
 from p2pfleet.cli.doctor.finding import CheckContext, Finding
 from p2pfleet.cli.network import invitations
-from p2pfleet.cli.node.agreement import may_start
 from p2pfleet.config.network_file import load_network
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.effects import SaveAcceptance
@@ -24,6 +23,7 @@ from p2pfleet.core.wire.messages import Acceptance
 from p2pfleet.node.data_dir import DEFAULT_NETWORK, set_up
 from p2pfleet.node.notices import invitation_problem
 from p2pfleet.node.project.folders import make_place
+from p2pfleet.node.project.joining.agreement import may_start
 from p2pfleet.node.project.owner.entry_points import published_endpoints
 from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.node.renewal import current_peer, finish_renewal

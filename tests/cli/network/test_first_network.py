@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from p2pfleet.adapters.store import SqliteStore
-from p2pfleet.cli.node.agreement import may_start
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.effects import SaveAcceptance
 from p2pfleet.core.wire.messages import Acceptance
+from p2pfleet.node.project.joining.agreement import may_start
 from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.runtime.crypto.membership import read_admission, read_invitation
 from tests.cli.conftest import Invoke

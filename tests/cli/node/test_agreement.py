@@ -12,10 +12,11 @@ import pytest
 
 from p2pfleet.adapters.store import JsonFile
 from p2pfleet.cli.node import agreement as module
-from p2pfleet.cli.node.agreement import AGREEMENT_FILE, IP_NOTE, VERSION, Agreement
+from p2pfleet.cli.node.agreement import AGREEMENT_FILE, IP_NOTE
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
+from p2pfleet.node.project.joining.agreement import VERSION, Agreement
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import serving
 from tests.e2e.local import COMMAND
@@ -95,6 +96,7 @@ def test_a_text_that_changed_is_agreed_to_anew_by_a_person(
 ) -> None:
     assert invoke("run", "--agree").exit_code == 0
     monkeypatch.setattr(module, "VERSION", VERSION + 1)
+    monkeypatch.setattr("p2pfleet.node.project.joining.agreement.VERSION", VERSION + 1)
     refused = invoke("run", "--agree")
     assert refused.exit_code == ExitCode.USAGE
     assert "has changed" in refused.stderr

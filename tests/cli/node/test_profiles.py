@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from p2pfleet.cli.main import cli
-from p2pfleet.cli.node.agreement import AGREEMENT_FILE, may_start
+from p2pfleet.cli.node.agreement import AGREEMENT_FILE
 from p2pfleet.cli.node.control import _pause_lines
 from p2pfleet.config.editing import edited, set_keys
 from p2pfleet.config.node_file import NodeConfig, load_config
@@ -20,6 +20,7 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.energy import VEHICLE
 from p2pfleet.node.data_dir import PROFILES
 from p2pfleet.node.profiles import change_profile
+from p2pfleet.node.project.joining.agreement import may_start
 from p2pfleet.system import Memory
 from p2pfleet.system.processes import is_root
 from tests.cli.conftest import document

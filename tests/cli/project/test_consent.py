@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from p2pfleet.cli.node import agreement
 from p2pfleet.config.network_file import save_network
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node.data_dir import PROFILES
+from p2pfleet.node.project.joining.agreement import may_start
 from tests.cli.conftest import Invoke, document
 from tests.support.cli.machine import project, sandbox, terminal
 
@@ -81,7 +81,7 @@ def test_every_prompt_offers_the_browser(terminal, home, tmp_path, monkeypatch, 
 
     assert done.stderr.index("no Landlock") < done.stderr.index("in a browser's sandbox. No")
     config = started[0] if command == "run" else load_config(None, data_dir=home)
-    assert (config.in_browser, agreement.may_start(config)) == (True, True)
+    assert (config.in_browser, may_start(config)) == (True, True)
 
 
 @pytest.mark.parametrize(("grade", "browser"), [("C", True), ("none", False)])

@@ -19,7 +19,6 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from p2pfleet.cli.main import cli
-from p2pfleet.cli.node.agreement import may_start
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.node.project.description import (
@@ -29,6 +28,7 @@ from p2pfleet.node.project.description import (
     read_project,
 )
 from p2pfleet.node.project.folders import project_folders
+from p2pfleet.node.project.joining.agreement import may_start
 from tests.cli.conftest import Invoke, document
 from tests.support.cli.projects import Site, reply, serving, site
 

@@ -9,23 +9,25 @@ The invariant
 -------------
 An address is only a hint. A peer's id is its public key, which the handshake proves, so a false
 address costs a failed dial and never gives a false peer. While a node has fewer than
-``target_peers`` sessions, it keeps dialling, and it never forgets a bootstrap node.
+``target_peers`` sessions, it keeps dialling, and it always has a way back to a bootstrap node.
 
 Why the rule keeps it
 ---------------------
-1. No source is needed alone. Addresses come from the bootstrap list, the saved address book, the
-   LAN (``mdns.py``), the peers themselves, and the DHT, where every node provides its network's
-   rendezvous key (``dht.py``). All end in :meth:`Dialler.learn` or its private form.
-2. Hints cannot displace experience. A peer whose session has opened before is *proven*: it is
-   dialled first and kept through an outage. When the book is full, unproven peers go first, and
-   one that has failed more than ten times is forgotten.
-3. Each failure doubles that peer's delay, with jitter, so dead peers do not keep the dial slots.
-   A node with no peers dials more at once, since most of an old address book may be stale.
-4. The machines of one room would fill each other's ``target_peers``. So a node whose peers are all
-   on its LAN keeps dialling the bootstrap nodes.
+1. There are many sources: the bootstrap list, the saved address book, the LAN (``mdns.py``), the
+   peers themselves, and the DHT, where every node provides its network's rendezvous key
+   (``dht.py``). A listed bootstrap node is never forgotten. The peers behind a ``/dnsaddr`` name
+   may be, since its records change, but a node without peers resolves the name again.
+2. Hints do not displace experience. A peer whose session has opened before is *proven*. It ranks as
+   if it had failed three times less, and no number of failures removes it. An unproven peer is
+   forgotten after its eleventh failure, and a full book drops the unproven peers first.
+3. Each failure doubles a peer's delay up to a limit, so dead peers do not keep the dial slots. A
+   new address shortens the delay. A node without peers dials more at once, since most of an old
+   address book may be stale.
+4. The machines of one room would fill each other's ``target_peers``. So a node that has only such
+   neighbours keeps dialling the listed bootstrap nodes, except those that had no place for it.
 
-A peer's addresses are tried one by one. If it serves a project's page, that port is tried after its
-first addresses have failed, since some firewalls let only the web through.
+A peer's addresses are tried one by one. If it serves a project's page, that port is tried as well,
+since some firewalls let only the web through.
 """
 
 from __future__ import annotations

@@ -14,13 +14,14 @@ Why the rule keeps it
 ---------------------
 1. The router (``router.py``) asks :meth:`Announcements.accepts` before it forwards anything. The
    checks go from cheap to dear: size, duplicates and the sender's rate come before any signature.
-2. The core then gives one of three verdicts. *Accept* forwards the message and delivers it.
-   *Reject* is for what no honest node would forward: it is dropped, and counts towards a ban of the
-   sender (``guard/bans.py``). *Ignore* is for bad luck, such as a late message: it is dropped, bans
+2. A wrong signature is *Forged*. For any other message, the core gives one of three verdicts.
+   *Accept* forwards it, and queues it for this node. *Reject* is for what no honest node would
+   forward: like a forgery, it is dropped and counts towards a ban of the sender
+   (``guard/bans.py``). *Ignore* is for bad luck, such as a late message: it is dropped, bans
    nobody, and is not remembered, so the same message may be accepted later.
-3. A message's id is the hash of its content. Announcing it again, under any key, does not spread it
-   again while nodes remember it. A rejected copy is not marked as seen, so it hides no valid one.
-4. Only its author is reported for a flood, since an honest forwarder cannot help it.
+3. A message's id is the hash of its content, so publishing a recent message again under another key
+   spreads nothing. Only accepted messages are marked as seen, so a forged copy hides no valid one.
+4. For a flood, only the messages' author is reported, since an honest forwarder cannot help it.
 
 Gossip promises no delivery, and nothing depends on it. Peers exchange summaries of what they have,
 and send each other what is missing (``core/state/node/repair.py``). A delivery costs about ten

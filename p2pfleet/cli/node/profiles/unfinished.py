@@ -7,12 +7,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from p2pfleet.cli.node.agreement import may_start
 from p2pfleet.cli.node.profiles.choice import profile_given
 from p2pfleet.cli.output import Output
 from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.node.data_dir import PROFILES
 from p2pfleet.node.profiles import change_profile, config_of, profile_of
+from p2pfleet.node.project.joining.agreement import may_start
 
 _HEADING = re.compile(rf"# Profile: ({'|'.join(PROFILES)})\.")
 

@@ -9,25 +9,30 @@ The invariant
 -------------
 A row reaches the user only from a *settled* unit, and a settled unit has a certificate that held
 when it settled. A certificate holds if the publisher has executed the unit itself, or if the votes
-for its result satisfy the job's stop rule (``rules/certificate.py``).
+for its result satisfy the job's stop rule (``rules/certificate.py``) and the publisher accepts
+their voters (``Gate`` in ``rules/reputation.py``).
 
 Why the rule keeps it
 ---------------------
-1. Votes cannot be copied. A volunteer first commits to its output, and reveals it later. Two votes
-   of one attempt count together only if each voter had the other's commitment before it revealed.
-2. Nothing is counted incrementally. After every change, ``decision.decide`` derives the state again
-   from all votes that count now. So late frames need no special case, and neither does a liar: when
-   a signer is caught, its votes stop counting and its units are decided again. A certified unit
-   then keeps a certificate only if the remaining votes suffice. Otherwise it reopens.
+1. Votes cannot be copied. A volunteer first commits to its output, and reveals it later. One such
+   round is an *attempt*. Two votes of one attempt count together only if each voter had the other's
+   commitment before it revealed.
+2. Nothing is counted incrementally. Until a unit is final, ``decision.decide`` derives its state
+   from all votes that count now, after every change. So the order of frames does not matter. When
+   a voter is caught, the publisher drops its votes and decides its units again. A certified unit
+   then keeps a certificate only if the remaining votes suffice, and otherwise needs more votes.
+   Volunteers do the same once the publisher asks for that unit, since it may have settled already.
 3. Only the publisher's state is the job's result. Its judge (``publisher/judge.py``) settles a
-   certified unit after it has the output, has opened the commitments against it, and has audited a
-   random sample. A volunteer settles a unit only when the publisher has signed its own execution.
-4. No transition leaves *settled*. If all signers of a settled unit are caught later, a task
-   computes that row again in another job (``peers/reputation.py``).
+   certified unit after it has fetched the output, has checked that the voters committed to those
+   bytes, and has audited a random sample of units. At a volunteer, a unit settles only if the
+   publisher has signed its own execution of it.
+4. No transition leaves *settled*. If all its voters are caught later, its result is void
+   (``ReputationTable.voids``). A task, which is a series of jobs over one table, then computes the
+   row again in a further job. The result of a single job stays in its output.
 
-A unit that volunteers cannot decide fails only at the volunteers, which then stop working on it.
-The publisher executes it instead. There it fails only if that execution fails, or if the job runs
-out of time or budget.
+When votes cannot decide a unit, volunteers mark it *failed* and stop working on it. The publisher
+does not: it executes the unit itself. Its own unit fails only if that execution fails, or if the
+job runs out of time or budget.
 """
 
 from __future__ import annotations

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import get_args
 
 import msgspec
 import pytest
@@ -12,6 +13,7 @@ from p2pfleet.core.model.job import Trust
 from p2pfleet.core.state.job import intake
 from p2pfleet.core.state.voting import ballots, decision
 from p2pfleet.core.state.voting.settlement import Outcome, Settlement
+from p2pfleet.core.state.voting.unit_states import UnitEvent
 from p2pfleet.core.state.voting.units import ATTEMPTS_A_PEER
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Audit, Certificate, Claim, Commit, Failure, Reveal
@@ -90,6 +92,9 @@ def test_a_unit_is_open_then_certified_then_settled() -> None:
     assert decode(outcome.rows[0].detail, Certificate, 10_000).digest == GOOD
     assert desk.wants() == 0
     assert desk.settlement.settle(0).state == "settled"
+    for event in get_args(UnitEvent):
+        with pytest.raises(KeyError):
+            desk.settlement.apply(0, event, Outcome())
     assert [desk.settlement.count(state) for state in ("open", "certified", "settled")] == [9, 0, 1]
 
 
