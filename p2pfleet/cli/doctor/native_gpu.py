@@ -16,6 +16,7 @@ from p2pfleet.config.node_file import gpu_settings
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.node.gpus import pytorch
 from p2pfleet.node.gpus.examination import Verdict, examine
+from p2pfleet.system import NAME
 
 CHECK: Final = "native GPU"
 _REMEDY: Final = (
@@ -44,9 +45,7 @@ def native_gpu(output: Output, data_dir: Path, yes: bool) -> list[Finding]:
     problems = [Finding(CHECK, "warning", found.problem, _REMEDY)] if found.problem else []
     if not found.pytorch:
         return problems
-    versions = (
-        f"{found.pytorch}, with p2pfleet {__version__} on {platform.system()} {platform.machine()}"
-    )
+    versions = f"{found.pytorch}, with p2pfleet {__version__} on {NAME} {platform.machine()}"
     warning = pytorch.UNTRIED.get(devices.native_device.partition(":")[0], "")
     return [
         Finding("PyTorch", "warning" if warning else "ok", versions, warning),

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from p2pfleet.config.devices import DevicesConfig
 from p2pfleet.ports.gpus import FoundGpus
+from p2pfleet.system import NAME
 from p2pfleet.system.files import cache_folder
 from p2pfleet.system.processes import VENV_PYTHON
 
@@ -58,7 +59,7 @@ def install_notice(devices: DevicesConfig) -> str:
 def install(devices: DevicesConfig, converter: Converter) -> None:
     """Install PyTorch if it is missing. The caller has asked. Raises :class:`P2pfleetError`."""
     if not installed_python(devices):
-        index = ["--index-url", _WINDOWS_INDEX] if sys.platform == "win32" else []
+        index = ["--index-url", _WINDOWS_INDEX] if NAME == "Windows" else []
         converter.install_packages(_folder(), "PyTorch", [*index, TORCH], DISK_GB)
 
 
