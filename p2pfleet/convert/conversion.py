@@ -31,7 +31,8 @@ from p2pfleet.models import (
     open_repository,
     resolve_model,
 )
-from p2pfleet.models.cache import cached, file_sha256, onnx_paths
+from p2pfleet.models.cache import cached
+from p2pfleet.models.cached_files import file_sha256, onnx_paths
 from p2pfleet.models.layout import ADAPTER_CONFIG, ADAPTER_WEIGHTS, has_safetensors
 from p2pfleet.models.reading import check_weights
 from p2pfleet.system.files import cache_folder, replace

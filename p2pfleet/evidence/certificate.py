@@ -39,7 +39,7 @@ from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.replies.certificates import AuditKind, Proof, Role, Signature, SignerView
 from p2pfleet.ports.store import Store, StoredJob
 from p2pfleet.runtime.crypto.signing import open_sealed, stored_manifest
-from p2pfleet.runtime.views import MEANINGS
+from p2pfleet.runtime.views.peers import MEANINGS
 
 _CERTIFIED = ("certified", "settled")
 

@@ -12,17 +12,15 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
 import msgspec
 
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.durable_file import make_folder, os_errors_explained, replacing
+from p2pfleet.durable_file import make_folder, replacing
 from p2pfleet.installation.build import build_id
-from p2pfleet.models.reading import model_files, read_file
-from p2pfleet.models.side_files import is_inside, side_file_names
 from p2pfleet.system.files import change_time_ns, opened
 
 T = TypeVar("T")
@@ -49,40 +47,7 @@ class _Entry(NamedTuple):
     value: Any
 
 
-class ModelFolders:
-    """Scratch folders in ``data_dir`` for the models that tasks write. They outlive a task."""
-
-    def __init__(self, data_dir: Path, make: Callable[[], AbstractContextManager[Path]]) -> None:
-        self.data_dir, self._make = data_dir, make
-        self._held: dict[Path, tuple[ExitStack, list[Path]]] = {}
-
-    def new(self, task: Path) -> Path:
-        """Make a folder for the task in the folder ``task``, and delete those of ended tasks."""
-        with _lock:
-            for folder, (_, tasks) in list(self._held.items()):
-                if not any(map(Path.exists, tasks)):
-                    self._held.pop(folder)[0].close()
-            closing = ExitStack()
-            folder = closing.enter_context(self._make())
-            self._held[folder] = closing, [task]
-        return folder
-
-    def hold(self, folder: Path, task: Path) -> bool:
-        """Keep ``folder`` for a further task; return whether it is still there."""
-        with _lock:
-            if folder in self._held:
-                _, tasks = self._held[folder]
-                tasks[:] = [*filter(Path.exists, tasks), task]
-            return folder in self._held
-
-    def close(self) -> None:
-        """Delete all folders."""
-        while self._held:
-            self._held.popitem()[1][0].close()
-
-
 _lock = threading.Lock()
-_nodes: list[ModelFolders] = []
 _data_dirs: list[Path] = []
 _entries: dict[str, list[_Entry]] = {}
 
@@ -98,24 +63,6 @@ def caching_in(data_dir: Path) -> Iterator[None]:
             _data_dirs.remove(data_dir)
             if not _data_dirs:
                 _entries.clear()
-
-
-@contextmanager
-def caching_models(folders: ModelFolders) -> Iterator[None]:
-    """Turn the cache on for an offline node, which also keeps the models that tasks write."""
-    _nodes.append(folders)
-    try:
-        with caching_in(folders.data_dir):
-            yield
-    finally:
-        with _lock:
-            _nodes.remove(folders)
-            folders.close()
-
-
-def folders_for(task: Path) -> ModelFolders | None:
-    """Return the folders of the offline node whose data folder holds the folder ``task``."""
-    return next((one for one in list(_nodes) if task.is_relative_to(one.data_dir)), None)
 
 
 def cached(
@@ -192,41 +139,6 @@ def _stored(
 def versions_of(files: Iterable[Path]) -> list[tuple[Path, FileVersion | None]]:
     """Return each file's version; ``None`` if it cannot be opened."""
     return [(file, _version(file)) for file in files]
-
-
-def side_files_of(path: Path) -> list[str]:
-    """Return the side files that an ONNX file names within its folder. Raises as ``read_file``."""
-
-    def read() -> list[str]:
-        return list(filter(is_inside, side_file_names(read_file(path))))
-
-    return cached("side files", (), read, [path], room=4, stored=list[str])
-
-
-def onnx_paths(path: Path) -> Iterator[Path]:
-    """Yield an ONNX file and its side files, unresolved, so that a changed link is noticed."""
-    yield path
-    yield from (path.parent / name for name in side_files_of(path))
-
-
-def cached_model_files(path: Path) -> list[Path]:
-    """Return ``model_files(path)``."""
-
-    def find() -> list[bytes]:
-        return list(map(os.fsencode, model_files(path)))
-
-    found = cached("model files", (), find, onnx_paths(path), stored=list[bytes])
-    return [Path(os.fsdecode(one)) for one in found]
-
-
-def file_sha256(file: Path) -> bytes:
-    """Hash a file of a model. Raises :class:`P2pfleetError`."""
-
-    def compute() -> bytes:
-        with os_errors_explained(file), file.open("rb") as stream:
-            return hashlib.file_digest(stream, "sha256").digest()
-
-    return cached("hash", (), compute, [file], room=1024)  # each tensor may have a side file
 
 
 def _version(file: Path) -> FileVersion | None:

@@ -21,7 +21,8 @@ from huggingface_hub.utils import (
 from p2pfleet import system
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.durable_file import replace_file
-from p2pfleet.models.cache import cached, side_files_of
+from p2pfleet.models.cache import cached
+from p2pfleet.models.cached_files import side_files_of
 from p2pfleet.models.hub_client import download_file, use_our_roots
 from p2pfleet.models.hub_errors import InvalidListing, outage, refusal
 from p2pfleet.models.layout import ModelSource, choose_file, listed, onnx_files, refuse_gguf

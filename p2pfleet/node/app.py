@@ -33,7 +33,7 @@ from p2pfleet.installation.environment import delete_replaced
 from p2pfleet.installation.layout import own_installation
 from p2pfleet.jobs.job_note import SUBMITTED
 from p2pfleet.jobs.request import SubmitRequest
-from p2pfleet.models.cache import ModelFolders, caching_models
+from p2pfleet.models.scratch_folders import ModelFolders, caching_models
 from p2pfleet.node.assembly.car_link import follow_car
 from p2pfleet.node.assembly.parts import Folder, Parts, open_parts
 from p2pfleet.node.assembly.services import Services, load_services
@@ -43,6 +43,10 @@ from p2pfleet.node.data_dir import pool_of
 from p2pfleet.node.disk_use import open_packs, watch_records
 from p2pfleet.node.jobs.overdue import OverdueJobs
 from p2pfleet.node.machine import Machine, ProjectNode, open_machine
+from p2pfleet.node.methods.choices import ChoiceMethods
+from p2pfleet.node.methods.devices import DeviceMethods
+from p2pfleet.node.methods.energy import EnergyMethods
+from p2pfleet.node.methods.peers import PeerMethods
 from p2pfleet.node.project.description.requirement_watch import RequirementWatch
 from p2pfleet.node.project.folders import project_configs
 from p2pfleet.node.project.web.earlier_keys import adopt_earlier_jobs
@@ -65,8 +69,9 @@ from p2pfleet.runtime.executor.executor import checked_table
 from p2pfleet.runtime.executor.inputs import packs_known
 from p2pfleet.runtime.inbound import receive
 from p2pfleet.runtime.offers import watch_offers
+from p2pfleet.system.lock_holder import machine_name
 from p2pfleet.system.processes import lift_open_files_limit, tune_malloc
-from p2pfleet.system.shared_folders import is_shared, machine_name
+from p2pfleet.system.shared_folders import is_shared
 
 STOP_S = 1.5
 AFTER_UPGRADE_S = 30.0
@@ -82,7 +87,9 @@ class RunningNode:
         self.peer = node_service.driver.node.me
         self.addresses = node_service.network.addresses
         jobs = self.job_service, self.job_service.control
-        services = (node_service, *jobs, bans, car, node_service.figures, node_service.hosts)
+        subjects = PeerMethods, EnergyMethods, ChoiceMethods, DeviceMethods
+        own = [subject(node_service) for subject in subjects]
+        services = (node_service, *own, *jobs, bans, car, node_service.figures, node_service.hosts)
         self.methods = rpc_methods(
             services, self.job_service.find_job, self.job_service.config.data_dir
         )

@@ -23,7 +23,7 @@ from p2pfleet.core.model.labels import SUBJECTS
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.volunteer.fair_share import Account, FairShare
 from p2pfleet.ports.replies.node import WorkView
-from p2pfleet.runtime.views import skipped_view, work_view
+from p2pfleet.runtime.views.jobs import skipped_view, work_view
 
 log = logging.getLogger(__name__)
 

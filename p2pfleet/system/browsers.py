@@ -21,8 +21,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 
+from p2pfleet.system.linux.snaps import snap_folder, snap_name
 from p2pfleet.system.processes import library_path, lower_priority
-from p2pfleet.system.snaps import snap_folder, snap_name
 
 log = logging.getLogger(__name__)
 

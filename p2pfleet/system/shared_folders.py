@@ -1,14 +1,13 @@
-"""Recognise folders that other machines may use too, and name the machine that uses one."""
+"""Recognise folders that other machines may use too."""
 
 from __future__ import annotations
 
 import errno
 import os
-import socket
 import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 NO_LOCK_SUPPORT: Final = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP, 524)
 """How NFS without its lock service, Lustre without ``flock`` and Cray's DVS refuse a lock."""
@@ -17,51 +16,6 @@ _LOCAL: Final = {
     "hfs", "jfs", "msdos", "ntfs3", "overlay", "ramfs", "rootfs", "tmpfs", "ubifs", "vfat", "xfs",
     "zfs",
 }  # fmt: skip
-
-
-class Holder(NamedTuple):
-    """The process that a data folder's lock file names. Unknown values are 0 and empty."""
-
-    pid: int
-    machine: str
-
-    @property
-    def elsewhere(self) -> bool:
-        """Whether it was started on another machine, or in another container."""
-        return self.machine not in ("", machine_name())
-
-
-def machine_name() -> str:
-    """Return the host name without its domain, as at most 40 printable characters."""
-    return "".join(filter(str.isprintable, socket.gethostname().partition(".")[0]))[:40]
-
-
-def holder_of(folder: Path) -> Holder:
-    """Read the lock file of ``folder``. After a crash, it names a process that has ended."""
-    text = ""
-    with suppress(OSError), (folder / "lock").open("rb") as file:
-        text = file.read(256).decode(errors="replace")
-    pid, _, machine = text.strip().partition("\n")
-    return Holder(int(pid) if pid.isdecimal() else 0, machine)
-
-
-def live_holder(folder: Path) -> int:
-    """Return the id of the process on this machine that holds ``folder``, or 0.
-
-    This does not try the lock, since that could make a starting node fail.
-    """
-    holder = holder_of(folder)
-    if not holder.machine or holder.elsewhere:  # releasing the lock erases the machine
-        return 0
-    import psutil
-
-    with suppress(OSError, ValueError, OverflowError, psutil.Error):
-        process = psutil.Process(holder.pid)
-        # After a crash, a later process may get the same id. FAT rounds times to two seconds.
-        wrote_it = process.create_time() <= (folder / "lock").stat().st_mtime + 2
-        if wrote_it and process.status() != psutil.STATUS_ZOMBIE:
-            return holder.pid
-    return 0
 
 
 def is_shared(path: Path) -> bool:

@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.models import read_parts, write_weights
-from p2pfleet.models.cache import cached, folders_for, onnx_paths, versions_of
+from p2pfleet.models.cache import cached, versions_of
+from p2pfleet.models.cached_files import onnx_paths
+from p2pfleet.models.scratch_folders import folders_for
 from p2pfleet.models.side_files import LOCATION
 from p2pfleet.models.skeleton import Buffers, Skeleton, sha256_of
 

@@ -22,7 +22,7 @@ from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.node.restore import restore
 from p2pfleet.runtime.recording import SaveWithdrawn, replay
-from p2pfleet.runtime.views import ended_view
+from p2pfleet.runtime.views.jobs import ended_view
 from tests.support.e2e.nodes import config
 
 DATA = Path(__file__).parent / "data"

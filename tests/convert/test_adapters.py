@@ -9,7 +9,7 @@ import shutil
 import pytest
 
 from p2pfleet import P2pfleetError
-from p2pfleet.convert import Converter, find_model, staging
+from p2pfleet.convert import Converter, adapter_merge, find_model, staging
 from p2pfleet.convert.checkpoint import Checkpoint
 from p2pfleet.models import open_repository
 from p2pfleet.tasks.embed import Embed
@@ -81,7 +81,7 @@ def test_the_adapters_tokenizer_and_template_replace_all_of_the_bases(tmp_path):
 def merges(tmp_path, monkeypatch):
     """Return how often the merger has run."""
     (tmp_path / "merger.py").write_text("open(__file__ + '.runs', 'a').write('.')")
-    monkeypatch.setattr(staging, "MERGER", tmp_path / "merger.py")
+    monkeypatch.setattr(adapter_merge, "MERGER", tmp_path / "merger.py")
     monkeypatch.setattr(Converter, "peft", lambda *_: tmp_path)
     return lambda: len((tmp_path / "merger.py.runs").read_text())
 

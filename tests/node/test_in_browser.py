@@ -29,7 +29,7 @@ from p2pfleet.node import machine
 from p2pfleet.node.app import open_node
 from p2pfleet.node.tabs import own_browser
 from p2pfleet.ports.sandbox import ExecutionFault
-from p2pfleet.runtime.views import idle_reason
+from p2pfleet.runtime.views.idle import idle_reason
 from p2pfleet.sandbox import selector
 from tests.adapters.browser.real_tab import CACHE, ENGINE
 from tests.sandbox import models

@@ -12,7 +12,7 @@ from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Deliver
 from p2pfleet.ports.network import Announced, NetworkEvent, Received
 from p2pfleet.runtime import inbound
-from p2pfleet.runtime.views import ended_view
+from p2pfleet.runtime.views.jobs import ended_view
 from tests.core.bench import Bench
 from tests.core.samples import BOB, NETWORK, PAULA, SAMPLE, unseal
 

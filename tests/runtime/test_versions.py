@@ -25,7 +25,7 @@ from p2pfleet.ports.network import Disconnected, NetworkEvent, Received
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.crypto.signing import Signer
 from p2pfleet.runtime.inbound import interpret, receive
-from p2pfleet.runtime.views import upgrade_reason
+from p2pfleet.runtime.views.idle import upgrade_reason
 from tests.sandbox.guarded import PATIENCE_S
 
 VECTORS = Path(__file__).parents[2] / "protocol" / "vectors" / "speaking.json"

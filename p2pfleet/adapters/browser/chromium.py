@@ -22,8 +22,8 @@ from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.ports.traffic import UNLIMITED, TrafficLimit
 from p2pfleet.system import browsers
 from p2pfleet.system.browsers import find_browser as find_chromium
+from p2pfleet.system.linux.snaps import snap_name, snap_obstacle
 from p2pfleet.system.nurseries import background
-from p2pfleet.system.snaps import snap_name, snap_obstacle
 
 __all__ = ["current_chromium", "find_chromium", "run_chromium"]
 

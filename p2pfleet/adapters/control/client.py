@@ -22,7 +22,7 @@ from p2pfleet.installation.build import described
 from p2pfleet.system import channel
 from p2pfleet.system.clocks import awake_s
 from p2pfleet.system.console import quote
-from p2pfleet.system.shared_folders import holder_of, live_holder
+from p2pfleet.system.lock_holder import holder_of, live_holder
 
 CALL_S = 600.0
 SILENCE_S = 2.0

@@ -15,14 +15,9 @@ from p2pfleet.adapters.store import lease
 from p2pfleet.core.errors import ExitCode, P2pfleetError, option
 from p2pfleet.durable_file import make_folder, os_errors_explained, replace_file, replacing
 from p2pfleet.system.files import exposure, opened, restrict_command, sync_file, try_lock, write_at
+from p2pfleet.system.lock_holder import holder_of, machine_name
 from p2pfleet.system.processes import alive
-from p2pfleet.system.shared_folders import (
-    NO_LOCK_SUPPORT,
-    holder_of,
-    is_shared,
-    lock_scope,
-    machine_name,
-)
+from p2pfleet.system.shared_folders import NO_LOCK_SUPPORT, is_shared, lock_scope
 
 _log = logging.getLogger(__name__)
 

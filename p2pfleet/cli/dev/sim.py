@@ -38,16 +38,16 @@ _MISPLACED = (
         "--home takes only --volunteers, --hours and --seed.",
     ),
     (
-        {"table", "scale", "fleet", "scenario"}, {"--volunteers", "--hours"},
+        {"table", "scale", "file"}, {"--volunteers", "--hours"},
         "--volunteers and --hours need --home.",
     ),
     (
-        {"fleet", "scenario"}, _OF_SCALE,
+        {"file"}, _OF_SCALE,
         "--units, --seconds, --quorum and --unit-seconds need --scale.",
     ),
     ({"fleet"}, _OF_SCENARIOS, "a fleet model does not take --seeds, --story or --traces."),
 )  # fmt: skip
-"""The modes that refuse some options, and the error."""
+"""The modes that refuse some options, and the error. A "file" is a scenario or a fleet model."""
 
 
 @click.command(epilog=exit_codes())
@@ -165,14 +165,18 @@ def sim(
 
     A scenario of kind "fleet" runs a statistical model of parked cars instead of the simulator.
     """
-    mode = _mode(scenario, table_name, sizes, home)
-    given = {
+    values = {
         "SCENARIO": scenario, "--table": table_name, "--check": check or None, "--scale": sizes,
         "--units": units, "--seconds": seconds, "--quorum": quorum, "--unit-seconds": unit_seconds,
         "--volunteers": volunteers, "--hours": hours, "--seeds": None if seeds == 1 else seeds,
         "--vehicles": vehicles, "--story": story, "--traces": traces,
     }  # fmt: skip
-    _refuse_options(mode, {name for name, value in given.items() if value is not None})
+    given = {name for name, value in values.items() if value is not None}
+    mode = _mode(table_name, sizes, home)
+    _refuse_options(mode, given)
+    if mode == "file":  # it is read only now, so that a misplaced option is named first
+        mode = "fleet" if _is_fleet(scenario) else "scenario"
+        _refuse_options(mode, given)
     if home is not None:
         run_home(output, home, volunteers, hours, seed)
     elif table_name is not None:
@@ -189,14 +193,17 @@ def sim(
         _run_scenarios(output, scenario, range(seed, seed + seeds), story, job, traces)
 
 
-def _mode(scenario: str | None, table_name: str | None, sizes: str | None, home: str | None) -> str:
+def _mode(table_name: str | None, sizes: str | None, home: str | None) -> str:
     for mode, value in (("home", home), ("table", table_name), ("scale", sizes)):
         if value is not None:
             return mode
+    return "file"
+
+
+def _is_fleet(scenario: str | None) -> bool:
     from p2pfleet.sim.fleet.assumptions import is_fleet
 
-    is_named = scenario is not None and scenario != ALL
-    return "fleet" if is_named and is_fleet(_path(str(scenario))) else "scenario"
+    return scenario is not None and scenario != ALL and is_fleet(_path(scenario))
 
 
 def _refuse_options(mode: str, given: set[str]) -> None:

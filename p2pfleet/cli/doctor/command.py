@@ -226,7 +226,7 @@ async def _obstacles(context: CheckContext, folder: Finding) -> list[Finding]:
 
 async def _look(context: CheckContext) -> SandboxView:
     from p2pfleet.node.machine import in_tabs, report_for
-    from p2pfleet.runtime.views import sandbox_view
+    from p2pfleet.runtime.views.machine import sandbox_view
     from p2pfleet.sandbox import open_executors
 
     async with open_executors(in_tabs=in_tabs(context.config)) as executors:

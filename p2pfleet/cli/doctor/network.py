@@ -22,8 +22,8 @@ from p2pfleet.node.project.description import PROJECT_FILE
 from p2pfleet.node.project.folders import home_of
 from p2pfleet.node.project.transitions import starting_node
 from p2pfleet.ports.network import PageRoute
+from p2pfleet.system.lock_holder import live_holder
 from p2pfleet.system.proxy import configured_proxy
-from p2pfleet.system.shared_folders import live_holder
 
 MOST_DIALLED = 8
 DIAL_S, PAGE_S = 3.0, 10.0

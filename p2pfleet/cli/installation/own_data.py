@@ -19,7 +19,7 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.installation.layout import Installation
 from p2pfleet.node.project.folders import PROJECT_FILES
 from p2pfleet.system import files
-from p2pfleet.system.shared_folders import holder_of
+from p2pfleet.system.lock_holder import holder_of
 
 KEY: Final = "a project's key"
 RESULTS: Final = "a publisher's jobs or results"

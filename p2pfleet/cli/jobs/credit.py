@@ -110,7 +110,7 @@ def _export(output: Output, place: DataDir, file: Path, publishers: tuple[str, .
 
 def _verify(output: Output, file: Path, named: list[PeerId], data_dir: Path | None) -> int:
     from p2pfleet.cli.jobs.verify import own_peers, trusted_peers
-    from p2pfleet.node.receipts import check_receipts, checked_view
+    from p2pfleet.evidence.receipts import check_receipts, checked_view
 
     checked = check_receipts(file)
     problems = list(checked.problems)

@@ -18,7 +18,7 @@ from p2pfleet.node.logs import log_to_file
 from p2pfleet.node.project.transitions import starting_node
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.ports.control import Link
-from p2pfleet.system.shared_folders import live_holder
+from p2pfleet.system.lock_holder import live_holder
 from p2pfleet.system.sleep import staying_awake
 
 if TYPE_CHECKING:

@@ -11,13 +11,13 @@ from p2pfleet.cli.node.agreement import offer_agreement
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.node.profiles.choice import CAR_SETUP, car_lacks_data, finish_car, require_profile
 from p2pfleet.cli.node.profiles.unfinished import awaits_consent, resume_setup
-from p2pfleet.cli.node.sandbox_check import SandboxField
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.network_file import load_network
 from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.model.ids import peer_text
+from p2pfleet.node.agreement.sandbox_check import SandboxField
 from p2pfleet.node.data_dir import (
     DEFAULT_NETWORK,
     PROFILES,

@@ -12,9 +12,9 @@ from p2pfleet.config.node_file import DATA_DIR_VARIABLE, NodeConfig
 from p2pfleet.core.errors import usage_error
 from p2pfleet.resources import resource_path
 from p2pfleet.system.browsers import find_browser
+from p2pfleet.system.linux.snaps import snap_name
 from p2pfleet.system.login import has_group, shell_settings
 from p2pfleet.system.processes import library_path
-from p2pfleet.system.snaps import snap_name
 
 UNIT: Final = "p2pfleet.service"
 HEADER: Final = "# Written by 'p2pfleet service install'. Customise it with 'systemctl edit'."

@@ -58,7 +58,7 @@ def only_pool(folder: Path) -> Path:
 
 def check_can_compute(config: NodeConfig, trusts: bool = False) -> None:
     """Raise :class:`P2pfleetError` if a worker would run no job, even if it ``trusts``."""
-    from p2pfleet.cli.node.sandbox_check import check_sandbox, native_grade
+    from p2pfleet.node.agreement.sandbox_check import check_sandbox, native_grade
     from p2pfleet.node.project.trust import trust_obstacle, trusted_in
 
     if (memory_mb := allocation()[1]) < NODE_MB + SMALL_UNIT_MB:

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Container
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -16,7 +14,7 @@ from p2pfleet.cli.jobs.collection import count_unchecked
 from p2pfleet.cli.options import owners_folder
 from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.cli.project.servers import DELIVER_S, with_owners_node
-from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, suggest, usage_error
+from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.project.owner.records import folder_key
@@ -30,11 +28,7 @@ from p2pfleet.ports.replies.peers import (
     Conduct,
     ProjectBan,
     VolunteersView,
-    VolunteerView,
 )
-
-if TYPE_CHECKING:
-    from p2pfleet.node.project.owner.bans import Ban, Bans
 
 
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
@@ -98,12 +92,16 @@ def ban(output: Output, folder: Path, who: str, reason: str) -> None:
     back with a new key or from another network.
     """
     from p2pfleet.node.project.owner.bans import with_ban
+    from p2pfleet.node.project.owner.names import names_file
+    from p2pfleet.node.project.owner.stored_bans import edit_bans
 
     me, now_ms = _check_publisher(folder), time.time_ns() // 10**6
     made = with_or_without_node(
         folder,
         partial(PROJECT_BAN.call_sync, who=who, reason=reason),
-        lambda: _edit(folder, lambda old: with_ban(old, who, reason, _names(folder), me, now_ms)),
+        lambda: edit_bans(
+            folder, lambda old: with_ban(old, who, reason, names_file(folder).load(), me, now_ms)
+        ),
     )
     undo = f"p2pfleet project unban {made['peer'] or made['block']}{folder_option(folder)}"
     why = "unchecked results that rest on the banned votes no longer count"
@@ -121,12 +119,13 @@ def ban(output: Output, folder: Path, who: str, reason: str) -> None:
 def unban(output: Output, folder: Path, who: str) -> None:
     """Lift the ban of WHO: a peer id, a name or an IP address."""
     from p2pfleet.node.project.owner.bans import without_ban
+    from p2pfleet.node.project.owner.stored_bans import edit_bans
 
     _check_publisher(folder)
     lifted = with_or_without_node(
         folder,
         partial(PROJECT_UNBAN.call_sync, who=who),
-        lambda: _edit(folder, lambda old: without_ban(old, who)),
+        lambda: edit_bans(folder, lambda old: without_ban(old, who)),
     )
     waiting = _pass_on(output, folder)
     output.result({"unbanned": lifted, "hosts_waiting": waiting}, [f"unbanned {_called(lifted)}"])
@@ -209,81 +208,13 @@ def _check_publisher(folder: Path) -> str:
 
 
 def _listing(folder: Path) -> tuple[bool, VolunteersView]:
+    from p2pfleet.node.project.owner.stored_bans import stored_listing
+
     return with_or_without_node(
         folder,
         lambda client: (True, VOLUNTEERS.call_sync(client)),
-        lambda: (False, _stored_listing(folder)),
+        lambda: (False, stored_listing(folder)),
     )
-
-
-def _stored_listing(folder: Path) -> VolunteersView:
-    from p2pfleet.node.project.owner.bans import bans_file
-
-    saved = bans_file(folder).load() or ()
-    listed = [one.view() for one in reversed(saved)]
-    listed += [{**one.view(), "by_owner": True} for one in _owners(folder)]
-    known = _stored_volunteers(folder, {one["peer"] for one in listed})
-    return {"volunteers": known, "blocks": [], "bans": listed}
-
-
-def _stored_volunteers(folder: Path, banned: Container[str | None]) -> list[VolunteerView]:
-    """List a stopped node's volunteers, those with wrong results first."""
-    from p2pfleet.adapters.store.sqlite_store import stored_volunteers
-
-    stored = {
-        peer_text(peer): one for peer, one in stored_volunteers(folder / "node.sqlite").items()
-    }
-    names = _names(folder)
-    found = [
-        VolunteerView(
-            peer=who,
-            name=names.get(who, ""),
-            connected=False,
-            agreed=agreed,
-            contradicted=contradicted,
-            banned=who in banned,
-            last_result_ms=last_ms,
-        )
-        for who in names.keys() | stored.keys()
-        for agreed, contradicted, last_ms in [stored.get(who, (None, None, None))]
-    ]
-    return sorted(found, key=lambda one: (-(one["contradicted"] or 0), one["peer"]))
-
-
-def _owners(folder: Path) -> Bans:
-    """Return the saved bans of the project's owner that bind a stopped node of another key."""
-    from p2pfleet.config.node_file import load_config
-    from p2pfleet.core.wire.codec import decode
-    from p2pfleet.core.wire.messages import BanList
-    from p2pfleet.core.wire.names import MAX_FRAME_BYTES
-    from p2pfleet.node.project.description import read_project
-    from p2pfleet.node.project.owner.bans import bans_in, owner_bans_file
-
-    sealed, project = owner_bans_file(folder).load(), read_project(folder)
-    if sealed is None or project is None or not load_config(None, data_dir=folder).owner_bans:
-        return ()
-    if sealed.signer != project.description.owner or sealed.signer == folder_key(folder).peer:
-        return ()
-    with suppress(Malformed):
-        return bans_in(decode(sealed.body, BanList, MAX_FRAME_BYTES))
-    return ()
-
-
-def _edit(folder: Path, change: Callable[[Bans], tuple[Bans, Ban]]) -> ProjectBan:
-    """Change the saved bans of a node that is not running."""
-    from p2pfleet.adapters.store import lock_data_dir
-    from p2pfleet.node.project.owner.bans import bans_file
-
-    with lock_data_dir(folder):
-        changed, one = change(bans_file(folder).load() or ())
-        bans_file(folder).save(changed)
-    return one.view()
-
-
-def _names(folder: Path) -> dict[str, str]:
-    from p2pfleet.node.project.owner.names import names_file
-
-    return names_file(folder).load()
 
 
 def _record(row: Conduct) -> tuple[object, ...]:

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import secrets
 import shlex
-import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -34,29 +32,23 @@ from p2pfleet.cli.project.visitors import (
     visitors_option,
     visitors_setting,
 )
-from p2pfleet.config.node_file import NO_PROJECT, NODE_FILE
+from p2pfleet.config.node_file import NO_PROJECT
 from p2pfleet.config.page import DEFAULT_PAGE_PORT
 from p2pfleet.core.errors import ExitCode, suggest, usage_error
-from p2pfleet.core.model.ids import PeerId, peer_text
-from p2pfleet.core.model.network import NetworkFile, with_recovery
-from p2pfleet.core.model.swarm_key import SWARM_KEY_BYTES
+from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.wire.messages import (
     CONTACT_MAX,
     PROJECT_NAME_MAX,
 )
-from p2pfleet.node.data_dir import PROFILES, DataDir, folder_option, remembered_network, set_up
-from p2pfleet.node.project import folders
-from p2pfleet.node.project.description import Project, check_owner, read_project, sign_project
+from p2pfleet.node.data_dir import PROFILES, DataDir, folder_option, remembered_network
+from p2pfleet.node.project.description import Project, read_project
 from p2pfleet.node.project.description.links import parse_page
 from p2pfleet.node.project.description.source import PAGE_ITSELF, named_source, source_of
 from p2pfleet.node.project.owner import description, hosting
-from p2pfleet.node.project.owner.entry_points import FIRST_PORT, own_addresses
-from p2pfleet.node.project.owner.records import folder_key
+from p2pfleet.node.project.owner.entry_points import FIRST_PORT
 from p2pfleet.node.project.owner.recovery_file import (
-    Recovery,
     check_place,
     left_behind,
-    write_recovery,
 )
 from p2pfleet.node.project.owner.update import DOWNLOAD_MB, MEMORY_MB, Edits, Update
 
@@ -175,9 +167,7 @@ def new(
     The command also makes a recovery key, which takes the project back if its key is stolen or
     lost. Move that file off this machine.
     """
-    from p2pfleet.adapters.store.identity import put_identity
-    from p2pfleet.config.editing import set_keys
-    from p2pfleet.runtime.crypto.signing import Signer
+    from p2pfleet.node.project.owner.founding import Founding
 
     fields = given_fields(output, name=name, **given)
     source, wanted = given_source(source), servers.given_server(server, server_port)
@@ -203,29 +193,12 @@ def new(
     else:
         settings |= hosting.first_settings(port, page_port, no_upnp, host, fields.get("page"))
 
-    secret = secrets.token_bytes(32)
-    name = with_recovery(description.network_name(fields["name"]), Signer(secret).peer)
     with servers.generating(output, "the project's key", slow=not closed):
-        seed, parameters = description.owner_key(name, closed)
-    made = servers.make_host(output, wanted, parameters) if wanted else None
-    swarm_key = secrets.token_bytes(SWARM_KEY_BYTES) if closed else None
-    network = NetworkFile(parameters, swarm_key=swarm_key)
-    recovery_file = write_recovery(Recovery(secret, network, (), fields), recovery_file, folder)
-    folders.make_place(folder, network)
-    put_identity(folder / "identity.key", seed)
-    if not (folder / NODE_FILE).exists():
-        set_up(folder, profile, network)
-    set_keys(folder, settings)
-    signer = folder_key(folder)
-    fields["publishers"] = description.counted({signer.peer, *others})
-    if made:
-        fields |= {"page": made.server.page, "addresses": made.entries}
-        servers.admit(folder, folder, made, ())
-    else:
-        found = own_addresses(folder, network, peer_text(signer.peer))
-        fields.setdefault("page", hosting.own_page(folder))
-        fields["addresses"] = hosting.listed(found, closed)
-    project = sign_project(folder, parameters, signer, time.time_ns() // 10**6, **fields)
+        founding = Founding(fields, closed)
+    made = servers.make_host(output, wanted, founding.network.parameters) if wanted else None
+    recovery_file = founding.save_recovery_key(folder, recovery_file)
+    founding.set_up(folder, profile, settings)
+    project = founding.sign(folder, others, made)
 
     finish_setup(output, folder, agree)
     if not made:
@@ -236,13 +209,13 @@ def new(
     elif source is not None:
         named_source(folder).save(source)
     output.note(recovery_advice(recovery_file))
-    where = folder_option(folder)
+    where, owner = folder_option(folder), peer_text(project.description.owner)
     setup, steps = servers.instructions(folder, project, made, visitors) if made else (None, [])
     go_on = setup["command"] if setup else f"p2pfleet run{where}"
     share = f"p2pfleet network invite{where}" if closed else f"p2pfleet join {_quoted(project)}"
     output.result(
         document(folder, project)
-        | {"peer": peer_text(signer.peer), "recovery_file": str(recovery_file), "next": go_on}
+        | {"peer": owner, "recovery_file": str(recovery_file), "next": go_on}
         | ({"server": setup} if setup else {}),
         [
             f"project     {project.description.name}",
@@ -306,38 +279,18 @@ def update(
     Before a host is removed or gets a new key, your results that wait there are collected. Those of
     another publisher cannot be, so the command counts them.
     """
-    from p2pfleet.config.editing import set_keys
-
     fields = given_fields(output, **given)
     source, wanted = given_source(source), servers.given_server(server, server_port)
-    network = remembered_network(folder)
-    if network is None:
-        raise usage_error(f"{folder} has no project.", NO_PROJECT)
-    holder = DataDir(key_dir or folder, None).folder
-    signer, known = folder_key(holder, existing=True), read_project(folder)
-    check_owner(network.parameters, known, signer.peer)
-    me = folder_key(folder, existing=True).peer
     edits = Edits(host, wanted, retired, added, removed, entries, dropped)
-    change = Update(folder, network, known, me, fields, edits)
+    change = Update(folder, DataDir(key_dir or folder, None).folder, fields, edits)
+    network, known = change.network, change.known
     page = _PageOptions(visitors, source, change.has_page_here())
-    settings, gone = change.settings, change.plan.gone
-    settings |= page.settings(folder, network.parameters.closed, adds_host=bool(wanted))
-    if settings and not (folder / NODE_FILE).exists():
-        raise usage_error(f"{folder} has no {NODE_FILE}.", suggest("Run '{}' there first.", "init"))
+    change.add_settings(page.settings(folder, network.parameters.closed, adds_host=bool(wanted)))
     if known is not None:
-        _collect_orphans(output, folder, known, fields["publishers"], bool(gone), no_collect)
+        _collect_orphans(output, folder, change, known, no_collect)
     made = servers.make_host(output, wanted, network.parameters) if wanted else None
 
-    if settings:
-        set_keys(folder, settings)
-    change.complete(made.entries if made else ())
-    if made:
-        servers.admit(folder, holder, made, ())
-    project = sign_project(folder, network.parameters, signer, time.time_ns() // 10**6, **fields)
-    running = folders.reload_network(folder)
-    if running and settings:
-        folders.apply_projects(folder)
-
+    project, running = change.apply(made)
     _note_reach(output, folder, project, change, renamed=bool(host))
     page.apply(output, folder, project, first=known is None, adds_host=bool(made))
     if known is not None:
@@ -345,8 +298,7 @@ def update(
     project = note_spread(
         output, folder, project, running, known, fresh=made.peer if made else None
     )
-    if gone:  # after they were told, since a closed project then shuts them out
-        servers.admit(folder, holder, None, gone)
+    change.dismiss_hosts()
     setup, steps = servers.instructions(folder, project, made, visitors) if made else (None, [])
     output.result(
         document(folder, project) | ({"server": setup} if setup else {}), lines(project) + steps
@@ -405,16 +357,11 @@ class _PageOptions(NamedTuple):
 
 
 def _collect_orphans(
-    output: Output,
-    folder: Path,
-    known: Project,
-    publishers: Collection[PeerId],
-    drops_host: bool,
-    no_collect: bool,
+    output: Output, folder: Path, change: Update, known: Project, no_collect: bool
 ) -> None:
-    """Collect or count the results that a change of hosts, or to these ``publishers``, orphans."""
-    me, before = folder_key(folder, existing=True).peer, set(known.description.publishers)
-    removed = before.difference(publishers)
+    """Collect or count the results that a change of hosts or of publishers orphans."""
+    me, before, drops_host = change.me, set(known.description.publishers), bool(change.plan.gone)
+    removed = before.difference(change.fields["publishers"])
     if not (drops_host or removed):
         return
     others = [peer_text(one) for one in (before if drops_host else removed) - {me}]

@@ -14,7 +14,6 @@ from p2pfleet.cli.node.agreement import offer_agreement, record_consent
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.node.profiles.choice import ask_profile, finish_car
 from p2pfleet.cli.node.run import lifetime_options, run
-from p2pfleet.cli.node.sandbox_check import native_grade
 from p2pfleet.cli.node.service import service_of
 from p2pfleet.cli.node.workers import check_can_compute
 from p2pfleet.cli.options import machines_folder
@@ -26,6 +25,7 @@ from p2pfleet.config.node_file import NODE_FILE, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.choice import SHARE_MAX
 from p2pfleet.core.wire.messages import DISPLAY_NAME_MAX
+from p2pfleet.node.agreement.sandbox_check import native_grade
 from p2pfleet.node.data_dir import PROFILES, WORKER, DataDir
 from p2pfleet.node.profiles import VEHICLE
 from p2pfleet.node.project.folders import finish_leaving

@@ -12,18 +12,18 @@ from p2pfleet import system
 from p2pfleet.cli.node.abilities import confirm_gpu, confirm_native_gpu, confirm_trust, work_lines
 from p2pfleet.cli.node.agreement import agreement_text, summary_text
 from p2pfleet.cli.node.consent_screen import confirm, row
-from p2pfleet.cli.node.sandbox_check import (
-    check_sandbox,
-    native_grade,
-    warn_of_sandbox,
-    with_browser,
-)
+from p2pfleet.cli.node.sandbox_warning import warn_of_sandbox
 from p2pfleet.cli.output import Output
 from p2pfleet.cli.project.texts import card
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.rules.consent import STRANGERS_GRADES
+from p2pfleet.node.agreement.sandbox_check import (
+    check_sandbox,
+    native_grade,
+    with_browser,
+)
 from p2pfleet.node.project.folders import project_folders
 from p2pfleet.node.project.joining.offer import UNCHANGED, Offer
 from p2pfleet.node.project.joining.plan import JoinPlan

@@ -10,7 +10,6 @@ from p2pfleet import __version__
 from p2pfleet.cli.node.abilities import ability_lines
 from p2pfleet.cli.node.init import next_command
 from p2pfleet.cli.node.profiles.choice import car_lacks_data, change_lines
-from p2pfleet.cli.node.sandbox_check import check_sandbox
 from p2pfleet.cli.node.service import Service, start_command
 from p2pfleet.cli.output import Output
 from p2pfleet.cli.project.admission import start_by
@@ -18,6 +17,7 @@ from p2pfleet.cli.project.join_consent import abilities_of
 from p2pfleet.core.errors import suggest
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.rules.required import is_newer
+from p2pfleet.node.agreement.sandbox_check import check_sandbox
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.project.folders import share_of
 from p2pfleet.node.project.joining.plan import Joined, JoinPlan

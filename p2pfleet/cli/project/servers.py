@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -29,6 +28,7 @@ from p2pfleet.node.project.description.source import named_source
 from p2pfleet.node.project.owner import description, hosts
 from p2pfleet.node.project.owner.entry_points import FIRST_PORT
 from p2pfleet.node.project.owner.host_texts import Token, write_key, write_token
+from p2pfleet.node.project.owner.new_host import NewHost
 from p2pfleet.ports.control import Link
 from p2pfleet.system.console import quote
 
@@ -49,19 +49,6 @@ server_options = stacked(
         help=f"The TCP port at which nodes dial that host (default: {FIRST_PORT}).",
     ),
 )  # fmt: skip
-
-
-@dataclass(frozen=True)
-class NewHost:
-    """A host whose key has just been made. Nothing stores the ``seed``."""
-
-    server: hosts.Server
-    seed: bytes
-    peer: PeerId
-
-    @property
-    def entries(self) -> tuple[str, str]:
-        return self.server.entries(self.peer)
 
 
 def given_server(text: str | None, port: int | None) -> hosts.Server | None:
@@ -92,20 +79,6 @@ def make_host(output: Output, server: hosts.Server, parameters: NetworkParameter
         )
     with generating(output, "the host's key", parameters.puzzle_bits > 0):
         return NewHost(server, *description.member_key(parameters))
-
-
-def admit(folder: Path, key_folder: Path, new: NewHost | None, gone: Sequence[Host]) -> None:
-    """Record a change of hosts, and apply it to the members of a closed project."""
-    from p2pfleet.node.project.owner.members import add_members, remove_members
-
-    file = folder / NETWORK_FILE
-    hosts.record_hosts(folder, () if new is None else new.entries, gone)
-    if load_network(file).parameters.closed:
-        if new is not None:
-            name = hosts.name_of(new.server.page)[:40]
-            add_members(file, key_folder, [peer_text(new.peer)], name)
-        if gone:
-            remove_members(file, key_folder, [peer_text(one.peer) for one in gone])
 
 
 def note_change(

@@ -17,6 +17,7 @@ from p2pfleet.core.errors import ExitCode, suggest, usage_error
 from p2pfleet.core.model.choice import SHARE_MAX
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.project import folders
+from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.node.project.transitions import tell_node
 from p2pfleet.node.workers.pool import joined_folders
 
@@ -62,7 +63,6 @@ def leave(output: Output, home: Path, name: str | None, no_collect: bool) -> Non
     Your name is taken off the project's page. If that cannot be reached, the command says so.
     If you have published jobs there, their finished results are collected first.
     """
-    from p2pfleet.adapters.store import load_or_create_identity, peer_of
 
     if pools := selected_pools(home):
         _leave_as_workers(output, home, pools, name)
@@ -71,7 +71,7 @@ def leave(output: Output, home: Path, name: str | None, no_collect: bool) -> Non
     found = _find(home, name)
     folder = Path(found["folder"])
     owner, key = load_network(folder / NETWORK_FILE).owner, folder / "identity.key"
-    if owner is not None and key.exists() and peer_of(load_or_create_identity(key)) == owner:
+    if owner is not None and key.exists() and folder_key(folder).peer == owner:
         raise usage_error(
             f"this machine owns {found['name']}, so it cannot leave it.",
             f"To stop computing: p2pfleet pause{folder_option(home)}",

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.ports.replies.public import WITHDRAW_NAME, NameLeft
 
 WAIT_S: Final = 20.0
@@ -22,7 +23,6 @@ class Withdrawal(NamedTuple):
 
 def withdraw_name(output: Output, home: Path, folder: Path) -> Withdrawal:
     """Ask the project in ``folder`` to drop the name. No failure keeps the user from leaving."""
-    from p2pfleet.adapters.store import load_or_create_identity, peer_of
     from p2pfleet.node.project.description import read_project
     from p2pfleet.node.project.figures.withdrawal import page_servers, remedy
 
@@ -30,7 +30,7 @@ def withdraw_name(output: Output, home: Path, folder: Path) -> Withdrawal:
         project = read_project(folder)
         if project is None or not (folder / "node.sqlite").exists():  # no node has run
             return Withdrawal([], [])
-        me = peer_of(load_or_create_identity(folder / "identity.key"))
+        me = folder_key(folder).peer
     except P2pfleetError as error:
         return Withdrawal([], [f"if you chose a name, it stays on the project's page: {error}"])
     pages = sorted(set(page_servers(project.description).values()))

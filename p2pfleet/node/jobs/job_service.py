@@ -95,7 +95,7 @@ from p2pfleet.runtime.executor.executor import Executor
 from p2pfleet.runtime.executor.unit_run import UNIT_RUN, decided_unit
 from p2pfleet.runtime.offers import refresh_offers
 from p2pfleet.runtime.uploads import QUIET_MS, UploadMeter, with_upload
-from p2pfleet.runtime.views import custody_view, ended_view, job_view, spent_view, stalled_view
+from p2pfleet.runtime.views.jobs import custody_view, ended_view, job_view, spent_view, stalled_view
 
 TASK_POLL_S = 0.1
 LISTED_MAX = 64

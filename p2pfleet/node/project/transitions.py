@@ -14,8 +14,8 @@ from p2pfleet.config.node_file import DATA_DIR_VARIABLE
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.node.data_dir import WORKER
 from p2pfleet.system.files import data_folder
+from p2pfleet.system.lock_holder import holder_of, live_holder
 from p2pfleet.system.processes import Running, find_running
-from p2pfleet.system.shared_folders import holder_of, live_holder
 
 _HOME_VARIABLES: Final = ("HOME", "XDG_DATA_HOME", "LOCALAPPDATA")
 PATIENCE_S: Final = 30.0

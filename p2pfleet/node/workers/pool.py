@@ -25,8 +25,8 @@ from p2pfleet.core.model.energy import Order
 from p2pfleet.core.model.network import NetworkFile, plain_name
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.node.data_dir import WORKER, WORKERS, make_folder, profile_text
+from p2pfleet.system.lock_holder import holder_of, machine_name
 from p2pfleet.system.processes import alive
-from p2pfleet.system.shared_folders import holder_of, machine_name
 
 if TYPE_CHECKING:
     from p2pfleet.adapters.store import JsonFile

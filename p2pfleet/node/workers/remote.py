@@ -21,7 +21,7 @@ from p2pfleet.node.machine import Machine
 from p2pfleet.node.project.folders import LEAVING
 from p2pfleet.node.workers.pool import REPORT_S, Report, order_file, report_file
 from p2pfleet.runtime.power.priority import priority_view
-from p2pfleet.system.shared_folders import machine_name
+from p2pfleet.system.lock_holder import machine_name
 
 LOOK_S: Final = 2.0
 

@@ -38,7 +38,7 @@ from p2pfleet.publisher.results.signatures import Signatures, Signed
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.unit_keys import SecretOf, own_lock
-from p2pfleet.runtime.views import stalled_view
+from p2pfleet.runtime.views.jobs import stalled_view
 
 ANSWERS_MAX = 1_000
 WAIT_MAX_S = 30.0

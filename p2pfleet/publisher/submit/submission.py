@@ -40,7 +40,7 @@ from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.ports.replies.jobs import TermsView
 from p2pfleet.ports.sandbox import ModelSignature
 from p2pfleet.runtime.executor.comparison import suggested
-from p2pfleet.runtime.views import effort_view
+from p2pfleet.runtime.views.jobs import effort_view
 
 LEAST_LIMITS: Final[Mapping[str, float]] = {
     "memory_mb": 512,

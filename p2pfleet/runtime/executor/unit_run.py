@@ -34,7 +34,7 @@ from p2pfleet.runtime.executor.comparison import flat
 from p2pfleet.runtime.executor.executor import checked_table
 from p2pfleet.runtime.executor.inputs import Inputs
 from p2pfleet.runtime.executor.unit_keys import SecretOf
-from p2pfleet.runtime.views import sandbox_view
+from p2pfleet.runtime.views.machine import sandbox_view
 
 UNIT_RUN = JobId(b"unit run")
 """The owner of the pins of all runs, so that the next run releases what a killed node pinned."""

@@ -1,1 +1,1 @@
-"""Control groups and lingering, which decide how a background node gets along with people."""
+"""What only Linux has: snaps, control groups, lingering, and homes that are unlocked at login."""

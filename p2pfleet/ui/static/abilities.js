@@ -58,10 +58,10 @@ export function gpuCard({ status }) {
     note("A GPU that passes a test can compute too, and generate text. ", risk, " A change restarts the node."),
     (!native || work) && h("p", state()),
     on && work && h("p", share(work), " ", work.reason && foreign(sentence(work.reason))),
-    native && nativeGpus(native),
+    native ? nativeGpus(native) : note("An NVIDIA card can also run trusted publishers' language models natively. 'p2pfleet work gpu on' offers that."),
     h("div.buttons", { "data-key": String(on) }, h("button", { onclick: change }, on ? "Turn the GPU off" : "Turn the GPU on")),
   );
-  return place(card, status, "gpu");
+  return place(card, status, "gpu", "gpu_native");
 }
 
 export function trustCard({ projects, status }) {

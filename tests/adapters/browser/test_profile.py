@@ -16,7 +16,8 @@ from p2pfleet.cli.node.systemd_unit import unit_text
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.node.tabs import gpu_probe, own_pages
 from p2pfleet.ports.tabs import GpuAdapter
-from p2pfleet.system import browsers, snaps
+from p2pfleet.system import browsers
+from p2pfleet.system.linux import snaps
 from tests.sandbox.guarded import guarded
 from tests.support.node.devices import loaded
 from tests.support.node.own_browser import NativeTab

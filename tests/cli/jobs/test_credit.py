@@ -17,8 +17,9 @@ from p2pfleet.core.effects import SaveJob, SaveReceipt
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import JobId, NetworkId, peer_text, sha256
 from p2pfleet.core.wire.messages import Receipt, Sealed
+from p2pfleet.evidence.receipts import check_receipts
 from p2pfleet.evidence.writer import SealedText
-from p2pfleet.node.receipts import check_receipts, credit_view, export_receipts
+from p2pfleet.node.receipts import credit_view, export_receipts
 from p2pfleet.runtime.crypto.signing import Signer
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import OTHER, PEER, FakeNode, Refusal

@@ -17,6 +17,7 @@ from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node import logs
+from p2pfleet.node.agreement import terms
 from p2pfleet.node.disk_use import reserve_for_records
 from p2pfleet.resources import resource_path
 
@@ -47,7 +48,7 @@ def configured(folder: Path, text: str | None) -> NodeConfig:
 def test_the_heat_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str | None, heat: Heat | None, said: str
 ) -> None:
-    monkeypatch.setattr(agreement, "cpu_heat", lambda: heat)
+    monkeypatch.setattr(terms, "cpu_heat", lambda: heat)
     lines = agreement.agreement_text(configured(tmp_path, text))
     assert said in " ".join(" ".join(lines).split())
 

@@ -12,9 +12,9 @@ from click.testing import CliRunner
 from msgspec.structs import replace
 
 from p2pfleet.cli.main import cli
-from p2pfleet.cli.node.agreement import AGREEMENT_FILE
 from p2pfleet.cli.node.control import _pause_lines
 from p2pfleet.config.editing import edited, set_keys
+from p2pfleet.config.machine_share import AGREEMENT_FILE
 from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.energy import VEHICLE

@@ -103,7 +103,11 @@ def test_scripts_are_warned_too(invoke: Invoke, tmp_path, monkeypatch, grade, br
 
 
 def test_a_system_without_a_browser_is_warned(invoke: Invoke, tmp_path, monkeypatch) -> None:
-    for module in ("cli.node.sandbox_check", "config.node_file"):
+    for module in (
+        "cli.node.sandbox_warning",
+        "node.agreement.sandbox_check",
+        "config.node_file",
+    ):
         monkeypatch.setattr(f"p2pfleet.{module}.HAS_NAMESPACES", False)
     monkeypatch.setenv("CHROMIUM", "no such browser")
 

@@ -15,14 +15,20 @@ from click.testing import CliRunner
 from p2pfleet.cli.main import cli
 from p2pfleet.cli.node import service
 from p2pfleet.cli.node.systemd_unit import unit_text
-from p2pfleet.cli.project import describe, keys, servers
 from p2pfleet.cli.project import host as host_command
+from p2pfleet.cli.project import servers
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.ids import parse_peer, peer_text
 from p2pfleet.core.model.puzzle import fits
 from p2pfleet.core.wire.messages import SEQUENCE_MAX
-from p2pfleet.node.project.description import put_project, read_project, sign_description
+from p2pfleet.node.project.description import (
+    put_project,
+    read_project,
+    sign_description,
+    sign_project,
+)
+from p2pfleet.node.project.owner import recovery
 from p2pfleet.node.project.owner.host_texts import read_key, read_token
 from p2pfleet.node.project.owner.hosts import Server
 from p2pfleet.node.project.owner.records import folder_key
@@ -52,7 +58,7 @@ def delivered(monkeypatch, request):
     monkeypatch.setattr(
         "p2pfleet.cli.project.reach.deliver", lambda *a: found.append([one.page for one in a[4]])
     )
-    monkeypatch.setattr(keys, "fetch_project", no_page)
+    monkeypatch.setattr(recovery, "fetch_project", no_page)
     monkeypatch.setattr(service, "has_systemd", lambda: False)
     monkeypatch.setattr(host_command, "listen", lambda *_: io.BytesIO())
     if "program" not in request.node.name:
@@ -258,9 +264,7 @@ def test_removing_an_absent_last_host_reports_what_holds_afterwards(
     def node_that_reaches_nobody(*_):
         known, signer = read_project(home), folder_key(home, existing=True)
         here = (f"/ip4/127.0.0.1/tcp/4999/p2p/{peer_text(signer.peer)}",)
-        describe.sign_project(
-            home, known.parameters, signer, time.time_ns() // 10**6, addresses=here
-        )
+        sign_project(home, known.parameters, signer, time.time_ns() // 10**6, addresses=here)
 
     monkeypatch.setattr("p2pfleet.cli.project.reach.deliver", servers.deliver)
     monkeypatch.setattr("p2pfleet.cli.embedded.supervise", node_that_reaches_nobody)
@@ -348,7 +352,7 @@ def test_recovery_elsewhere_keeps_the_links_host_and_the_named_ones(
 ):
     document(invoke(*UPDATE, "--add-host", OTHER))
     stolen = steal(home)
-    monkeypatch.setattr(keys, "fetch_project", lambda _: (stolen, True))
+    monkeypatch.setattr(recovery, "fetch_project", lambda _: (stolen, True))
     done = invoke(
         "project", "recover", made["link"], "--recovery-file", made["recovery_file"],
         "--data-dir", "new", *(f"{flag}={one}" for one in vouched),

@@ -25,7 +25,7 @@ __all__ = ["run", "site"]
 @pytest.fixture
 def released(run: Run, site: Site, monkeypatch: pytest.MonkeyPatch) -> Any:
     """A project as release 0.3.0 made them: its network's name has no recovery key."""
-    monkeypatch.setattr("p2pfleet.cli.project.describe.with_recovery", lambda name, _: name)
+    monkeypatch.setattr("p2pfleet.node.project.owner.founding.with_recovery", lambda name, _: name)
     made = new(run, site)
     Path(made["recovery_file"]).unlink()
     return made

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pfleet.cli.node import sandbox_check
 from p2pfleet.core.model.energy import Order
+from p2pfleet.node.agreement import sandbox_check
 from p2pfleet.node.notices import join_remedy
 from p2pfleet.node.workers.pool import Report, order_file, report_file
 from tests.cli.conftest import document

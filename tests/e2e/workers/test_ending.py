@@ -16,7 +16,7 @@ from p2pfleet.core.model.ids import cid_from_sha256
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Certificate
 from p2pfleet.node.workers.pool import report_of, take_folder
-from p2pfleet.system.shared_folders import machine_name
+from p2pfleet.system.lock_holder import machine_name
 from tests.e2e.local import document, finished, p2pfleet
 from tests.support.e2e.workers import Lab
 from tests.support.waiting import wait_until

@@ -14,7 +14,7 @@ from p2pfleet.adapters.browser import find_chromium, headless_shell
 from p2pfleet.config.devices import DevicesConfig
 from p2pfleet.core.model.energy import Preferences
 from p2pfleet.node.tabs import own_browser
-from p2pfleet.runtime.views import idle_reason
+from p2pfleet.runtime.views.idle import idle_reason
 from tests.adapters.browser.real_tab import CACHE, ENGINE
 from tests.sandbox.guarded import ended, guarded
 from tests.support.browser.download_server import NEW, OLD, Google, google  # noqa: F401

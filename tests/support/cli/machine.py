@@ -11,11 +11,11 @@ import pytest
 from click.testing import CliRunner
 
 from p2pfleet.cli.main import cli
-from p2pfleet.cli.node import sandbox_check
 from p2pfleet.config.network_file import save_network
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
+from p2pfleet.node.agreement import sandbox_check
 from p2pfleet.node.project.description.files import sign_project
 from p2pfleet.node.tabs.backend import BROWSER
 from p2pfleet.ports.sandbox import SandboxReport
@@ -45,7 +45,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> Started:
 
 
 def machine(monkeypatch: pytest.MonkeyPatch, cores: int, gib: int) -> None:
-    for module in ("config.machine_share", "cli.node.agreement", "cli.doctor.machine"):
+    for module in ("config.machine_share", "node.agreement.terms", "cli.doctor.machine"):
         monkeypatch.setattr(f"p2pfleet.{module}.usable_cores", lambda pid=0: cores)
         monkeypatch.setattr(f"p2pfleet.{module}.usable_memory", lambda pid=0: Memory(gib << 30, 0))
 

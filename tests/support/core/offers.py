@@ -11,7 +11,7 @@ from p2pfleet.core.model.ids import JobId, PeerId
 from p2pfleet.core.model.job import Limits, Trust
 from p2pfleet.core.model.needs import DEFAULT_ACCEPTS
 from p2pfleet.core.wire import messages as ms
-from p2pfleet.runtime.views import job_view
+from p2pfleet.runtime.views.jobs import job_view
 from tests.core.bench import Bench
 from tests.core.cluster import sign
 from tests.core.samples import PAULA, manifest, record

@@ -13,10 +13,10 @@ import pytest
 from msgspec.structs import replace
 
 from p2pfleet import system
-from p2pfleet.cli.node import agreement
 from p2pfleet.config import node_file
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.node import machine
+from p2pfleet.node.agreement import terms
 from p2pfleet.node.tabs import devices, own_browser
 from p2pfleet.node.tabs.gpu_probe import LIMITS, OPTIONS
 from p2pfleet.ports.tabs import GpuAdapter
@@ -110,7 +110,7 @@ def leave_linux(monkeypatch: pytest.MonkeyPatch) -> Callable[[], list[bytes]]:
         monkeypatch.setattr(selector, "LINUX", replace(selector.LINUX, available=False))
         monkeypatch.setattr(selector, "BACKENDS", [selector.LINUX, UNCONFINED])
         monkeypatch.setattr(UnconfinedSandbox, "start", noting)
-        for module in (system, node_file, machine, agreement):
+        for module in (system, node_file, machine, terms):
             monkeypatch.setattr(module, "HAS_NAMESPACES", False)
         return unconfined
 

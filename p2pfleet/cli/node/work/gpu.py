@@ -9,13 +9,13 @@ import msgspec
 
 from p2pfleet.cli.convert import converter
 from p2pfleet.cli.node.abilities import confirm_gpu, confirm_native_gpu
-from p2pfleet.cli.node.sandbox_check import native_grade
 from p2pfleet.cli.node.work.trust import machine_config
 from p2pfleet.cli.options import located, with_output
 from p2pfleet.cli.output import Output, can_ask, exit_codes
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.config.node_file import NODE_FILE, NodeConfig, load_config
 from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
+from p2pfleet.node.agreement.sandbox_check import native_grade
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.gpus.pytorch import may_have_gpu
 from p2pfleet.node.project.description import read_project

@@ -8,13 +8,13 @@ import click
 
 from p2pfleet.cli.node.abilities import confirm_trust
 from p2pfleet.cli.node.control import check_peer, client_of
-from p2pfleet.cli.node.sandbox_check import native_grade
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, can_ask, exit_codes
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.config.node_file import NODE_FILE, NodeConfig, load_config
 from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import peer_text
+from p2pfleet.node.agreement.sandbox_check import native_grade
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.project.description import read_project
 from p2pfleet.node.project.folders import home_of, project_folders

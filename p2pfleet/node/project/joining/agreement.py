@@ -7,6 +7,7 @@ data folder with ``VERSION``, not with the text, so rewording does not invalidat
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal
 
@@ -14,7 +15,9 @@ import msgspec
 
 from p2pfleet.config.machine_share import AGREEMENT_FILE, MachineShare
 from p2pfleet.config.node_file import NodeConfig
+from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.node.data_dir import make_folder
+from p2pfleet.node.project.folders import PROJECTS
 from p2pfleet.system.files import give_to_owner_of
 
 if TYPE_CHECKING:
@@ -85,3 +88,33 @@ def save_answer(folder: Path, answer: Agreement) -> None:
     make_folder(folder)
     answer_file(folder).save(answer)
     give_to_owner_of(folder / AGREEMENT_FILE, folder)  # under sudo, for the service's account
+
+
+def save_consent(config: NodeConfig, how: How) -> bool:
+    """Save a yes, and return whether it counts. Only one from a terminal replaces an answer."""
+    counts = how == "terminal" or not answer_file(config.data_dir).load().version
+    if counts:
+        save_answer(config.data_dir, accepted(config, how))
+    return counts
+
+
+def save_withdrawal(folder: Path) -> None:
+    """Save a no. A damaged file does not prevent that."""
+    share = None
+    with suppress(P2pfleetError):
+        share = answer_file(folder).load().share
+    now_ms = time.time_ns() // 10**6
+    save_answer(folder, Agreement(VERSION, False, "terminal", now_ms, told=True, share=share))
+
+
+def answering_folder(folder: Path) -> Path:
+    """Return the folder whose answer covers ``folder``: for a further project, the machine's."""
+    home = folder.parent.parent
+    return home if folder.parent.name == PROJECTS and (home / AGREEMENT_FILE).exists() else folder
+
+
+def choose_browser(folder: Path) -> None:
+    """Save ``browser = true`` in the folder's ``node.toml``."""
+    from p2pfleet.config.editing import set_keys
+
+    set_keys(folder, {"browser": True})

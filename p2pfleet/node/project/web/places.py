@@ -32,7 +32,7 @@ from p2pfleet.core.wire.names import ADDRESS_FULL_PROTOCOL, FULL_PROTOCOL
 from p2pfleet.node.project.description import read_project
 from p2pfleet.ports.replies.node import HostPlacesView, ProjectNotice
 from p2pfleet.runtime.driver import Driver
-from p2pfleet.runtime.views import absent_key_holders
+from p2pfleet.runtime.views.idle import absent_key_holders
 from p2pfleet.system import allow_open_files, usable_cores, usable_memory
 
 if TYPE_CHECKING:

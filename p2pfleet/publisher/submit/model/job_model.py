@@ -17,7 +17,8 @@ from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.models import resolve_model, store_model
 from p2pfleet.models.as_written import as_written
-from p2pfleet.models.cache import cached, onnx_paths
+from p2pfleet.models.cache import cached
+from p2pfleet.models.cached_files import onnx_paths
 from p2pfleet.models.generation.decoder import FEW_LOGITS_ENTRY, store_decoder, with_few_logits
 from p2pfleet.models.generation.long_texts import CONFIG_FILES, repaired, short_tokens
 from p2pfleet.models.generation.packing import with_masks

@@ -13,7 +13,7 @@ from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.rules.claims import rank
 from p2pfleet.core.state.job.private import PATIENCE_MS, READERS_A_REPLICA
 from p2pfleet.core.wire import messages as ms
-from p2pfleet.runtime.views import absent_key_holders, idle_reason
+from p2pfleet.runtime.views.idle import absent_key_holders, idle_reason
 from tests.core.bench import Bench, entries, executed_units, only, restarted
 from tests.core.cluster import Cluster
 from tests.core.samples import (

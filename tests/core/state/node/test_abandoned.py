@@ -15,7 +15,7 @@ from p2pfleet.core.state.node.handlers.abandoned import FULL_PAUSE_MS
 from p2pfleet.core.state.node.handlers.jobs import free_votes
 from p2pfleet.core.state.node.handlers.models import RETRY_MS
 from p2pfleet.core.wire import messages as ms
-from p2pfleet.runtime.views import idle_reason
+from p2pfleet.runtime.views.idle import idle_reason
 from tests.core.bench import Bench, only, restarted
 from tests.core.samples import (
     BOB,

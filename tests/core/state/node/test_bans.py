@@ -9,7 +9,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Reject
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.wire.messages import Banned, Claim, Excluded, Wanted
-from p2pfleet.runtime.views import idle_reason
+from p2pfleet.runtime.views.idle import idle_reason
 from tests.core.bench import Bench, execute, executed_units, only, publishing, working
 from tests.core.samples import ALICE, BOB, CAROL, GOOD, MALLORY, PAULA, Poll
 from tests.support.core.votes import caught

@@ -20,7 +20,7 @@ from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.node.open_queue import AT_ONCE
 from p2pfleet.core.state.node.state import JOBS_SUMMARY_MS
 from p2pfleet.core.wire import messages as ms
-from p2pfleet.runtime.views import idle_reason
+from p2pfleet.runtime.views.idle import idle_reason
 from tests.core.bench import (
     Bench,
     commits,

@@ -20,7 +20,7 @@ from p2pfleet.core.state.node.job_registry import RETURN_MS
 from p2pfleet.core.state.node.open_queue import AT_ONCE
 from p2pfleet.core.state.node.survey import job_survey
 from p2pfleet.core.wire import messages as ms
-from p2pfleet.runtime.views import idle_reason
+from p2pfleet.runtime.views.idle import idle_reason
 from tests.core.bench import Bench, entries, only, restarted, working
 from tests.core.samples import (
     ALICE,

@@ -21,7 +21,7 @@ from p2pfleet.core.rules.tabs import GPU_ACCEPTS
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.survey import OFFER_LIFE_MS, short_of_volunteers
 from p2pfleet.core.wire import messages as ms
-from p2pfleet.runtime.views import ended_view, job_view
+from p2pfleet.runtime.views.jobs import ended_view, job_view
 from tests.core.bench import Bench, only
 from tests.core.cluster import Cluster, sign
 from tests.core.samples import (

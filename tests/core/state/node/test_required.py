@@ -12,7 +12,7 @@ from p2pfleet.core.state.node.handlers import places
 from p2pfleet.core.state.node.tab_offer import tabs_offer
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.node.project.owner.impact import impact
-from p2pfleet.runtime.views import idle_reason
+from p2pfleet.runtime.views.idle import idle_reason
 from tests.core.bench import entries, only, working
 from tests.core.samples import (
     ALICE,

@@ -9,7 +9,7 @@ import trio
 
 from p2pfleet.cli.jobs.waiting import succeeded
 from p2pfleet.publisher.submit.submitter import Submitter
-from p2pfleet.runtime.views import ended_view
+from p2pfleet.runtime.views.jobs import ended_view
 from tests.core.cluster import Cluster
 
 

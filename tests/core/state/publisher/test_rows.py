@@ -13,7 +13,7 @@ from p2pfleet.core.model.job import PLAIN, RunOptions, Trust
 from p2pfleet.core.model.rows import RowLayout, StoredLayout
 from p2pfleet.core.rules import audit
 from p2pfleet.core.state.publisher.lots import Lots
-from p2pfleet.runtime.views import job_view
+from p2pfleet.runtime.views.jobs import job_view
 from tests.core.bench import executed_units, only, publishing
 from tests.core.judge_bench import foreigner, kinds
 from tests.core.samples import ALICE, BAD, BOB, CAROL, DAVE, Poll

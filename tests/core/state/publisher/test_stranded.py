@@ -9,7 +9,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.model.job import Effort, Trust
 from p2pfleet.core.state.publisher.stalls import GONE, STRANDED_MS
 from p2pfleet.core.wire import messages as ms
-from p2pfleet.runtime.views import job_view
+from p2pfleet.runtime.views.jobs import job_view
 from tests.core.bench import only, publishing
 from tests.core.samples import ALICE, BAD, BOB, GOOD, PAULA, UGLY, WALL_MS
 

@@ -13,7 +13,7 @@ from p2pfleet.core.rules.terms import TASK_STOP
 from p2pfleet.core.state.publisher.stalls import STALLED_MS
 from p2pfleet.core.state.voting.grants import Grants
 from p2pfleet.core.wire import messages as ms
-from p2pfleet.runtime.views import record_view
+from p2pfleet.runtime.views.peers import record_view
 from tests.core.bench import Bench, arrive, executed_units, only, restarted
 from tests.core.judge_bench import attend, foreigner, kinds
 from tests.core.samples import ALICE, BAD, BOB, CAROL, PAULA, WALL_MS, Poll, peer, unseal

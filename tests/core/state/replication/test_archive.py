@@ -13,7 +13,7 @@ from p2pfleet.core.state.node.handlers.stored import reload
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.replication import archive
 from p2pfleet.core.wire import messages as ms
-from p2pfleet.runtime.views import idle_reason
+from p2pfleet.runtime.views.idle import idle_reason
 from tests.core.bench import execute, executed_units, only, restarted, reveals
 from tests.core.samples import ALICE, BOB, CAROL, GOOD, PAULA, WALL_MS, Poll, digest, unseal
 from tests.support.core.crowd import HOUR_MS, announce, close, full

@@ -17,7 +17,7 @@ from p2pfleet.core.rules.hosts import HOSTS_MAX, Host, hosts_in
 from p2pfleet.core.state.replication.challenges import CHALLENGE_MS
 from p2pfleet.core.state.replication.host_copies import HEAD_START_MS
 from p2pfleet.core.wire import messages as ms
-from p2pfleet.runtime.views import idle_reason
+from p2pfleet.runtime.views.idle import idle_reason
 from tests.core.bench import entries, execute, only, restarted
 from tests.core.samples import (
     ALICE,

@@ -13,7 +13,7 @@ from p2pfleet.core.state.volunteer.volunteer import OPEN_RETRY_MAX_MS, Volunteer
 from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedManifest
-from p2pfleet.runtime.views import idle_reason
+from p2pfleet.runtime.views.idle import idle_reason
 from tests.core.bench import (
     Bench,
     commits,

@@ -14,7 +14,7 @@ from p2pfleet.core.model.job import Effort
 from p2pfleet.core.rules.effort import COLLECT_MS, QUIET_MS, outranked, part_of, passed
 from p2pfleet.core.state.voting.expiry import LOST, LOST_MS
 from p2pfleet.core.wire import messages as ms
-from p2pfleet.runtime.views import job_view
+from p2pfleet.runtime.views.jobs import job_view
 from tests.core.bench import Bench, arrive, executed_units, only, publishing, working
 from tests.core.cluster import Cluster
 from tests.core.judge_bench import unable

@@ -1,33 +1,22 @@
-"""Build the replies that describe the core's state. They hold no secrets."""
+"""Describe jobs: their terms, their progress, and why they wait."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import cast
 
-import msgspec
-
 from p2pfleet.core.model.audit import RowTally
-from p2pfleet.core.model.ids import JobId, Millis, PeerId, peer_text
+from p2pfleet.core.model.ids import Millis, peer_text
 from p2pfleet.core.model.job import PRIORITIES, Effort, FixedQuorum, StopRule
 from p2pfleet.core.model.labels import Labels
-from p2pfleet.core.model.record import family
 from p2pfleet.core.rules.custody import COPIES
 from p2pfleet.core.rules.energy.metering import UJ_A_J
-from p2pfleet.core.rules.reputation import CAUGHT, DIFFERED, is_trusted, on_probation, score
 from p2pfleet.core.rules.spending import energy_uj
-from p2pfleet.core.rules.terms import TASK_STOP, trusted_checks
 from p2pfleet.core.state.job.job import Ended, Job
 from p2pfleet.core.state.node import collecting
-from p2pfleet.core.state.node.job_registry import JOBS_A_PUBLISHER, JOBS_MAX
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.node.survey import job_survey, tab_offers
-from p2pfleet.core.state.peers.reputation import ReputationTable
 from p2pfleet.core.state.publisher.stalls import STRANDED_MS
-from p2pfleet.core.wire.names import PROTOCOL_VERSION
-from p2pfleet.core.wire.versions import upgrade_sentence
-from p2pfleet.ports.network import Ban, Connected
-from p2pfleet.ports.replies.energy import DecisionView
 from p2pfleet.ports.replies.jobs import (
     CLOSED,
     CoreView,
@@ -42,14 +31,9 @@ from p2pfleet.ports.replies.jobs import (
     StopView,
     UncollectedView,
 )
-from p2pfleet.ports.replies.node import MORE_DISK, ForeignJob, JobReason
-from p2pfleet.ports.replies.peers import BanView, EventView, PeerView, RecordView
-from p2pfleet.ports.replies.sandbox import SandboxView
-from p2pfleet.ports.sandbox import SandboxReport
-from p2pfleet.runtime.activity import NO_UNIT
+from p2pfleet.ports.replies.node import ForeignJob, JobReason
 from p2pfleet.runtime.basis import basis_view
 from p2pfleet.runtime.job_warnings import notice_ms, silent_volunteers
-from p2pfleet.runtime.power.controller import PowerController
 from p2pfleet.runtime.waiting import waiting_view
 
 HALTED = "its work is stopped, and its publisher collects the results"
@@ -57,17 +41,6 @@ CLOSED_ELSEWHERE = (
     "another copy of this data folder collected the job's results, as happens after a backup is "
     "restored; to compute the missing ones again, repeat the task's command or use 'job retry'"
 )
-MEANINGS = {
-    "matched": "its answer was certified",
-    "confirmed": "its answer was certified, and would have been without its vote",
-    "audited": "the publisher ran the unit, or a sample of it, and got the same answer",
-    "ringer": "it matched an answer that the publisher knew in advance",
-    "contradicted": "another answer was certified",
-    "failed audit": "the publisher ran the unit, or a sample of it, and got a different answer",
-    "failed ringer": "it contradicted an answer that the publisher knew in advance",
-    "false commitment": "it voted for an output that it had not committed to",
-    "differed": "the publisher's own execution disagreed, possibly because of hardware differences",
-}
 
 
 def job_view(node: Node, job: Job, now: Millis, custody: CustodyView) -> JobView:
@@ -377,198 +350,3 @@ def effort_view(effort: Effort) -> EffortView:
         "deadline_ms": effort.deadline_ms,
         "budget": effort.budget,
     }
-
-
-def record_view(standing: ReputationTable, peer: PeerId, wall_ms: int = 0) -> RecordView:
-    """Describe a peer's reputation over all model classes, and any proven fault."""
-    record = standing.record(peer)
-    classes = sorted(name for name, other in standing.current if other == peer)
-    votes = any(standing.served(peer, name, wall_ms) for name in classes or [""])
-    trusted = is_trusted(record, trusted_checks(TASK_STOP)) and peer not in standing.visitors
-    status = "on probation" if on_probation(record) else "trusted" if trusted else "newcomer"
-    checks = {name: standing.record(peer, name).checks for name in classes}
-    if default := [checks[name] for name in classes if family(name) == "any"]:
-        checks["any"] = max(default)
-    return {
-        "peer": peer_text(peer),
-        "agreed": record.agreed,
-        "contradicted": record.contradicted,
-        "score": round(score(record), 4),
-        "vote": votes,
-        "status": status if votes else "ignored",
-        "checks": checks,
-        "fault": standing.proved.get(peer),
-    }
-
-
-def story_view(story: list[tuple[JobId, int, str, int]]) -> list[EventView]:
-    """Describe the updates of a peer's reputation, oldest first."""
-    return [
-        {
-            "job": job.hex(),
-            "unit": unit,
-            "event": kind,
-            "effect": "lowered" if kind in CAUGHT else "none" if kind == DIFFERED else "raised",
-            "meaning": MEANINGS.get(kind, kind),
-        }
-        for job, unit, kind, _ in story
-    ]
-
-
-def peer_view(node: Node, connected: Connected) -> PeerView:
-    """Describe a connected peer: how it was found, its signed record and its reputation here."""
-    record = node.membership.records.get(connected.peer)
-    view = record_view(node.standing, connected.peer)
-    described: PeerView = {
-        "peer": view["peer"],
-        "address": connected.address,
-        "roles": [] if record is None else list(record.roles),
-        "slots": 0 if record is None else record.slots,
-        "software": "" if record is None else record.software,
-        "grade": "" if record is None else record.capability.grade,
-        "numeric_class": "" if record is None else record.capability.numeric_class.hex(),
-        "onnxruntime": "" if record is None else record.capability.onnxruntime,
-        "agreed": view["agreed"],
-        "contradicted": view["contradicted"],
-        "score": view["score"],
-    }
-    if (origin := connected.origin) is not None:
-        described["found_by"] = origin.by
-        if origin.through is not None:
-            described["found_through"] = peer_text(origin.through)
-    return described
-
-
-def ban_view(ban: Ban) -> BanView:
-    """Describe the ban of a peer or an address."""
-    return {
-        "peer": None if ban.peer is None else peer_text(ban.peer),
-        "address": ban.address or None,
-        "reason": ban.reason,
-        "since_ms": ban.since_ms,
-        "until_ms": ban.since_ms + ban.lasts_ms,
-        "times": ban.times,
-    }
-
-
-def sandbox_view(report: SandboxReport) -> SandboxView:
-    """Describe the result of the sandbox's self-test at start-up."""
-    return {
-        "grade": report.capability.grade,
-        "reason": report.reason,
-        "advice": report.advice,
-        "backend": report.backend.describe(),
-        "numeric_class": report.capability.numeric_class.hex(),
-        "onnxruntime": report.capability.onnxruntime,
-        "properties": msgspec.to_builtins(list(report.properties)),
-    }
-
-
-def energy_view(controller: PowerController) -> DecisionView:
-    """Describe the energy policy's decision, its reason, and the state of its data sources."""
-    decision = controller.decision
-    return {
-        "action": decision.action,
-        "share_pct": decision.share_pct,
-        "code": decision.reason.code,
-        "preference": decision.reason.preference,
-        "sentence": decision.sentence,
-        "takes_units": decision.takes_units,
-        "resume_ms": decision.resume_ms,
-        "sure": decision.sure,
-        "order": controller.order,
-        "limits": controller.limits(),
-        "sources": list(controller.sources),
-        "recent": list(controller.recent),
-    }
-
-
-def upgrade_reason(node: Node) -> str:
-    """Return advice to upgrade if some peers speak only a newer protocol, else an empty string."""
-    ahead = [oldest for oldest in node.membership.foreign.values() if oldest > PROTOCOL_VERSION]
-    return upgrade_sentence(max(ahead), len(ahead)) if ahead else ""
-
-
-def _host_text(node: Node) -> str:
-    """Say what a host keeps, and why it lacks a job if it does."""
-    text = f"this host runs no units; open jobs kept: {sum(j.joined for j in node.jobs.values())}"
-    if archived := sum(job.archive is not None for job in node.jobs.values()):
-        text += f", {archived} of them only on disk, where browser tabs cannot help"
-    if len(node.membership.connected) >= (places := node.places.own.places):
-        text += f"; all its {places:,} places are taken"
-    publishers = {job.manifest.publisher for job in node.jobs.values()}
-    if len(node.jobs) >= JOBS_MAX or any(map(node.book.full_for, publishers)):
-        text += (
-            f"; it has reached its limit of {JOBS_A_PUBLISHER} open jobs and parts for a "
-            f"publisher, or {JOBS_MAX} in all, so collect or cancel some"
-        )
-    if node.rationed:
-        text += "; its memory is full, so it refuses some votes until a job is collected"
-    for job in node.jobs.values():
-        table, why = job.custody.table, "" if job.joined else job.reason
-        lacking = sum(n for one, n in table.inputs.items() if not job.custody.copies.is_here(one))
-        if lacking and not node.has_room(job.manifest.publisher, lacking):
-            why = "its inputs do not fit the disk quota"
-        if why:
-            remedy = f"; {MORE_DISK}" if "disk" in why else ""
-            return f"{text}; job {job.id.hex()[:8]} is not kept: {why}{remedy}"
-    return text
-
-
-def idle_reason(node: Node) -> str:
-    """Return why the node computes nothing, or an empty string if it is working."""
-    if node.permission.action != "run":
-        return node.permission.reason
-    if node.hindered:
-        return f"paused: {node.hindered}"
-    if node.is_host:
-        return _host_text(node)
-    if node.slots == 0:
-        return "this node does not run units"
-    if node.under_way:
-        return ""
-    if stopped := node.consent.stopped(wholly=True):
-        return f"{stopped}; run 'p2pfleet upgrade'"
-    refused = node.consent.strangers()
-    if refused and not any(job.volunteer is not None for job in node.jobs.values()):
-        return refused
-    if not node.membership.present():
-        return "no peer until the clocks agree" if node.clock_fault else "no peer is connected yet"
-    active = [job for job in node.jobs.values() if job.volunteer is not None]
-    if any(node.me in job.participants.banned for job in active):
-        return "a publisher has banned this node from its jobs; ask the project's contact why"
-    if any(node.me in job.settlement.excluded for job in active):
-        return (
-            "a publisher has excluded this node from a job, usually for results that differed from "
-            "its own; if that recurs, test this machine's memory, and undo any overclocking"
-        )
-    if no_room := next((job.no_room for job in active if job.no_room), ""):
-        return no_room
-    if all(job.reason and not job.joined for job in active):
-        reasons = [job.reason for job in node.jobs.values() if job.reason and not job.own]
-        if reasons:
-            jobs = f"any of the {len(reasons)} jobs" if len(reasons) > 1 else "the open job"
-            return f"this node cannot take {jobs} now: {reasons[0]}"
-        last = next((job for job in reversed(node.ended.values()) if not job.own), None)
-        if last is not None and last.state == "refused":
-            return f"the last job, {last.id.hex()[:8]}, was skipped: {last.reason}"
-        if node.consent.description is not None:
-            return "the project's publishers have no job for this node"
-        return "there is no job on the network"
-    if any(job.volunteer.opening for job in active if job.volunteer is not None):
-        return "a job's model is being fetched and loaded"
-    if absent_key_holders(node):
-        return "a private job needs a connection to its publisher, and this node has none"
-    return NO_UNIT
-
-
-def absent_key_holders(node: Node) -> list[PeerId]:
-    """Return the publishers of the joined private jobs for which this node can get no keys."""
-    return [
-        job.manifest.publisher
-        for job in node.jobs.values()
-        if job.private is not None
-        and job.joined
-        and not (job.own or job.hosting)
-        and job.private.who_has_keys(job.manifest.publisher, node.membership.here) is None
-    ]
