@@ -13,7 +13,9 @@ import subprocess
 import sys
 import time
 from collections import Counter
+from collections.abc import Callable
 from datetime import UTC, datetime
+from functools import cache
 from typing import NamedTuple
 
 import pytest
@@ -60,6 +62,19 @@ def git(*arguments: str) -> str:
     return done.stdout.decode().strip()
 
 
+class _Next:
+    """Stands in for the next test, which is chosen only when the current one is torn down.
+
+    pytest asks it which fixtures to keep. By then, the time that is left is known.
+    """
+
+    def __init__(self, choose: Callable[[], pytest.Item | None]) -> None:
+        self.item = cache(choose)
+
+    def listchain(self) -> list:
+        return self.item().listchain() if self.item() else []
+
+
 class LongRun:
     """The plugin that orders, limits and records a run. ``whole``: it selects all tests."""
 
@@ -70,7 +85,7 @@ class LongRun:
         self._runs: dict[str, Run] = {}
         self._ran: list[str] = []
         self._outcomes: set[str] = set()
-        self._next_by = self._deadline = math.inf
+        self._deadline = math.inf
 
     def pytest_configure(self, config: pytest.Config) -> None:
         if config.getoption("numprocesses", None):
@@ -79,35 +94,34 @@ class LongRun:
     def pytest_runtestloop(self, session: pytest.Session) -> bool | None:
         if session.testsfailed or session.config.option.collectonly:
             return None
-        self._session, known = session, load()
+        known = load()
         self._runs = {item.nodeid: known.get(item.nodeid, Run()) for item in session.items}
         if self._whole:  # forget renamed and deleted tests
             save({test: run for test, run in known.items() if test in self._runs})
-        plan, began = self._plan(session.items), time.monotonic()
+        waiting, began = sorted(session.items, key=self._urgency), time.monotonic()
         self._deadline = session.stash[timeouts.DEADLINE] = began + self._budget_s * OVERTIME
-        for item, following in zip(plan, [*plan[1:], None], strict=False):
-            next_s = self._runs[following.nodeid].seconds if following else -math.inf
-            self._next_by = began + self._budget_s - next_s
-            self._run(item, following)
-            if session.shouldstop or session.shouldfail:
-                break
+
+        def choose() -> pytest.Item | None:
+            """Take the most urgent test whose last time fits the time that is really left."""
+            left_s = began + self._budget_s - time.monotonic()
+            found = next((one for one in waiting if self._runs[one.nodeid].seconds <= left_s), None)
+            if found is not None:
+                waiting.remove(found)
+            return found
+
+        item = choose()
+        while item is not None and not (session.shouldstop or session.shouldfail):
+            self._run(item, following := _Next(choose))
+            item = following.item()
+        if waiting:
+            session.shouldstop = session.shouldstop or "The time is up. Run it again to go on."
         return True
 
-    def _plan(self, items: list[pytest.Item]) -> list[pytest.Item]:
-        """Return the most urgent tests whose known times fit the budget."""
+    def _urgency(self, item: pytest.Item) -> tuple[bool, str, bool]:
+        run = self._runs[item.nodeid]
+        return run.result != "failed", run.date, run.result != "interrupted"
 
-        def urgency(item: pytest.Item) -> tuple[bool, str, bool]:
-            run = self._runs[item.nodeid]
-            return run.result != "failed", run.date, run.result != "interrupted"
-
-        plan, left_s = [], self._budget_s
-        for item in sorted(items, key=urgency):
-            if (seconds := self._runs[item.nodeid].seconds) <= left_s:
-                plan.append(item)
-                left_s -= seconds
-        return plan
-
-    def _run(self, item: pytest.Item, following: pytest.Item | None) -> None:
+    def _run(self, item: pytest.Item, following: _Next) -> None:
         test, before = item.nodeid, self._runs[item.nodeid]
         began, now = time.monotonic(), datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
@@ -138,9 +152,6 @@ class LongRun:
         cut_off = report.skipped and time.monotonic() >= self._deadline
         if not cut_off and (report.when == "call" or not report.passed):
             self._outcomes.add(report.outcome)
-        if report.when != "teardown" and time.monotonic() > self._next_by:
-            # Set before the teardown, which then ends the shared fixtures too.
-            self._session.shouldstop = "The time is up. Run it again to go on."
 
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
         if not session.exitstatus and any(run.result == "failed" for run in self._runs.values()):

@@ -54,6 +54,8 @@ def test_a_node_of_0_3_0_joins_and_computes_through_a_replacement(
     assert member.call("bans") == owner.client.call("bans") == []
     if closed:
         return
+    # The page restarts with the node, at a lower priority.
+    wait_until("the page again", lambda: owner.log().count("project page: listening") > 1)
     lab.computed(owner, member, released("newcomer", lab.link))
 
     owner.stop()

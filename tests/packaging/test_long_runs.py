@@ -126,6 +126,19 @@ def test_the_stalest_run_first_and_one_beyond_the_budget_is_named(toy):
     assert sorted(toy.results()) == list("abcd")
 
 
+def test_a_machine_that_is_faster_or_slower_than_the_record_uses_its_minutes(toy):
+    def recorded(*seconds):
+        runs = zip("abcd", seconds, strict=True)
+        tests = {f"test[{name}]": ["passed", "abc", f"200{name}", took] for name, took in runs}
+        last = {"test[d]": tests.pop("test[d]")}
+        toy.record.write_text(json.dumps({"tests/test_1.py": tests, "tests/test_2.py": last}))
+
+    recorded(150, 150, 150, 150)
+    assert toy.run("5") == ("abc", 0)
+    recorded(1, 150, 1, 1)
+    assert toy.run("2.9") == ("acd", 0)
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("end", [KILL, CTRL_C], ids=["kill", "Ctrl-C"])
 def test_an_interrupted_test_is_next_but_cannot_block_the_others(toy, end):

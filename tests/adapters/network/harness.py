@@ -37,7 +37,8 @@ if TYPE_CHECKING:
 NETWORK = NetworkId(hashlib.sha256(b"a network of tests").digest())
 T = TypeVar("T")
 
-QUICK = NetworkConfig(retry_first_s=0.2, greeting_s=4.0, spare_s=2.0, lookup_first_s=0.2)
+QUICK = NetworkConfig(retry_first_s=0.2, spare_s=2.0, lookup_first_s=0.2)
+"""The greeting keeps its timeout: an attacker never greets, and must not be dropped in mid-test."""
 
 
 def trio_test(seconds: float = 30.0) -> Callable[[Callable[..., Awaitable[None]]], Any]:

@@ -188,6 +188,7 @@ def prefix(length: int) -> bytes:
 @trio_test(30)
 async def test_hostile_gossip(tmp_path: Any, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG, logger="p2pfleet")
+    reasons = "not ours", "announcement of", "too many message ids", "too much in one"
     async with victim_and_honest(tmp_path) as (victim, honest), attacker(victim, 66) as mallory:
         bodies = gossip_attacks(topic_of(victim))
         for body in bodies:
@@ -195,16 +196,15 @@ async def test_hostile_gossip(tmp_path: Any, caplog: pytest.LogCaptureFixture) -
         stream = await mallory.stream(MESHSUB)
         for body in bodies[1:]:
             await stream.write(body)
-        await trio.sleep(0.3)
+        for reason in (*reasons, "announcement: "):
+            await until(
+                lambda r=reason: any("refused" in one and r in one for one in caplog.messages)
+            )
         await check_lives(victim, honest)
         router = gossipsub(victim)
         assert set(router.mesh) == {topic_of(victim)}
         assert set(parts(victim).gossip._pubsub.peer_topics) <= {topic_of(victim)}
         assert set(router.back_off) <= {topic_of(victim)}
-    refusals = [line for line in caplog.messages if "refused" in line]
-    for reason in ("not ours", "announcement of", "too many message ids", "too much in one"):
-        assert any(reason in line for line in refusals), reason
-    assert any("announcement: " in line for line in refusals)
 
 
 @trio_test(30)

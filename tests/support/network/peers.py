@@ -102,15 +102,17 @@ class Attacker:
                 pass
 
     async def say(self, protocol: str, body: bytes, close: bool) -> None:
-        """Send ``body`` on a new stream; then end it, or leave it open."""
-        with trio.move_on_after(2):
-            try:
-                stream = await self.stream(protocol)
-                await stream.write(body)
-                if close:
-                    await stream.close()
-            except Exception as error:
-                logging.getLogger(__name__).debug("attack: %r", error)
+        """Send ``body`` on a new stream; then end it, or leave it open.
+
+        It has no timeout: a cancelled write of libp2p skips a nonce, which ends the connection.
+        """
+        try:
+            stream = await self.stream(protocol)
+            await stream.write(body)
+            if close:
+                await stream.close()
+        except Exception as error:
+            logging.getLogger(__name__).debug("attack: %r", error)
 
 
 @asynccontextmanager

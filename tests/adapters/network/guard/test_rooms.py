@@ -89,7 +89,7 @@ async def test_fifty_members_at_one_address_meet_no_limit_of_that_address(tmp_pa
 
 
 @pytest.mark.long
-@trio_test(200)
+@trio_test(2000)  # it needs 10 to 20 s of processor time
 async def test_fifty_strangers_reach_an_owners_node_at_their_first_dial(tmp_path, place):
     async with host_in(tmp_path, ONCE.for_rooms(128)), room(place, CLIENT, range(1, 51)) as nodes:
         assert all(one.peers() for one in nodes)
