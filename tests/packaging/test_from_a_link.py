@@ -7,7 +7,6 @@ import json
 import re
 import shutil
 import sys
-import threading
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -15,13 +14,12 @@ import pytest
 
 from p2pfleet.testnet.netns import Internet
 from p2pfleet.ui.public.archive import own_archive
-from tests.adapters.telemetry.mosquitto import Mosquitto
 from tests.e2e.hosts import wants_hosts
 from tests.e2e.machine import Machine
 from tests.packaging import wheels
 from tests.packaging.stranger import PATIENCE_S, Project, Terminal, new_project, terminal
 from tests.support.browser.public_page import hosted
-from tests.support.e2e.cars import Tesla
+from tests.support.e2e.cars import PARKED, teslamate
 from tests.support.installation import _copy_checkout
 from tests.support.waiting import wait_until
 
@@ -29,14 +27,6 @@ pytestmark = [pytest.mark.packaging, pytest.mark.e2e, pytest.mark.long, wants_ho
 
 
 PROMPT = re.compile(r"(?m)^\w.*\]: ")
-PARKED = {
-    "display_name": "Blue Thunder", "state": "online", "shift_state": "P", "sentry_mode": "false",
-    "is_user_present": "false", "is_climate_on": "false", "inside_temp": "20.8",
-    "outside_temp": "18.4", "est_battery_range_km": "372.5", "rated_battery_range_km": "401.63",
-    "battery_level": "88", "usable_battery_level": "85", "plugged_in": "true",
-    "charge_limit_soc": "90", "charger_power": "0", "latitude": "35.278131", "speed": "",
-}  # fmt: skip
-"""Topics of TeslaMate's MQTT documentation, mostly with its example values."""
 
 
 @pytest.fixture
@@ -100,25 +90,6 @@ def test_from_a_link_to_computing(tmp_path: Path, variables: dict[str, str], nam
         assert (home / "site" / file.name).read_bytes() == own_archive().content
         origin = python.parents[1] / "origin.txt"  # its host is not public, so it is not offered
         assert origin.read_text().strip() == source if named else not origin.exists()
-
-
-def teslamate(folder: Path, stack: ExitStack) -> tuple[Tesla, int]:
-    """Start a broker on loopback with a parked car and its heartbeat. Also return its port."""
-    broker, ended = Mosquitto(folder), threading.Event()
-    broker.start()
-    stack.callback(broker.stop)
-    car, heart = Tesla(broker.port), Tesla(broker.port)
-    car.say(**PARKED)
-
-    def beat() -> None:
-        while not ended.wait(2):
-            heart.say(healthy="true")
-
-    thread = threading.Thread(target=beat)
-    thread.start()
-    for step in (car.close, heart.close, thread.join, ended.set):
-        stack.callback(step)
-    return car, broker.port
 
 
 def answer_all(typed: Terminal, answers: dict[str, str]) -> list[str]:

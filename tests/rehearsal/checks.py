@@ -14,7 +14,7 @@ from tests.rehearsal import inputs
 from tests.rehearsal.computer import say
 from tests.rehearsal.project import Project, Task
 from tests.rehearsal.search import search
-from tests.rehearsal.story import TRIAL_ROWS
+from tests.rehearsal.story import READ, TRIAL_ROWS
 
 HONEST = ("desktop", "car", "browser", "veteran", "worker")
 TOLERANCE = {
@@ -63,7 +63,8 @@ def tables_agree_with_local_runs(project: Project, tasks: list[Task]) -> None:
             ]
             assert inputs == project.table.rows, f"{task.output} is not the table as it is now"
         else:
-            assert len(ours) == len(list(project.recordings.path.iterdir()))
+            folder = project.scans if task.line == READ else project.recordings
+            assert len(ours) == len(list(folder.path.iterdir()))
         failed = [
             key
             for key, rows in ours.items()
@@ -76,6 +77,15 @@ def tables_agree_with_local_runs(project: Project, tasks: list[Task]) -> None:
         assert 100 * len(wrong) <= bound * len(ours), wrong
         # The bound would allow some lies, but those of a caught volunteer are computed again.
         assert not (wrong and task.line.startswith("embed")), wrong
+
+
+def each_page_has_its_own_text(project: Project, _: list[Task]) -> None:
+    *pages, blank = read(project.laptop.home / "pages.csv")["letters.pdf"]
+    assert (blank["finish_reason"], blank["answer"]) == ("blank", "")
+    for row, sentence in zip(pages, project.scans.sentences, strict=True):
+        say(f"  page {row['page']}: {row['answer']!r}")
+        words = re.findall(r"[a-z]{4,}", sentence)
+        assert sum(word in row["answer"].lower() for word in words) > len(words) / 2, sentence
 
 
 def the_liars_rows_were_computed_again(project: Project, _: list[Task]) -> None:
@@ -116,10 +126,14 @@ def the_page_agrees_with_the_receipts(project: Project, _: list[Task]) -> None:
     assert shown == {name: held[name] for name in HONEST if held[name]}, f"the receipts: {held}"
     totals, table = page.inner_text("#totals"), project.table
     assert re.search(rf"Machines online\s+{len(held)}\b", totals), totals
-    for kind in ("prompts", "texts"):  # no row counts twice, however often she repeats a command
+    # No row counts twice, however often she repeats a command. A row that repeats an input of an
+    # earlier command is reused, and so does not count; headlines often do.
+    pages = len(project.scans.sentences)
+    for kind, column, more in (("prompts", "headline", TRIAL_ROWS + pages), ("texts", "text", 0)):
         done = int(re.search(rf"([\d,]+) {kind}", totals)[1].replace(",", ""))
-        most = len(table.saved) + TRIAL_ROWS * (kind == "prompts")
-        assert len(table.rows) - 1 <= done <= most, f"{done} {kind} for {len(table.rows)} rows"
+        least = len({row[column] for row in table.rows} - {""})
+        say(f"  {done} {kind} for {len(table.rows)} rows, of which {least} are distinct")
+        assert least <= done <= len(table.saved) + more
 
 
 def honest_volunteers_contributed_unharmed(project: Project, _: list[Task]) -> None:
@@ -169,6 +183,6 @@ def no_log_has_a_traceback(project: Project, _: list[Task]) -> None:
 
 CHECKS = (
     the_liars_rows_were_computed_again, verify_accepts_the_tables, no_input_remains,
-    tables_agree_with_local_runs, the_page_agrees_with_the_receipts,
+    tables_agree_with_local_runs, each_page_has_its_own_text, the_page_agrees_with_the_receipts,
     honest_volunteers_contributed_unharmed, no_log_has_a_traceback,
 )  # fmt: skip

@@ -6,6 +6,7 @@ import re
 import signal
 import time
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 
 import psutil
 
@@ -15,8 +16,9 @@ from tests.e2e.small_network import cpu_s
 from tests.rehearsal.computer import Computer, say, signal_tree, until
 from tests.rehearsal.materials import NEXT_VERSION
 from tests.rehearsal.project import Project
+from tests.support.e2e.cars import PARKED
 
-WEEKEND_H = 62
+WEEKEND_H, NIGHT_H = 62, 10
 REASON = "Older releases have a security hole."
 TRUSTED_UNITS = 30
 """Of so many results of a trusted volunteer, some have no second vote and no audit."""
@@ -40,16 +42,41 @@ def computing_nothing(one: Computer):
     assert (one.executed(), spent_s < 0.1) == (units, True), f"the {one.name} computed"
 
 
-def the_laptop_sleeps_for_a_weekend(project: Project) -> None:
-    signal_tree(project.command, signal.SIGSTOP)
+def _laptop_away(project: Project, hours: int) -> None:
     with project.laptop.offline():
         time.sleep(20)  # until its peers have noticed the silence
         for one in project.volunteers.values():
             until(f"{one.name} has done what is published", lambda o=one: not o.is_computing())
-        project.advance_clocks(WEEKEND_H)
+        project.advance_clocks(hours)
         time.sleep(15)
         project.look_around()
+
+
+def the_laptop_sleeps_for_a_weekend(project: Project) -> None:
+    signal_tree(project.command, signal.SIGSTOP)
+    _laptop_away(project, WEEKEND_H)
     signal_tree(project.command, signal.SIGCONT)
+
+
+def she_raises_the_priority_after_a_night(project: Project) -> None:
+    """The night's results are only at the host when she repeats her command with other terms."""
+
+    def executed() -> int:
+        return sum(one.executed() for one in project.volunteers.values())
+
+    task = project.task
+    project.finish()
+    task.grow()
+    evening = executed()
+    project.run(replace(task, options="--own-cores 0 --detach"))
+    _laptop_away(project, NIGHT_H)
+    morning = executed()
+    project.run(replace(task, options="--own-cores 0 --priority high"))
+    night, again = morning - evening, executed() - morning
+    say(f"  the volunteers computed {night} units in the night, and {again} after her change")
+    assert again < night / 10, "the night's rows were computed again"
+    task.grow()
+    project.begin(task)
 
 
 def she_edits_the_table(project: Project) -> None:
@@ -72,8 +99,7 @@ def the_host_restarts(project: Project) -> None:
 def the_car_drives_off(project: Project) -> None:
     car = project.volunteers["car"]
     project.computes("car")
-    project.day.advance("07:30")
-    assert not project.day.state["is_in_park"]
+    project.tesla.say(plugged_in="false", shift_state="D", state="driving")
     until(
         "the car says that it drives", lambda: car.ask("status")["energy"]["code"] == "driving", 30
     )
@@ -83,7 +109,7 @@ def the_car_drives_off(project: Project) -> None:
             project.computes("desktop")  # so there was work that the car could have taken
             away.enter_context(car.offline())
             time.sleep(20)
-        project.day.advance("22:10")
+        project.tesla.say(**PARKED)
 
 
 def a_disk_fills(project: Project) -> None:

@@ -8,9 +8,11 @@ import random
 import subprocess
 import sys
 import tempfile
+import textwrap
 from pathlib import Path
 
 import soundfile
+from PIL import Image, ImageDraw, ImageFont
 
 from p2pfleet import __version__
 from p2pfleet.core.rules.required import RELEASE
@@ -28,6 +30,7 @@ MODELS = {
     "HuggingFaceTB/SmolLM2-135M-Instruct": ("--precision", "int8"),
     "sentence-transformers/all-MiniLM-L6-v2": (),
     "openai/whisper-tiny": (),
+    "ibm-granite/granite-docling-258M": ("--precision", "int8"),
 }
 _MAJOR, _MINOR, _PATCH = RELEASE.match(__version__).group(1, 2, 3)
 NEXT_VERSION = f"{_MAJOR}.{_MINOR}.{int(_PATCH) + 1}"
@@ -135,3 +138,21 @@ class Recordings:
             name = f"call {number:03}.{('wav', 'flac', 'mp3')[number % 3]}"
             soundfile.write(self.path / name, sound, recordings.RATE)
         self._made += count
+
+
+class Scans:
+    """A PDF with a sentence of a review on each page but the last, and a file that is no PDF."""
+
+    def __init__(self, path: Path) -> None:
+        self.path, self.sentences = path, []
+        path.mkdir()
+        (path / "broken.pdf").write_bytes(b"%PDF-1.4 and nothing more")
+
+    def add(self, count: int) -> None:
+        self.sentences = [" ".join(one.split()[:12]) for one in reviews()[:count]]
+        pages = [Image.new("L", (1024, 1024), 245) for _ in range(count + 1)]
+        for page, sentence in zip(pages, self.sentences, strict=False):
+            text, font = textwrap.fill(sentence, 40), ImageFont.load_default(44)
+            ImageDraw.Draw(page).text((80, 120), text, 30, font, spacing=20)
+        first, *more = (page.rotate(0.7, Image.Resampling.BICUBIC, fillcolor=245) for page in pages)
+        first.save(self.path / "letters.pdf", save_all=True, append_images=more, resolution=150)

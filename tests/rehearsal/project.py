@@ -13,9 +13,9 @@ from p2pfleet.core.errors import ExitCode
 from p2pfleet.testnet.netns import LinkConditions
 from tests.e2e.hosted import NAME, HostedInternet, Machine
 from tests.rehearsal import materials
-from tests.rehearsal.car import Day
 from tests.rehearsal.computer import Computer, Worker, say, until
 from tests.support.browser.pages import browser_of
+from tests.support.e2e.cars import teslamate
 
 LAPTOP_LINE = LinkConditions(latency_ms=15, bandwidth_mbit=20)
 HOME_LINE = LinkConditions(latency_ms=15, bandwidth_mbit=100)
@@ -44,6 +44,8 @@ class Project:
         self.volunteers: dict[str, Computer] = {}
         self.table = materials.Table(self.laptop.home / "reviews.csv", seed)
         self.recordings = materials.Recordings(self.laptop.home / "calls")
+        self.scans = materials.Scans(self.laptop.home / "scans")
+        self._hours_ahead = 0
         for model in materials.models(programs):
             (self.laptop.home / model.name).symlink_to(model)
         self.task = self.command = None
@@ -69,9 +71,16 @@ class Project:
             one.configure("max_cpu_celsius = 85", "max_cpu_celsius = false")
         return one
 
+    def _set_up_car(self, car: Computer) -> None:
+        """Connect it to its TeslaMate, which sends no temperature of the battery."""
+        with car.host.inside():
+            self.tesla, port = teslamate(car.home, self.net.stack)
+        source = ("--source", "teslamate", "--broker", f"127.0.0.1:{port}")
+        car.fleet("telemetry", "setup", *source, "--turn-off", "max_battery_celsius")
+
     def recruit(self) -> None:
         self.join("desktop", programs=self._outdated)
-        self.day = Day(self.join("car", "--profile", "vehicle"), self.net.stack)
+        self._set_up_car(self.join("car", "--profile", "vehicle"))
         self.join("browser", "--browser")
         self.join("veteran", programs=materials.released("0.4.0"))
         self.join("liar").use(self.programs, Path(__file__).with_name("liar.py"))
@@ -165,9 +174,10 @@ class Project:
         self.work_until(f"a result of the {name} is accepted", lambda: agreed() > before)
 
     def advance_clocks(self, hours: int) -> None:
-        """Set every machine's clock to ``hours`` after the real time."""
+        """Let every machine's clock jump ahead."""
+        self._hours_ahead += hours
         with (self.net.folder / "clock").open("r+b") as file:
-            file.write((hours * 3600 * 10**9).to_bytes(8, sys.byteorder))
+            file.write((self._hours_ahead * 3600 * 10**9).to_bytes(8, sys.byteorder))
 
     def look_around(self) -> None:
         """Record what each user would see now."""

@@ -11,6 +11,10 @@ from tests.rehearsal.search import search
 
 TRIAL_ROWS = 20
 LABEL = "generate SmolLM2-135M-Instruct reviews.csv --choices yes,no --prompt "
+READ = (
+    "generate granite-docling-258M scans --prompt 'Convert this page to docling.' "
+    "--longest-side 512 --max-tokens 96"
+)
 # The laptop would finish these short tasks alone before it had uploaded their models.
 BY_VOLUNTEERS = "--own-cores 0"
 
@@ -22,6 +26,7 @@ def schedule(seed: int) -> list[list]:
     embedding = [*drawn[2:4], *events.WHILE_EMBEDDING]
     by_task = [drawn[:2], draw.sample(embedding, len(embedding)), drawn[4:]]
     by_task[seed % 3].append(events.she_requires_an_upgrade)
+    by_task[0].append(events.she_raises_the_priority_after_a_night)
     return by_task
 
 
@@ -78,6 +83,10 @@ def live(project: Project) -> list[Task]:
             )
         project.look_around()
         project.finish()
+
+    project.scans.add(6)
+    tasks.append(read := Task(READ, "pages.csv", options=BY_VOLUNTEERS))
+    project.run(read)
 
     say("she repeats her commands, since the table has changed and a volunteer was caught")
     for task in tasks:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -143,3 +143,32 @@ def part(path: Path, begin: str, end: str) -> Path:
                     first = None
                 file.write(encoded(moment))
     return path
+
+
+PARKED = {
+    "display_name": "Blue Thunder", "state": "online", "shift_state": "P", "sentry_mode": "false",
+    "is_user_present": "false", "is_climate_on": "false", "inside_temp": "20.8",
+    "outside_temp": "18.4", "est_battery_range_km": "372.5", "rated_battery_range_km": "401.63",
+    "battery_level": "88", "usable_battery_level": "85", "plugged_in": "true",
+    "charge_limit_soc": "90", "charger_power": "0", "latitude": "35.278131", "speed": "",
+}  # fmt: skip
+"""Topics of TeslaMate's MQTT documentation, mostly with its example values."""
+
+
+def teslamate(folder: Path, stack: ExitStack) -> tuple[Tesla, int]:
+    """Start a broker on loopback with a parked car and its heartbeat. Also return its port."""
+    broker, ended = Mosquitto(folder), threading.Event()
+    broker.start()
+    stack.callback(broker.stop)
+    car, heart = Tesla(broker.port), Tesla(broker.port)
+    car.say(**PARKED)
+
+    def beat() -> None:
+        while not ended.wait(2):
+            heart.say(healthy="true")
+
+    thread = threading.Thread(target=beat)
+    thread.start()
+    for step in (car.close, heart.close, thread.join, ended.set):
+        stack.callback(step)
+    return car, broker.port
