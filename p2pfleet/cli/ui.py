@@ -160,10 +160,3 @@ def open_browser(url: str) -> None:
     if has_screen():
         # Some browsers return only when their window is closed.
         threading.Thread(target=webbrowser.open, args=(url,), daemon=True).start()
-
-
-def wait_for_ctrl_c(output: Output) -> None:
-    """Block until a signal raises :class:`KeyboardInterrupt`."""
-    output.note(_SERVING)
-    while True:
-        time.sleep(1)  # the signal may reach another thread, which would not end a longer sleep
