@@ -210,7 +210,7 @@ def _invite(
         shown = ", ".join(one.partition("/p2p/")[0] for one in addresses[:8])
         output.note(f"the invitation leads to {shown}{', ...' if len(addresses) > 8 else ''}")
     if pages := document["pages"]:
-        output.note(f"behind a proxy, it leads to {pages[0]}")
+        output.note(f"for a machine behind a proxy, the invitation leads to {pages[0]}")
     if warning := address_warning(addresses, folder):
         output.note(warning)
     often = "once" if uses == 1 else f"{uses} times"

@@ -248,6 +248,11 @@ def withdraw(output: Output, place: DataDir) -> None:
     open jobs stay; 'leave' deletes them.
     """
     folder = answering_folder(place.folder)
+    if not folder.is_dir():
+        raise usage_error(
+            f"there is no data folder {folder}, so nothing was withdrawn.",
+            "Give the node's folder with --data-dir.",
+        )
     if selected_pools(folder):
         raise usage_error(
             "workers agree anew with every 'join --agree', so a withdrawal would not hold.",

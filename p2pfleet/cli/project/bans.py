@@ -41,8 +41,8 @@ def volunteers(output: Output, folder: Path) -> None:
     node decided the latest unit in which a volunteer's result was counted. Results are counted in
     groups, so it can lag in a running job.
 
-    While the node is not running, the list has the volunteers with a name or with a counted result
-    in a stored job.
+    While the node is not running, the list has the volunteers with a counted result in a stored
+    job, and the named ones that have earned credit. Other names are not saved.
     """
     _check_publisher(folder)
     running, found = _listing(folder)
@@ -63,7 +63,7 @@ def volunteers(output: Output, folder: Path) -> None:
     ]
     blocks = [(one["block"], one["tabs"], *_record(one)) for one in found["blocks"]]
     headings = "volunteer", "name", "connected", "agreed", "wrong", "banned", "last result"
-    nobody = "No volunteer has a name, or a counted result in a stored job."
+    nobody = "No volunteer has a saved name, or a counted result in a stored job."
     lines = table(headings, people) if people else [nobody]
     lines += [
         f"{one['name'] or one['peer']} holds units, and has been silent for {duration(seconds)}"

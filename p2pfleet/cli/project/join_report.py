@@ -20,6 +20,7 @@ from p2pfleet.core.rules.required import is_newer
 from p2pfleet.node.agreement.sandbox_check import check_sandbox
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.project.folders import share_of
+from p2pfleet.node.project.joining.agreement import may_start
 from p2pfleet.node.project.joining.plan import Joined, JoinPlan
 from p2pfleet.ports.replies.node import AbilitiesView
 
@@ -49,6 +50,8 @@ class Outcome:
     @property
     def next(self) -> str:
         """The command to run next."""
+        if not may_start(self.plan.config):
+            return f"p2pfleet agreement accept{folder_option(self.selected)}"
         if car_lacks_data(self.plan.home):
             return next_command(self.plan.profile, self.selected)
         if self.running and self.plan.config.slots:

@@ -218,8 +218,8 @@ def _finish(
         )
     if project.parameters.closed:
         output.note(
-            f"The new key has listed {members} members. Unused invitations no longer work: invite "
-            "whoever is missing again, or run 'p2pfleet network members add'."
+            f"Members listed by the new key: {members}. Unused invitations no longer work: "
+            "invite whoever is missing again, or run 'p2pfleet network members add'."
         )
     if project.verified.parting is None:
         output.note(

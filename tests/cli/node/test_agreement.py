@@ -85,6 +85,11 @@ def test_doctor_says_that_nobody_agreed(invoke: Invoke, earnest: Path) -> None:
     assert found() == []
 
 
+def test_a_withdrawal_in_a_mistyped_folder_is_refused(invoke, tmp_path):
+    refused = invoke("agreement", "withdraw", "--data-dir", tmp_path / "typo")
+    assert (refused.exit_code, (tmp_path / "typo").exists()) == (ExitCode.USAGE, False)
+
+
 def test_withdrawing_stops_the_node_that_runs(invoke: Invoke, earnest: Path) -> None:
     with serving(earnest) as node:
         node.answers["stop"] = lambda _: {}

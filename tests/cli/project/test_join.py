@@ -166,7 +166,8 @@ def test_each_project_needs_its_own_yes(
 def test_agree_does_not_undo_a_withdrawal(invoke: Invoke, home: Path, site: Site) -> None:
     invoke("join", link := site.publish().link, "--agree")
     invoke("agreement", "withdraw")
-    assert "withdrawn" in invoke("join", link, "--agree").stderr
+    again = invoke("join", link, "--agree")
+    assert ("withdrawn" in again.stderr, "agreement accept" in again.stdout) == (True, True)
     assert not may_start(load_config(None, data_dir=home))
 
 

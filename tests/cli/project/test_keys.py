@@ -183,3 +183,20 @@ def test_a_closed_project_keeps_its_members_and_invites_with_the_new_key(
         invoke("join", invitation, *guest)
         joined: NetworkFile = load_network(tmp_path / "guest/network.toml")
         assert (joined.owner, joined.swarm_key) == (parse_peer(key), swarm_key)
+
+
+def test_a_damaged_key_points_to_the_recovery_which_then_completes(run, site, invoke, home):
+    made = new(run, site)
+    (home / "identity.key").write_text("half a")
+    assert "project recover" in invoke("project", "update", "--name", "Songs").stderr
+    back = run("project", "recover", made["link"], "--recovery-file", made["recovery_file"])
+    assert back["owner"] == peer_text(folder_key(home).peer) != made["peer"]
+    assert (home / "identity.damaged").read_text() == "half a"
+
+
+def test_a_key_that_others_may_read_stops_a_recovery_before_any_change(run, site, invoke, home):
+    made = new(run, site)
+    (home / "identity.key").chmod(0o644)
+    refused = invoke("project", "recover", made["link"], "--recovery-file", made["recovery_file"])
+    assert (refused.exit_code, "others may read" in refused.stderr) == (1, True)
+    assert run("project", "show")["owner"] == made["peer"]

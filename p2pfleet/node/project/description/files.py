@@ -156,8 +156,8 @@ def check_owner(parameters: NetworkParameters, known: Project | None, key: PeerI
     named = "has no owner" if owner is None else f"belongs to {peer_text(owner)}"
     raise usage_error(
         f"The network {parameters.name} {named}; this key is {peer_text(key)}.",
-        "Give the folder with the owner's key (--data-dir or --key-dir), or start a project of "
-        "your own with 'p2pfleet project new'.",
+        "Give the folder with the owner's key (--data-dir or --key-dir). If that key is lost, use "
+        "'p2pfleet project recover'; for a project of your own, 'p2pfleet project new'.",
     )
 
 

@@ -3,21 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
 from p2pfleet.adapters.control.client import RESTART
 from p2pfleet.adapters.store import lock_data_dir
+from p2pfleet.adapters.store.identity import Moved
 from p2pfleet.config.node_file import NO_PROJECT
-from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.network import NetworkFile
+from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.installation.build import described
 from p2pfleet.node.data_dir import remembered_network
 from p2pfleet.node.project.description import Project, check_owner, read_project
 from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.node.project.transitions import wait_for_folder, with_or_without_node
-from p2pfleet.node.renewal import NEXT_FILE, finish_renewal
+from p2pfleet.node.renewal import IDENTITY_FILE, NEXT_FILE, finish_renewal
 from p2pfleet.ports.replies.node import STATUS
 from p2pfleet.runtime.crypto.signing import Signer
 
@@ -49,10 +51,22 @@ def owned(folder: Path, holder: Path) -> Owned:
 
 
 def key_in(folder: Path) -> Signer | None:
-    """Return the folder's key, if it has one that can be used."""
+    """Return the folder's key, if it has one. A damaged one is renamed, and counts as lost.
+
+    Raises:
+        P2pfleetError: The key cannot be read for another reason, such as its permissions.
+    """
     settle_identity(folder)
-    with suppress(P2pfleetError):
-        return folder_key(folder, existing=True)
+    file = folder / IDENTITY_FILE
+    try:
+        return folder_key(folder) if file.exists() else None
+    except Moved:
+        return None
+    except P2pfleetError as error:
+        if error.code != ExitCode.DAMAGED:
+            raise
+    with os_errors_explained(file):
+        file.replace(file.with_suffix(".damaged"))
     return None
 
 
