@@ -78,7 +78,9 @@ def test_a_car_drives_off_during_a_job_and_computes_again_when_parked(network, p
         executed = car.call("status")["executed"]
         assert "the car is being driven" in vertex.get_attribute("title")
         expect(graph).to_have_attribute("aria-label", "5 nodes with 6 connections")
-        expect(graph.locator(".hop")).to_have_count(3)
+        # Gossip may have reached a node through the car, whose arrows have gone too.
+        sources = [node.call("job", job=job)["heard"]["from"] for node in (first, second, liar)]
+        expect(graph.locator(".hop")).to_have_count(sum(one != peers[2] for one in sources))
 
         for node in (first, liar):  # with only two volunteers, the liar is sure to get a unit
             node.call("resume")
