@@ -1,1 +1,1 @@
-"""What an owner is told before consent: the terms of volunteering, and whether jobs would run."""
+"""The terms of volunteering, and the check before consent that jobs would run."""

@@ -1,1 +1,1 @@
-"""What only Linux has: snaps, control groups, lingering, and homes that are unlocked at login."""
+"""Snaps, control groups, lingering and homes that are unlocked at login, which only Linux has."""
