@@ -156,7 +156,7 @@ def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> 
         return (yield)
     finally:
         local = sys.modules.get("tests.e2e.local")
-        needed = nextitem is not None and (
+        needed = nextitem and (
             nextitem.path == item.path or nextitem.path.is_relative_to(TESTS / "e2e")
         )
         if local is not None and not needed:

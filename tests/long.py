@@ -71,8 +71,11 @@ class _Next:
     def __init__(self, choose: Callable[[], pytest.Item | None]) -> None:
         self.item = cache(choose)
 
-    def listchain(self) -> list:
-        return self.item().listchain() if self.item() else []
+    def __bool__(self) -> bool:
+        return self.item() is not None
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self.item(), name)
 
 
 class LongRun:

@@ -32,6 +32,9 @@ def pytest_addoption(parser):
 def pytest_configure(config):
     config.pluginmanager.register(timeouts)
 
+def pytest_runtest_teardown(nextitem):
+    assert not nextitem or nextitem.path.exists()  # as our own conftest.py reads it
+
 @pytest.fixture
 def act(request):
     def act(name):
