@@ -30,7 +30,7 @@ MODELS = {
     "HuggingFaceTB/SmolLM2-135M-Instruct": ("--precision", "int8"),
     "sentence-transformers/all-MiniLM-L6-v2": (),
     "openai/whisper-tiny": (),
-    "ibm-granite/granite-docling-258M": ("--precision", "int8"),
+    "ibm-granite/granite-docling-258M": ("--precision", "int8", "--pictures"),
 }
 _MAJOR, _MINOR, _PATCH = RELEASE.match(__version__).group(1, 2, 3)
 NEXT_VERSION = f"{_MAJOR}.{_MINOR}.{int(_PATCH) + 1}"

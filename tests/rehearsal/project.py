@@ -72,11 +72,13 @@ class Project:
         return one
 
     def _set_up_car(self, car: Computer) -> None:
-        """Connect it to its TeslaMate, which sends no temperature of the battery."""
+        """Connect it to its TeslaMate, which sends no battery temperature. This machine may have no
+        sensor for that of its processor."""
         with car.host.inside():
             self.tesla, port = teslamate(car.home, self.net.stack)
         source = ("--source", "teslamate", "--broker", f"127.0.0.1:{port}")
-        car.fleet("telemetry", "setup", *source, "--turn-off", "max_battery_celsius")
+        off = ("--turn-off", "max_battery_celsius", "--turn-off", "max_cpu_celsius")
+        car.fleet("telemetry", "setup", *source, *off)
 
     def recruit(self) -> None:
         self.join("desktop", programs=self._outdated)
@@ -100,7 +102,8 @@ class Project:
     def begin(self, task: Task) -> None:
         """Start a task's command on the laptop."""
         self.task, laptop = task, self.laptop
-        self._line = f"p2pfleet {task.line} --output {task.output} {task.options}"
+        output = "" if "--detach" in task.options else f"--output {task.output} "
+        self._line = f"p2pfleet {task.line} {output}{task.options}"
         say(self._line)
         with (laptop.home / "terminal").open("w") as terminal:
             self.command = subprocess.Popen(
