@@ -44,7 +44,7 @@ class SourceValue(msgspec.Struct, frozen=True):
     """
 
     sensor: str
-    value: float | bool | None
+    value: int | float | bool | None
     age_s: float | None
     use: str
 

@@ -98,7 +98,6 @@ class Reader:
         for name in ("laptop", "friend"):
             self.machines[name] = Machine(net, net.internet.host(name, behind=router))
             clone = _copy_checkout(self.machines[name].home / "p2pfleet")
-            shutil.copytree(FILES, clone / FILES.relative_to(CHECKOUT))
             replace(clone / "p2pfleet/core/model/puzzle.py", "_BITS = 18", "_BITS = 8")
         self.folders = {name: machine.home for name, machine in self.machines.items()}
         self.copied: dict[str, str] = {}
