@@ -308,7 +308,7 @@ def test_a_python_that_does_not_fit_fetches_one_that_does(
     changed = subprocess.run(command, env=settings, cwd=CHECKOUT, capture_output=True, check=False)
     assert (changed.returncode, changed.stdout) == (1, b"")
     assert b"Hash mismatch" in changed.stderr
-    assert b"Install Python 3.13" in changed.stderr.splitlines()[-1]
+    assert b"Install Python 3.11 to 3.14" in changed.stderr.splitlines()[-1]
 
     archive.write_bytes(whole)
     assert _run(command, settings, CHECKOUT, 300).stdout == f"{sys.executable}\n"

@@ -286,7 +286,7 @@ def test_real_environments_that_are_killed_or_fill_the_disk(small_disk, networke
 @pytest.mark.long
 @wants_hosts
 @pytest.mark.parametrize("old", ["0.5.0"], indirect=True)
-def test_a_running_installation_of_the_last_release(old, networked, tmp_path):  # noqa: F811
+def test_a_running_installation_of_the_earlier_layout(old, networked, tmp_path):  # noqa: F811
     user = networked[0]
     user.install(old)
     volunteer = Volunteer(*networked, "terminal")

@@ -1,6 +1,6 @@
 """A folder of the pinned packages, from which the tests of the release install without an index.
 
-It also has those of the previous release, which the tests install and then upgrade.
+It also has those of the releases that the tests install and then upgrade.
 """
 
 from __future__ import annotations
@@ -20,6 +20,8 @@ CACHE = CHECKOUT / ".cache" / "wheels"
 RELEASE, BUILD, DEV = (
     CHECKOUT / "requirements" / f"{name}.txt" for name in ("release", "build", "dev")
 )
+UPGRADED = ("0.5.0", PREVIOUS)
+"""0.5.0 is the last release whose installation has another layout."""
 
 
 def folder() -> Path:
@@ -28,9 +30,9 @@ def folder() -> Path:
     return CACHE / hashlib.sha256(pins + (PREVIOUS + sys.version).encode()).hexdigest()[:16]
 
 
-def _replaced_pins() -> str:
-    """Return the previous release's pins that have changed since; none in a shallow clone."""
-    files = (f"{RELEASES[PREVIOUS]}:requirements/{path.name}" for path in (RELEASE, BUILD))
+def _replaced_pins(release: str) -> str:
+    """Return a release's pins that have changed since; none in a shallow clone."""
+    files = (f"{RELEASES[release]}:requirements/{path.name}" for path in (RELEASE, BUILD))
     shown = subprocess.run(
         ["git", "show", *files], cwd=CHECKOUT, capture_output=True, text=True, check=False
     )
@@ -49,12 +51,12 @@ def fetch() -> None:
     # A hash in a constraint would make pip demand one for each requirement.
     versions = CACHE / "versions.txt"
     versions.write_text("\n".join(re.findall(r"(?m)^\w[^\\\n]*", DEV.read_text())))
-    replaced = CACHE / "replaced.txt"
-    replaced.write_text(_replaced_pins())
+    for release in UPGRADED:
+        (CACHE / f"{release}.txt").write_text(_replaced_pins(release))
     exactly = ["--no-deps", "--require-hashes", "--no-build-isolation"]
     for wanted in (
         [*exactly, "-r", RELEASE, "-r", BUILD],
-        [*exactly, "-r", replaced],
+        *([*exactly, "-r", CACHE / f"{release}.txt"] for release in UPGRADED),
         # pip builds the two source packages with setuptools and wheel.
         ["-c", versions, "scikit-learn", "skl2onnx", "wheel"],
     ):
