@@ -16,15 +16,16 @@ class Durability(Checker):
     """Checks each outgoing signed body, and the core's state after a restart and at the end."""
 
     name = "durability"
-    looks_at = (ef.SaveJobsRecord,)
+    looks_at = (ef.SaveJobsRecord, ef.SaveSnapshot)
 
     def __init__(self, cluster: Cluster) -> None:
         super().__init__(cluster)
         self._records: dict[tuple[int, bytes], bool] = {}
 
     def synced(self, machine: Machine, write: ef.Write) -> None:
-        assert isinstance(write, ef.SaveJobsRecord)
-        self._records[machine.number, write.record.hash] = True
+        assert isinstance(write, ef.SaveJobsRecord | ef.SaveSnapshot)
+        saved = write.record if isinstance(write, ef.SaveJobsRecord) else write.snapshot
+        self._records[machine.number, saved.hash] = True
 
     def acting(self, machine: Machine, act: ef.Act) -> None:
         if isinstance(act, ef.Gossip):
