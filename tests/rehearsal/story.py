@@ -13,7 +13,7 @@ TRIAL_ROWS = 20
 LABEL = "generate SmolLM2-135M-Instruct reviews.csv --choices yes,no --prompt "
 READ = (
     "generate granite-docling-258M scans --prompt 'Convert this page to docling.' "
-    "--longest-side 512 --max-tokens 96"
+    "--longest-side 1024 --max-tokens 96"
 )
 # The laptop would finish these short tasks alone before it had uploaded their models.
 BY_VOLUNTEERS = "--own-cores 0"
