@@ -215,8 +215,11 @@ def _parse(path: Path, data: bytes) -> bytes:
 def _damaged(path: Path, reason: str) -> P2pfleetError:
     return P2pfleetError(
         f"the identity file {path} is damaged: {reason}.",
-        "Restore it from a backup. Without one, move it away and start again: the node gets a new "
-        "identity, without the old one's credit. If the key owned a project, use 'p2pfleet project "
-        "recover' instead.",
+        suggest(
+            "Restore it from a backup. Without one, move it away and start again: the node gets a "
+            "new identity, without the old one's credit. If the key owned a project, use '{}' "
+            "instead.",
+            "project recover",
+        ),
         ExitCode.DAMAGED,
     )
