@@ -36,7 +36,7 @@ def on_frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effe
     """Store a frame, pass it on, and apply it.
 
     Its source is a peer, or this node, which signs for itself and for its visitors. A peer can
-    also return a frame that this node wrote in an earlier run.
+    also return a frame that this node wrote before its last restart.
     """
     source, frame = event.source, event.frame
     job, told = node.book.open.get(frame.frame.job), source != node.me
