@@ -18,7 +18,7 @@ from p2pfleet.adapters.store.sqlite_store import SqliteStore
 from p2pfleet.config.network_file import NETWORK_FILE, load_network, save_network
 from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.core.effects import SaveRecords
-from p2pfleet.core.errors import P2pfleetError, option, usage_error
+from p2pfleet.core.errors import ExitCode, P2pfleetError, option, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.durable_file import os_errors_explained, replace_file, sync_folder
 from p2pfleet.jobs.earlier_keys import FOLDER_PREFIX
@@ -47,13 +47,32 @@ def current_peer(folder: Path) -> str | None:
         return moved.peer
 
 
+def has_damaged_key(folder: Path) -> bool:
+    """Whether the key's file is damaged. Raises :class:`P2pfleetError` if it cannot be read."""
+    try:
+        current_peer(folder)
+    except P2pfleetError as error:
+        if error.code != ExitCode.DAMAGED:
+            raise
+        return True
+    return False
+
+
+def rename_damaged_key(folder: Path) -> None:
+    """Make room for another key, if the present one is damaged. Its file is kept."""
+    if has_damaged_key(folder):
+        with os_errors_explained(key := folder / IDENTITY_FILE):
+            key.replace(key.with_suffix(".damaged"))
+
+
 def archive_identity(folder: Path, *also: str) -> Path | None:
     """Move the identity, its records and the files ``also`` into a subfolder, and return that.
 
-    The caller holds the folder's lock.
+    The records of a lost key move too, since the next key would take its jobs for its own. The
+    caller holds the folder's lock.
     """
-    peer = current_peer(folder)
-    if peer is None:
+    peer = current_peer(folder) or "lost"
+    if not any((folder / name).exists() for name in (IDENTITY_FILE, "node.sqlite")):
         return None
     aside = folder / f"{FOLDER_PREFIX}{peer[-8:]}-{time.strftime('%Y%m%d-%H%M%S', time.gmtime())}"
     with os_errors_explained(aside):
@@ -80,6 +99,7 @@ def archived_job(job: str, aside: Path) -> P2pfleetError:
 def finish_renewal(folder: Path) -> None:
     """Adopt the key in ``identity.next``, if there is one. The caller holds the folder's lock."""
     if (folder / NEXT_FILE).exists():
+        rename_damaged_key(folder)
         aside = archive_identity(folder)
         with os_errors_explained(folder):
             (folder / NEXT_FILE).replace(folder / IDENTITY_FILE)

@@ -166,7 +166,7 @@ def import_(
     from p2pfleet.adapters.store.identity import peer_of, put_identity
     from p2pfleet.adapters.store.identity_export import read_export
     from p2pfleet.adapters.store.machine_file import MACHINE_FILE
-    from p2pfleet.node.renewal import current_peer
+    from p2pfleet.node.renewal import current_peer, has_damaged_key, rename_damaged_key
     from p2pfleet.runtime.crypto.membership import ADMISSION_FILE
 
     found = read_export(file, _passphrase(passphrase_file, new=False))
@@ -178,10 +178,15 @@ def import_(
     peer = peer_of(found.seed)
     network, folder = _network_of(found, place)
     _check_network(folder, network, peer)
-    if replace and current_peer(folder) not in (None, peer_text(peer)):
+    if (
+        replace
+        and not has_damaged_key(folder)
+        and current_peer(folder) not in (None, peer_text(peer))
+    ):
         collect_first(output, folder, no_collect, _UNCOLLECTED, ends_jobs=True)
     wait_for_folder(folder)
     with lock_data_dir(folder):
+        rename_damaged_key(folder)  # an import is how a backup is restored
         aside = _archive_identity(folder, peer_text(peer), replace)
         put_identity(folder / IDENTITY_FILE, found.seed)
         if network is not None:

@@ -167,6 +167,27 @@ def collect_first(
         return stakes + await _of_others(link, others)
 
     stakes = with_job_node(output, DataDir(folder, None), body, "Nothing else was changed.")
+    _accept_loss(output, stakes, no_collect, then)
+
+
+def give_up_without_key(output: Output, folder: Path, no_collect: bool, then: str) -> None:
+    """Say what is at stake in a folder whose key is lost. No node can collect for that key."""
+    from p2pfleet.adapters.store.folder_reader import FolderReader
+    from p2pfleet.adapters.store.sqlite_store import open_own_manifests
+    from p2pfleet.runtime.crypto.signing import stored_manifest
+
+    with FolderReader(folder) as reader:
+        units = sum(
+            stored_manifest(sealed).units
+            - sum(state == "settled" for _, state, _ in reader.store.units(job))
+            for job, sealed in open_own_manifests(folder / "node.sqlite").items()
+        )
+    why = "only the old key can collect them (if you have a backup of it, restore that first)"
+    _accept_loss(output, [Stake(units, why, "unit")], no_collect, then)
+
+
+def _accept_loss(output: Output, stakes: Sequence[Stake], no_collect: bool, then: str) -> None:
+    """Warn of the ``stakes``. On a terminal, fail unless the user wants to go on."""
     for stake in stakes:
         stake.warn(output, then)
     if no_collect or not any(stake.rows for stake in stakes) or not can_ask(output):

@@ -6,13 +6,13 @@ from pathlib import Path
 
 from p2pfleet.cli.output import Output, duration
 from p2pfleet.core.model.network import NetworkFile, plain_name
+from p2pfleet.node.data_dir import folder_option
 
 _SAY_EVERY_S = 15.0
+_KEY = "identity.key"
 
 
-def make_identity(
-    output: Output, folder: Path, network: NetworkFile, file: str = "identity.key"
-) -> bytes:
+def make_identity(output: Output, folder: Path, network: NetworkFile, file: str = _KEY) -> bytes:
     """Return the seed of the identity in ``folder``, first creating one that fits ``network``.
 
     A KeyboardInterrupt leaves nothing behind. Raises :class:`P2pfleetError` if the identity cannot
@@ -37,4 +37,11 @@ def make_identity(
             return
         said = seconds
 
+    if file == _KEY and not (folder / _KEY).exists() and (folder / "node.sqlite").exists():
+        output.note(
+            f"warning: {folder / _KEY} is missing, so this folder gets a new identity. Only the "
+            "old key can finish its jobs or own its project. If you have a copy of the file, stop "
+            "the node and put it back. Without one, a project's owner needs "
+            f"'p2pfleet project recover{folder_option(folder)}'."
+        )
     return load_or_create_identity(folder / file, network.terms, progress)

@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from p2pfleet.cli.jobs.collection import collect_first, no_collect_option
+from p2pfleet.cli.jobs.collection import collect_first, give_up_without_key, no_collect_option
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.node.init import agree_option, finish_setup, note_upnp
 from p2pfleet.cli.node.profiles.choice import require_profile
@@ -150,7 +150,7 @@ def recover(
     Unfinished jobs of the data folder are stopped and collected first. If a thief is at work, give
     --no-collect to save that time.
     """
-    from p2pfleet.node.project.owner.held_key import node_runs
+    from p2pfleet.node.project.owner.held_key import key_in, node_runs
     from p2pfleet.node.project.owner.recovery import NodeOptions, Recovering, check_key
 
     recovery, place = read_recovery(recovery_file), parse_link(link)
@@ -160,7 +160,10 @@ def recover(
     recovering = Recovering(folder, recovery, fields, added, entries, before_ms)
     require_profile(folder, profile)
     running = node_runs(folder)
-    collect_first(output, folder, no_collect, _HOSTS_DELETE, ends_jobs=True)
+    if running or key_in(folder):
+        collect_first(output, folder, no_collect, _HOSTS_DELETE, ends_jobs=True)
+    else:
+        give_up_without_key(output, folder, no_collect, _HOSTS_DELETE)
     asked = NodeOptions(host, port, page_port, no_upnp)
     plan = recovering.plan(place, vouched, asked, output.note)
     project, members = recovering.apply(plan, profile, partial(make_identity, output))
@@ -203,16 +206,17 @@ def _finish(
     """Spread the change, make the new key the identity in ``holder``, and print the result."""
     from p2pfleet.node.project.owner.held_key import settle_identity
 
-    had_key, restarted = (holder / "identity.key").exists(), False
+    has_files = any((holder / name).exists() for name in ("identity.key", "node.sqlite"))
+    restarted = False
     running = running and folders.reload_network(folder)  # a waiting command may have ended
     if running and holder == folder:
         time.sleep(SPREAD_S)
         restarted = restart_node(output, folders.home_of(folder))
     else:
         settle_identity(holder)
-    if had_key:
+    if has_files:
         output.note(
-            f"The old key and its jobs go to a subfolder {holder / 'identity-*'}. The same task "
+            f"The old key's files go to a subfolder {holder / 'identity-*'}. The same task "
             "commands reuse their rows from there. For other results, give it to 'p2pfleet job "
             "results' as --data-dir. Delete it only after that."
         )

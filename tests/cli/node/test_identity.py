@@ -172,6 +172,18 @@ def test_a_wrong_passphrase_and_a_damaged_file_change_nothing(
     assert not home.exists()
 
 
+def test_a_backup_replaces_a_damaged_key_and_the_records_stay(invoke, home, words):
+    invoke("init")
+    invoke("identity", "export", "me", "--passphrase-file", words)
+    key = (home / "identity.key").read_text()
+    (home / "identity.key").write_text("half a")
+    (home / "node.sqlite").touch()
+    assert invoke("identity", "import", "me", "--passphrase-file", words).exit_code == 0
+    assert (home / "identity.key").read_text() == key
+    assert (home / "identity.damaged").read_text() == "half a"
+    assert (home / "node.sqlite").exists()
+
+
 def test_the_passphrase_is_asked_for_twice_and_is_long(
     invoke: Invoke, home: Path, tmp_path: Path, words: Path
 ) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from p2pfleet.adapters.store import SqliteStore
 from p2pfleet.config.network_file import load_network
 from p2pfleet.core.model.ids import parse_peer, peer_text
 from p2pfleet.core.model.network import NetworkFile
@@ -192,6 +193,14 @@ def test_a_damaged_key_points_to_the_recovery_which_then_completes(run, site, in
     back = run("project", "recover", made["link"], "--recovery-file", made["recovery_file"])
     assert back["owner"] == peer_text(folder_key(home).peer) != made["peer"]
     assert (home / "identity.damaged").read_text() == "half a"
+
+
+def test_the_store_of_a_deleted_key_is_archived_by_a_recovery(run, site, home):
+    made = new(run, site)
+    (home / "identity.key").unlink()
+    SqliteStore.open(home / "node.sqlite").close()
+    run("project", "recover", made["link"], "--recovery-file", made["recovery_file"])
+    assert len([*home.glob("identity-lost-*/node.sqlite")]) == 1
 
 
 def test_a_key_that_others_may_read_stops_a_recovery_before_any_change(run, site, invoke, home):

@@ -94,9 +94,9 @@ def _rows_in(output: bytes) -> set[int]:
     return {row_of(vector) for vector in vectors} - {None}
 
 
-def stored_results(folder: Path) -> Stored:
+def stored_results(folder: Path, states="'certified', 'settled'") -> Stored:
     voted, own = set(), set()
-    units = _query(folder, "SELECT detail FROM units WHERE state IN ('certified', 'settled')")
+    units = _query(folder, f"SELECT detail FROM units WHERE state IN ({states})")
     with FolderReader(folder) as reader:
         for (detail,) in units:
             certificate = decode(detail, Certificate, len(detail))

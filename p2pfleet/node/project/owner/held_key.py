@@ -11,15 +11,14 @@ from p2pfleet.adapters.control.client import RESTART
 from p2pfleet.adapters.store import lock_data_dir
 from p2pfleet.adapters.store.identity import Moved
 from p2pfleet.config.node_file import NO_PROJECT
-from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
+from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.network import NetworkFile
-from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.installation.build import described
 from p2pfleet.node.data_dir import remembered_network
 from p2pfleet.node.project.description import Project, check_owner, read_project
 from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.node.project.transitions import wait_for_folder, with_or_without_node
-from p2pfleet.node.renewal import IDENTITY_FILE, NEXT_FILE, finish_renewal
+from p2pfleet.node.renewal import IDENTITY_FILE, NEXT_FILE, finish_renewal, has_damaged_key
 from p2pfleet.ports.replies.node import STATUS
 from p2pfleet.runtime.crypto.signing import Signer
 
@@ -51,23 +50,18 @@ def owned(folder: Path, holder: Path) -> Owned:
 
 
 def key_in(folder: Path) -> Signer | None:
-    """Return the folder's key, if it has one. A damaged one is renamed, and counts as lost.
+    """Return the folder's key; ``None`` if it is missing, damaged or on another machine.
 
     Raises:
         P2pfleetError: The key cannot be read for another reason, such as its permissions.
     """
     settle_identity(folder)
-    file = folder / IDENTITY_FILE
+    if has_damaged_key(folder) or not (folder / IDENTITY_FILE).exists():
+        return None
     try:
-        return folder_key(folder) if file.exists() else None
+        return folder_key(folder)
     except Moved:
         return None
-    except P2pfleetError as error:
-        if error.code != ExitCode.DAMAGED:
-            raise
-    with os_errors_explained(file):
-        file.replace(file.with_suffix(".damaged"))
-    return None
 
 
 def node_runs(folder: Path) -> bool:

@@ -1,0 +1,72 @@
+"""The owner's key is lost in the middle of a task."""
+
+from contextlib import closing
+
+import pytest
+
+from tests.e2e.owner import moves
+from tests.e2e.owner.program import open_program
+from tests.e2e.owner.project import OUTPUT, OWNER, Project
+from tests.e2e.owner.rows import ALL_ROWS, read_table, stored_results
+from tests.e2e.owner.sequence import UNITS
+
+pytestmark = [pytest.mark.e2e, pytest.mark.long]
+
+
+@pytest.fixture
+def project(tmp_path_factory, tmp_path):
+    with (
+        open_program(None, tmp_path_factory.mktemp("code")) as program,
+        closing(Project(program, tmp_path, OWNER, parts=False)) as project,
+    ):
+        project.create()
+        yield project
+
+
+def interrupt_task(project):
+    """Stop the task's command once it has checked some rows, and return those."""
+
+    def checked():
+        return {one.row for one in stored_results(project.folder / OWNER, "'settled'").voted}
+
+    moves.embed("", project)
+    with project.volunteers_working(quick_units=UNITS // 3):
+        project.wait("some rows are checked", checked)
+    project.shut_down()
+    assert checked() < ALL_ROWS
+    return checked()
+
+
+def finish_task(project):
+    moves.embed("", project)
+    with project.volunteers_working(quick_units=UNITS):
+        project.wait("the table", lambda: project.waiting.ended)
+    assert project.waiting.code == 0, project.waiting
+    assert read_table(project.folder / OUTPUT).right == ALL_ROWS
+    project.run(OWNER, "verify", OUTPUT)
+
+
+def test_a_recovery_reuses_the_checked_rows_and_announces_the_others(project):
+    checked = interrupt_task(project)
+    (project.folder / OWNER / "identity.key").write_text("half a")
+    moves.change_key("recover {link} --recovery-file recovery-key", project)
+    recovery = next(one for _, one, _ in project.commands if "recover" in one.words)
+    assert recovery.code == 0, recovery
+    assert 0 < recovery.document["units_at_stake"] < UNITS
+
+    project.stop(*project.volunteers)
+    project.volunteers.clear()
+    project.add_volunteers(2)
+    finish_task(project)
+    assert {one.row for one in stored_results(project.folder / OWNER).voted} == ALL_ROWS - checked
+
+
+def test_a_missing_key_gets_a_warning_and_its_copy_finishes_the_task(project):
+    interrupt_task(project)
+    jobs, key = project.own_jobs(), project.folder / OWNER / "identity.key"
+    copy = key.replace(project.folder / "copy")
+    warned = project.attempt(OWNER, "job", "results", project.task, "--so-far", "--output", OUTPUT)
+    assert "identity.key is missing" in warned.stderr
+    copy.replace(key)
+    finish_task(project)
+    assert project.own_jobs() == jobs
