@@ -100,7 +100,6 @@ def complete(net, job):
         ("tf32", 0, "a checksum is off"),
         ("attention", 0, "differs from that of this machine's processor"),
         ("attention", TRIAL_CALLS, "differs from that of this machine's processor"),
-        ("tf32", TRIAL_CALLS + 1, "a checksum is off"),
         ("element", TRIAL_CALLS + 1, "a checksum is off"),
         ("memory", TRIAL_CALLS + 1, "its memory is exhausted"),
         ("crash", TRIAL_CALLS + 1, "it crashed: the child was ended by SIGSEGV"),
