@@ -87,6 +87,7 @@ def test_a_killed_command_leaves_no_process_on_the_gpu(monkeypatch, tmp_path):
     wait_until("all have ended", lambda: not any(map(runs, started)))
 
 
+@pytest.mark.long
 def test_the_owner_of_a_closed_network_admits_its_own_gpu(tmp_path):
     with ExitStack() as stack:
         lab = Lab(tmp_path, stack)
@@ -95,6 +96,7 @@ def test_the_owner_of_a_closed_network_admits_its_own_gpu(tmp_path):
     assert sorted(one.name for one in (tmp_path / "owner/gpu").glob("[ip]*")) == ["identity.key"]
 
 
+@pytest.mark.long
 def test_python_has_the_same_switch_and_warns_of_a_graph_that_stays_on_the_processor(tmp_path):
     bounds = []
     with Client.local() as client:

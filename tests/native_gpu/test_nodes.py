@@ -97,13 +97,18 @@ def complete(net, job):
 @pytest.mark.parametrize(
     ("fault", "after", "why"),
     [
-        ("tf32", 0, "a checksum is off"),
+        pytest.param("tf32", 0, "a checksum is off", marks=pytest.mark.long),
         ("attention", 0, "differs from that of this machine's processor"),
-        ("attention", TRIAL_CALLS, "differs from that of this machine's processor"),
+        pytest.param(
+            "attention",
+            TRIAL_CALLS,
+            "differs from that of this machine's processor",
+            marks=pytest.mark.long,
+        ),
         ("element", TRIAL_CALLS + 1, "a checksum is off"),
-        ("memory", TRIAL_CALLS + 1, "its memory is exhausted"),
+        pytest.param("memory", TRIAL_CALLS + 1, "its memory is exhausted", marks=pytest.mark.long),
         ("crash", TRIAL_CALLS + 1, "it crashed: the child was ended by SIGSEGV"),
-        ("hang", TRIAL_CALLS + 1, "it does not answer"),
+        pytest.param("hang", TRIAL_CALLS + 1, "it does not answer", marks=pytest.mark.long),
     ],
 )
 def test_a_fault_drops_the_gpu_and_costs_no_row(net, with_gpu, tmp_path, fault, after, why):
@@ -166,6 +171,7 @@ def test_a_pause_ends_each_gpus_child_and_the_job_goes_on_afterwards(
 
 
 @with_version("0.6.0")
+@pytest.mark.long
 def test_a_private_job_of_a_released_publisher_completes_on_a_workers_gpu(
     tmp_path, old, version, monkeypatch
 ):

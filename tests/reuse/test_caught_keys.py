@@ -240,6 +240,7 @@ def test_rows_of_an_earlier_key_are_void_whichever_key_catches_their_voter(fleet
     assert verified(done["job"]["id"])["reused"] == 32
 
 
+@pytest.mark.long
 def test_single_votes_for_an_earlier_key_stay_single(fleet):
     fleet.only("sleeper")
     single = embed(TEXTS[:80], "--wait-for-peers")["one_signature"]

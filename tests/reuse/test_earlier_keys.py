@@ -181,9 +181,8 @@ def test_own_rows_of_an_earlier_key_stay_own(net, node):
     assert embed(TEXTS[:30], "--local")["reused"] == 30
 
 
-@pytest.mark.parametrize(
-    "cancelled", [True, pytest.param(False, marks=pytest.mark.long)], ids=["cancelled", "abandoned"]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("cancelled", [True, False], ids=["cancelled", "abandoned"])
 def test_the_settled_rows_of_an_unfinished_task_are_reused(net, node, monkeypatch, cancelled):
     monkeypatch.setattr(TextEncoder, "rows_per_unit", lambda *_: 1)
     terms = "--quorum", 2, "--audit", 0, "--batch", 2

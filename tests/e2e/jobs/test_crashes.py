@@ -160,6 +160,7 @@ def test_a_killed_node_leaves_no_child_behind(
     assert finished(owner.client, job)["state"] == "cancelled"
 
 
+@pytest.mark.long
 def test_the_only_bootstrap_node_may_be_killed_in_the_middle_of_a_job(
     net: Testnet, owner: NodeProcess, tmp_path: Path
 ) -> None:

@@ -39,7 +39,8 @@ def work_and_leave(project, name, job, votes):
     shutil.rmtree(volunteer.data_dir)
 
 
-@pytest.mark.parametrize("shards", [1, pytest.param(2, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("shards", [1, 2])
 def test_a_detached_job_is_collected_from_the_host_after_all_volunteers_left(tmp_path, shards):
     model, files = job_files(tmp_path)
     with LocalProject(tmp_path) as project:

@@ -81,6 +81,7 @@ def test_two_behind_symmetric_routers_do_a_job_through_a_relay(place: Routers) -
     assert place.way("symmetric-1", "symmetric-2") == "relayed"
 
 
+@pytest.mark.long
 def test_machines_of_one_owner_behind_routers_tell_each_other_how_they_do(place: Routers) -> None:
     place.open("symmetric-car", "symmetric-home")
     car, home = place.hidden.values()

@@ -71,6 +71,7 @@ def scenario(tmp_path: Path) -> Path:
     return path
 
 
+@pytest.mark.long
 def test_a_job_is_done_by_the_far_and_the_hidden_across_a_cut(scenario: Path, tag: Tag) -> None:
     done = p2pfleet(
         "testnet", "run", scenario, "--dir", scenario.parent / "net", "--json", timeout_s=400,

@@ -178,6 +178,7 @@ def starving(volunteer: Volunteer) -> Iterator[None]:
         thread.join()
 
 
+@pytest.mark.long
 def test_a_wall_limit_on_a_busy_machine_leaves_the_unit_to_others_and_is_no_fault(
     net: SmallNetwork, tmp_path: Path
 ) -> None:

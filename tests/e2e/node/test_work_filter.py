@@ -18,6 +18,7 @@ WINDOW_S = 60.0
 TURNS = 8
 
 
+@pytest.mark.long
 def test_a_job_completes_on_others_when_a_volunteer_denies_its_publisher(tmp_path: Path) -> None:
     model = affine_model(tmp_path / "model.onnx", layers=40, width=256)
     (data,) = inputs(tmp_path / "in", 1, rows=256 * 120, width=256)

@@ -17,8 +17,8 @@ from tests.e2e.owner.sequence import SEEDS, draw, play
 
 pytestmark = pytest.mark.e2e
 
-IN_CI = (0, 20, 24)
-"""Pausing and sleep in a task of several parts; a restored backup; a new key for the host."""
+IN_CI = (20,)
+"""A restored backup. Other tests in CI pause a task, and give a host a new key."""
 
 
 @pytest.fixture(scope="module")

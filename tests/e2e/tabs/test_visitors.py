@@ -87,6 +87,7 @@ def test_one_home_connection_gets_only_its_share_of_places_and_keys(project):
     wait_until("they have gone", lambda: not gateway.online(project))
 
 
+@pytest.mark.long
 def test_three_of_four_tabs_lie_and_the_gateways_record_stays_as_it_was(project, tmp_path):
     node, liar = project.colleague, altered(lambda labels: (labels + 1) % 10)
     own, before = project.gateway.client.call("ping")["peer"], set(records(node))
