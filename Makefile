@@ -177,7 +177,7 @@ DEVICE := cpu
 test-gpu: export P2PFLEET_TEST_DEVICE := $(DEVICE)
 test-gpu: $(VENV)/.stamp
 	$(BIN)/python -m tests.fetch pytorch
-	$(PYTEST) -m '' --forbid-skips tests/native_gpu --ignore=tests/native_gpu/test_families.py $(ARGS)
+	$(PYTEST) -m '' -k 'not test_families' --forbid-skips tests/native_gpu $(ARGS)
 
 # Without MINUTES, all of them run.
 MINUTES :=
