@@ -14,7 +14,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from p2pfleet.adapters.store.identity import Moved, load_identity, peer_of
-from p2pfleet.adapters.store.sqlite_store import SqliteStore
+from p2pfleet.adapters.store.sqlite_store import SqliteStore, open_own_manifests
 from p2pfleet.config.network_file import NETWORK_FILE, load_network, save_network
 from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.core.effects import SaveRecords
@@ -56,6 +56,14 @@ def has_damaged_key(folder: Path) -> bool:
             raise
         return True
     return False
+
+
+def known_peer(folder: Path) -> str | None:
+    """Return the folder's peer id. If its key is lost, the signature on an open job gives it."""
+    if not has_damaged_key(folder) and (peer := current_peer(folder)):
+        return peer
+    manifests = open_own_manifests(folder / "node.sqlite").values()
+    return next((peer_text(one.signer) for one in manifests), None)
 
 
 def rename_damaged_key(folder: Path) -> None:

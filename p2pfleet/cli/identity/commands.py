@@ -166,7 +166,7 @@ def import_(
     from p2pfleet.adapters.store.identity import peer_of, put_identity
     from p2pfleet.adapters.store.identity_export import read_export
     from p2pfleet.adapters.store.machine_file import MACHINE_FILE
-    from p2pfleet.node.renewal import current_peer, has_damaged_key, rename_damaged_key
+    from p2pfleet.node.renewal import current_peer, has_damaged_key
     from p2pfleet.runtime.crypto.membership import ADMISSION_FILE
 
     found = read_export(file, _passphrase(passphrase_file, new=False))
@@ -186,7 +186,6 @@ def import_(
         collect_first(output, folder, no_collect, _UNCOLLECTED, ends_jobs=True)
     wait_for_folder(folder)
     with lock_data_dir(folder):
-        rename_damaged_key(folder)  # an import is how a backup is restored
         aside = _archive_identity(folder, peer_text(peer), replace)
         put_identity(folder / IDENTITY_FILE, found.seed)
         if network is not None:
@@ -237,18 +236,17 @@ def _check_network(folder: Path, network: NetworkFile | None, peer: PeerId) -> N
 
 def _archive_identity(folder: Path, peer: str, replace: bool) -> Path | None:
     """Move a different identity and its files into a subfolder, and return that, if any."""
-    from p2pfleet.node.renewal import archive_identity, current_peer
+    from p2pfleet.node.renewal import archive_identity, known_peer, rename_damaged_key
     from p2pfleet.runtime.crypto.membership import ADMISSION_FILE
 
-    before = current_peer(folder)
-    if before in (None, peer):
-        return None
-    if not replace:
+    is_other = (before := known_peer(folder)) not in (None, peer)
+    if is_other and not replace:
         raise usage_error(
             f"{folder} already has another identity, {before}. {LOST}",
             "Import into another --data-dir, or use --replace to archive the existing identity.",
         )
-    return archive_identity(folder, ADMISSION_FILE)
+    rename_damaged_key(folder)  # an import is how a backup is restored
+    return archive_identity(folder, ADMISSION_FILE) if is_other else None
 
 
 def _passphrase(file: str | None, *, new: bool) -> str:

@@ -70,3 +70,14 @@ def test_a_missing_key_gets_a_warning_and_its_copy_finishes_the_task(project):
     copy.replace(key)
     finish_task(project)
     assert project.own_jobs() == jobs
+
+
+def test_another_key_is_not_imported_over_the_open_jobs_of_a_damaged_one(project):
+    moves.embed("", project)
+    project.shut_down()
+    moves.identity(project, project.volunteers[0], "export", "other.key")
+    (key := project.folder / OWNER / "identity.key").write_text("half a")
+    words = "import", "other.key", "--passphrase-file", "passphrase"
+    refused = project.attempt(OWNER, "identity", *words)
+    assert (refused.code, "another identity" in refused.stderr) == (2, True)
+    assert key.read_text() == "half a"
