@@ -110,6 +110,15 @@ def usage_error(message: str, advice: str | Advice = "") -> P2pfleetError:
     return P2pfleetError(message, advice, ExitCode.USAGE)
 
 
+class ForeignJob(P2pfleetError):
+    """Only its publisher can do this with the job whose id, in hex, is ``job``."""
+
+    def __init__(self, job: str, message: str, advice: str | Advice = "") -> None:
+        advice = advice or f"Use the publisher's {option('data_dir')}."
+        super().__init__(message, advice, ExitCode.USAGE)
+        self.job = job
+
+
 class DiskTrouble(P2pfleetError):
     """The disk is full, read-only or failing. A later attempt may succeed.
 

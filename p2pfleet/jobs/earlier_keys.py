@@ -6,6 +6,8 @@ import glob
 from pathlib import Path
 from typing import Final
 
+from p2pfleet.config.network_file import NETWORK_FILE
+from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.jobs.job_note import SUBMITTED
 
 FOLDER_PREFIX: Final = "identity-"
@@ -19,7 +21,17 @@ def earlier_folders(data_dir: Path) -> list[Path]:
     return sorted(store.parent for store in data_dir.glob(f"{FOLDER_PREFIX}*/node.sqlite"))
 
 
-def earlier_folder_of(data_dir: Path, job: str) -> Path | None:
-    """Return the subfolder that has an own job whose id begins with ``job``, if one has."""
+def archived_job(data_dir: Path, job: str) -> P2pfleetError | None:
+    """Return the error that names the subfolder, if an earlier key published ``job`` (a prefix)."""
     note = f"{SUBMITTED}/{glob.escape(job.lower())}*.json"
-    return next((one for one in earlier_folders(data_dir) if any(one.glob(note))), None)
+    aside = next((one for one in earlier_folders(data_dir) if any(one.glob(note))), None)
+    if aside is None:
+        return None
+    options = option("data_dir", aside)
+    if not (aside / NETWORK_FILE).exists() and (data_dir / NETWORK_FILE).exists():
+        options += f" and {option('network', data_dir / NETWORK_FILE)}"
+    return usage_error(
+        f"The job {job[:12]} was published by an earlier key of this data folder, and lies in "
+        f"{aside.name}.",
+        f"Use {options}.",
+    )

@@ -19,7 +19,7 @@ import trio
 
 from p2pfleet.adapters.store import FilePacks, SqliteStore
 from p2pfleet.core.effects import CloseJob, ForgetJob
-from p2pfleet.core.errors import Malformed, P2pfleetError, suggest, usage_error
+from p2pfleet.core.errors import ForeignJob, Malformed, P2pfleetError, suggest
 from p2pfleet.core.model.ids import Cid, JobId
 from p2pfleet.core.state.job.job import REMOVED
 from p2pfleet.core.state.node.job_registry import ENDED_MAX, JOBS_MAX
@@ -71,7 +71,8 @@ class FinishedJobs:
         for job in jobs:
             stored = self._store.job(job)
             if stored is None or not stored.own:
-                raise usage_error(
+                raise ForeignJob(
+                    job.hex(),
                     f"The job {job.hex()[:12]} was not published by this node; its inputs and "
                     "results are deleted here when it ends.",
                     suggest("'{}' lists the jobs that can be removed.", "job list --own"),

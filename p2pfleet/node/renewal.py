@@ -18,7 +18,7 @@ from p2pfleet.adapters.store.sqlite_store import SqliteStore, open_own_manifests
 from p2pfleet.config.network_file import NETWORK_FILE, load_network, save_network
 from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.core.effects import SaveRecords
-from p2pfleet.core.errors import ExitCode, P2pfleetError, option, usage_error
+from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.durable_file import os_errors_explained, replace_file, sync_folder
 from p2pfleet.jobs.earlier_keys import FOLDER_PREFIX
@@ -90,18 +90,6 @@ def archive_identity(folder: Path, *also: str) -> Path | None:
             if (folder / name).exists():
                 (folder / name).replace(aside / name)
     return aside
-
-
-def archived_job(job: str, aside: Path) -> P2pfleetError:
-    """Return the error for a command about ``job``, which lies in the subfolder ``aside``."""
-    options = option("data_dir", aside)
-    if not (aside / NETWORK_FILE).exists() and (aside.parent / NETWORK_FILE).exists():
-        options += f" and {option('network', aside.parent / NETWORK_FILE)}"
-    return usage_error(
-        f"The job {job[:12]} was published by an earlier key of this data folder, and lies in "
-        f"{aside.name}.",
-        f"Use {options}.",
-    )
 
 
 def finish_renewal(folder: Path) -> None:

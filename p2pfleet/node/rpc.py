@@ -18,10 +18,11 @@ from typing import Any, TypeVar, get_type_hints
 import msgspec
 
 from p2pfleet.adapters.control.server import Method
-from p2pfleet.core.errors import DiskTrouble, usage_error
+from p2pfleet.core.errors import DiskTrouble, ForeignJob, usage_error
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.model.notes import Note
 from p2pfleet.durable_file import explain_os_error
+from p2pfleet.jobs.earlier_keys import archived_job
 
 Handler = Callable[..., Awaitable[Any]]
 H = TypeVar("H", bound=Handler)
@@ -78,6 +79,9 @@ def _checked(handler: Handler, find_job: Callable[[str], JobId], data_dir: Path)
             else:
                 found = {name: find_job(getattr(request, name)) for name in jobs}
                 reply = await handler(**msgspec.structs.asdict(request) | found)
+        except ForeignJob as error:
+            # Peers tell a node of its earlier key's jobs as they do of anybody's.
+            raise archived_job(data_dir, error.job) or error from None
         except OSError as error:
             explained = explain_os_error(error, Path(str(error.filename or data_dir)))
             if isinstance(explained, DiskTrouble):

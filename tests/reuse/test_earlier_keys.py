@@ -11,7 +11,7 @@ from p2pfleet import Client
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.evidence import writer
 from p2pfleet.tasks.text.encoder import TextEncoder
-from tests.e2e.local import publisher, running_testnet
+from tests.e2e.local import publisher, running_testnet, wait_until
 from tests.generation import tiny_model
 from tests.reuse.commands import (
     TEXTS,
@@ -221,6 +221,28 @@ def test_a_job_is_copied_once_and_its_copy_outlasts_the_subfolder(net, node):
     assert causes(embed(TEXTS[200:300])) == ["deleted"]
 
 
+def test_commands_name_the_subfolder_of_a_job_that_peers_tell_the_new_key_of(net, node):
+    def knows(client):
+        return any(one["id"] == job for one in client.call("jobs"))
+
+    with paused(net):
+        job = interrupted(TEXTS[10:20])["job"]["id"]
+        wait_until("a volunteer knows the job", lambda: knows(net.client(0)))
+        aside = renew(node)
+        wait_until("the new key hears of the job", lambda: knows(node.client))
+    for words, code in (
+        (("job", "show", job), 0),
+        (("job", "results", job, "--output", "old.parquet"), 2),
+        (("job", "report", job, "--html", "old.html"), 2),
+        *((("job", verb, job), 2) for verb in ("cancel", "pause", "resume", "retry", "remove")),
+        (("job", "set", job, "--priority", "high"), 2),
+        (("unit", "show", job), 2),
+    ):
+        done = invoke(*words)
+        assert f"--data-dir {aside} and --network" in done.output, (words, done.output)
+        assert done.exit_code == code, words
+
+
 def test_a_run_says_why_it_leaves_rows_of_an_earlier_key(lab, node):
     embed(TEXTS[:10], "--private", output="private.parquet")
     embed(TEXTS[10:20], output="other.parquet")
@@ -229,8 +251,6 @@ def test_a_run_says_why_it_leaves_rows_of_an_earlier_key(lab, node):
     aside = renew(node)
     output = aside / Path(answer["path"]).relative_to(node.data_dir)
     output.rename("away")
-    refused = invoke("job", "show", job).output
-    assert (f"--data-dir {aside}" in refused, "--network" in refused) == (True, True)
     assert causes(embed(TEXTS[:10], "--private", output="private.parquet")) == ["earlier_private"]
     assert causes(embed(TEXTS[30:40], output="other.parquet")) == ["rows"]
     assert causes(embed(TEXTS[20:22])) == ["gone"]

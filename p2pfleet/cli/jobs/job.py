@@ -68,7 +68,7 @@ def list_jobs(output: Output, place: DataDir, own: bool, refresh: bool) -> None:
         lines += [row, *(f"  {line}" for line in details)]
     for folder in earlier_folders(place.folder):
         if any((folder / SUBMITTED).glob("*.json")):
-            output.note(f"the jobs of an earlier key are not listed; they are in {folder}")
+            output.note(f"the jobs and results of an earlier key are in {folder}")
     output.result([_with_notice(one, place, now_ms) for one in found], lines)
 
 
@@ -131,6 +131,7 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
 
     async def body(link: Link) -> tuple[JobView, Account | None]:
         found = await reattach.current_job(link, output, job_id)
+        _note_earlier_key(output, place, found)
         return found, await ACCOUNT.call(link, job=found["id"])
 
     view, account = with_job_node(output, place, body)
@@ -151,6 +152,14 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
     lines += account_lines(account, units) if account else []
     document = _with_notice(view, place, now_ms) | {"account": account}
     output.result(document, lines + outcome(found)[1:])
+
+
+def _note_earlier_key(output: Output, place: DataDir, job: JobView) -> None:
+    """Name the subfolder of a job that this node knows only from its peers, if it has one."""
+    from p2pfleet.jobs.earlier_keys import archived_job
+
+    if not job["own"] and (archived := archived_job(place.folder, job["id"])):
+        output.note(str(archived))
 
 
 def _stake_lines(job: JobView, place: DataDir, now_ms: int) -> list[str]:
@@ -205,6 +214,7 @@ def watch(output: Output, place: DataDir, job_id: str, wait_for_peers: bool) -> 
 
     async def body(link: Link) -> JobView:
         found = await reattach.find_job(link, output, job_id)
+        _note_earlier_key(output, place, found)
         timeout_s = VOLUNTEER_TIMEOUT_S if is_embedded(link) and not wait_for_peers else None
         return await wait_for_job(link, found["id"], output, timeout_s, kept)
 

@@ -16,7 +16,7 @@ from p2pfleet.cli.jobs.waiting import poll
 from p2pfleet.cli.output import Output
 from p2pfleet.cli.progress import JobProgress
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest
-from p2pfleet.jobs.earlier_keys import earlier_folder_of
+from p2pfleet.jobs.earlier_keys import archived_job
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import JOB, JOBS, JobView, with_retries
 from p2pfleet.ports.replies.peers import PEERS, PeerView
@@ -64,7 +64,7 @@ async def find_job(link: Link, output: Output, job_id: str) -> JobView:
             return any(job["id"].startswith(job_id) for job in jobs.views())
 
         # Otherwise the id is ambiguous or an earlier key's, and the node's error says so.
-        if not known() and not earlier_folder_of(jobs.config.data_dir, job_id):
+        if not known() and not archived_job(jobs.config.data_dir, job_id):
             output.note(f"the job {job_id[:12]} is not in the data folder: asking the network")
             connect_s = CONNECT_S if jobs.own_jobs()[0] else FIND_S
             if not await _recall(link, node, connect_s, FIND_S, known) and not known():

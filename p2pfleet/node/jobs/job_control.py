@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import nullcontext
 from dataclasses import dataclass
 
-from p2pfleet.core.errors import option, usage_error
+from p2pfleet.core.errors import ForeignJob
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.node.rpc import rpc
 from p2pfleet.publisher.parts.steering import Steering
@@ -28,10 +28,7 @@ class JobControl:
         """End an own job. With ``wait``, return only when the collecting has ended."""
         groups = self.stopper.groups
         if not groups.view(job)["own"]:
-            raise usage_error(
-                "Only its publisher can cancel a job.",
-                f"Use the publisher's {option('data_dir')}.",
-            )
+            raise ForeignJob(job.hex(), "Only its publisher can cancel a job.")
         await self.stopper.driver.durable_or_raise()
         async with groups.changing if job in groups.records else nullcontext():
             await self.stopper.cancel(job, collect)

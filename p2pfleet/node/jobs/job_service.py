@@ -29,7 +29,7 @@ from p2pfleet.evidence.joint_summary import joint_account
 from p2pfleet.evidence.row_text import at_stake_text
 from p2pfleet.evidence.summary import Account, account_at
 from p2pfleet.evidence.writer import RowCounts
-from p2pfleet.jobs.earlier_keys import earlier_folder_of
+from p2pfleet.jobs.earlier_keys import archived_job
 from p2pfleet.jobs.job_note import SUBMITTED, is_copy
 from p2pfleet.jobs.part_messages import PartInfo
 from p2pfleet.jobs.request import SubmitRequest
@@ -40,7 +40,6 @@ from p2pfleet.node.job_cleanup import FinishedJobs
 from p2pfleet.node.jobs.job_control import JobControl
 from p2pfleet.node.project.figures.counting import TaskCounter
 from p2pfleet.node.project.folders import name_and_link
-from p2pfleet.node.renewal import archived_job
 from p2pfleet.node.rpc import rpc
 from p2pfleet.ports.replies.certificates import CertificateView
 from p2pfleet.ports.replies.jobs import (
@@ -319,12 +318,8 @@ class JobService:
         if not found:  # the core remembers only the jobs that ended last
             found = [task for task in self._records if task.hex().startswith(prefix.lower())]
             found = found or self.store.find_jobs(prefix.lower())
-        if (
-            len(prefix) >= 8
-            and not found
-            and (aside := earlier_folder_of(self.config.data_dir, prefix))
-        ):
-            raise archived_job(prefix, aside)
+        if len(prefix) >= 8 and not found and (error := archived_job(self.config.data_dir, prefix)):
+            raise error
         if len(prefix) < 8 or len(found) != 1:
             raise _unknown_job(prefix, ambiguous=len(found) > 1)
         return found[0]

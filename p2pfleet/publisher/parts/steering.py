@@ -12,7 +12,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from p2pfleet.core.errors import Advice, P2pfleetError, option, suggest, usage_error
+from p2pfleet.core.errors import Advice, ForeignJob, P2pfleetError, option, suggest, usage_error
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.jobs.request import TERMS
 from p2pfleet.jobs.task_record import Record
@@ -111,9 +111,7 @@ class Steering:
             f"job cancel {name}", f"job retry {name}",
         )  # fmt: skip
         if not self.groups.view(task)["own"]:
-            raise usage_error(
-                "Only its publisher can steer a job.", f"Use the publisher's {option('data_dir')}."
-            )
+            raise ForeignJob(task.hex(), "Only its publisher can steer a job.")
         if record is None or not record.has_keys:
             raise usage_error(
                 f"The job {name} is not a task of release 0.5.0 or later, such as embed or "

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from p2pfleet.core.errors import suggest, usage_error
+from p2pfleet.core.errors import ForeignJob, suggest, usage_error
 from p2pfleet.core.model.ids import Digest
 from p2pfleet.evidence.batches import Batching
 from p2pfleet.evidence.certificate import proof_at, ranked_units
@@ -41,10 +41,10 @@ class Certificates:
             P2pfleetError: Another node published the job, or it has no such item.
         """
         if not job["own"]:
-            raise usage_error(
+            raise ForeignJob(
+                job["id"],
                 f"The job {job['id'][:12]} has another publisher, and only that node keeps its "
                 "certificates and audits.",
-                "Run the command with the publisher's --data-dir.",
             )
         items = sum(len(part.items) for part in group.parts)
         if item is None:

@@ -19,7 +19,7 @@ import trio
 from msgspec.structs import replace
 
 from p2pfleet.core.effects import SaveUnits
-from p2pfleet.core.errors import P2pfleetError, option, suggest, usage_error
+from p2pfleet.core.errors import ForeignJob, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256, peer_text
 from p2pfleet.core.rules.terms import QUORUM
 from p2pfleet.core.wire.codec import decode
@@ -237,11 +237,12 @@ class Outcomes:
         Raises:
             P2pfleetError: The job is active, or another publisher's.
         """
-        if not (view := self._core_view(job))["own"] or view["state"] == "active":
-            raise usage_error(
-                "Only a job that you published and that has ended can be retried.",
-                suggest("See `{}`.", "job list --own"),
-            )
+        refusal = "Only a job that you published and that has ended can be retried."
+        advice = suggest("See `{}`.", "job list --own")
+        if not (view := self._core_view(job))["own"]:
+            raise ForeignJob(job.hex(), refusal, advice)
+        if view["state"] == "active":
+            raise usage_error(refusal, advice)
         await self.scan(job)
         letters = await self.letters(job)
         # A certified item of an ended job never settles, and so is in no results file.
@@ -267,9 +268,8 @@ class Outcomes:
         await self.refresh(job)
         view = self.view(job)
         if not view["own"]:
-            raise usage_error(
-                "This node did not publish that job, so it does not have its results.",
-                f"Use the publisher's {option('data_dir')}.",
+            raise ForeignJob(
+                job.hex(), "This node did not publish that job, so it does not have its results."
             )
         return view
 
