@@ -34,10 +34,14 @@ from tests.support.waiting import until
 __all__ = ["no_proxy", "place"]
 
 ONCE = replace(
-    CONFIG.patient(10), target_peers=0, events=1024, bulk=False, lookup_first_s=600, spare_s=600,
+    CONFIG.patient(100), target_peers=0, events=1024, bulk=False, lookup_first_s=600, spare_s=600,
     announce=("/ip4/127.0.0.1/tcp/1",),
 )  # fmt: skip
-"""Such a node dials only when it is told to, so a single refusal keeps it out."""
+"""Such a node dials only when it is told to, so a single refusal keeps it out.
+
+The last of fifty callers waits in the host's queue while this one process computes both ends of
+all other handshakes. That wait is limited to half of ``handshake_s``.
+"""
 
 
 @pytest.fixture(autouse=True)
