@@ -22,6 +22,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.durable_file import os_errors_explained, replace_file, sync_folder
 from p2pfleet.jobs.earlier_keys import FOLDER_PREFIX
+from p2pfleet.node.data_dir import folder_option
 
 IDENTITY_FILE: Final = "identity.key"
 NEXT_FILE: Final = "identity.next"
@@ -64,6 +65,18 @@ def known_peer(folder: Path) -> str | None:
         return peer
     manifests = open_own_manifests(folder / "node.sqlite").values()
     return next((peer_text(one.signer) for one in manifests), None)
+
+
+def missing_key_warning(folder: Path) -> str:
+    """Return the warning for a folder that has a store but no key; otherwise ``""``."""
+    key, recover = folder / IDENTITY_FILE, f"p2pfleet project recover{folder_option(folder)}"
+    if key.exists() or (folder / NEXT_FILE).exists() or not (folder / "node.sqlite").exists():
+        return ""
+    return (
+        f"{key} is missing, so this folder gets a new identity. Only the old key can finish its "
+        "jobs or own its project. If you have a copy of the file, stop the node and put it back. "
+        f"Without one, a project's owner needs '{recover}'."
+    )
 
 
 def rename_damaged_key(folder: Path) -> None:

@@ -6,7 +6,6 @@ from pathlib import Path
 
 from p2pfleet.cli.output import Output, duration
 from p2pfleet.core.model.network import NetworkFile, plain_name
-from p2pfleet.node.data_dir import folder_option
 
 _SAY_EVERY_S = 15.0
 _KEY = "identity.key"
@@ -19,6 +18,7 @@ def make_identity(output: Output, folder: Path, network: NetworkFile, file: str 
     be used, or was made for another network.
     """
     from p2pfleet.adapters.store import load_or_create_identity
+    from p2pfleet.node.renewal import missing_key_warning
 
     name, bits, said = plain_name(network.parameters.name), network.parameters.puzzle_bits, 0.0
 
@@ -37,11 +37,6 @@ def make_identity(output: Output, folder: Path, network: NetworkFile, file: str 
             return
         said = seconds
 
-    if file == _KEY and not (folder / _KEY).exists() and (folder / "node.sqlite").exists():
-        output.note(
-            f"warning: {folder / _KEY} is missing, so this folder gets a new identity. Only the "
-            "old key can finish its jobs or own its project. If you have a copy of the file, stop "
-            "the node and put it back. Without one, a project's owner needs "
-            f"'p2pfleet project recover{folder_option(folder)}'."
-        )
+    if file == _KEY and (warning := missing_key_warning(folder)):
+        output.note(f"warning: {warning}")
     return load_or_create_identity(folder / file, network.terms, progress)

@@ -4,6 +4,7 @@ from contextlib import closing
 
 import pytest
 
+from p2pfleet import Client, JobWarning
 from tests.e2e.owner import moves
 from tests.e2e.owner.program import open_program
 from tests.e2e.owner.project import OUTPUT, OWNER, Project
@@ -67,6 +68,9 @@ def test_a_missing_key_gets_a_warning_and_its_copy_finishes_the_task(project):
     copy = key.replace(project.folder / "copy")
     warned = project.attempt(OWNER, "job", "results", project.task, "--so-far", "--output", OUTPUT)
     assert "identity.key is missing" in warned.stderr
+    key.unlink()
+    with pytest.warns(JobWarning, match="identity.key is missing"):
+        Client(data_dir=key.parent).start().close()
     copy.replace(key)
     finish_task(project)
     assert project.own_jobs() == jobs
@@ -81,3 +85,9 @@ def test_another_key_is_not_imported_over_the_open_jobs_of_a_damaged_one(project
     refused = project.attempt(OWNER, "identity", *words)
     assert (refused.code, "another identity" in refused.stderr) == (2, True)
     assert key.read_text() == "half a"
+
+    jobs = sorted(one.name for one in key.parent.glob("submitted/*.json"))
+    project.run(OWNER, "identity", *words, "--replace", "--no-collect")
+    assert key.with_suffix(".damaged").read_text() == "half a"
+    assert sorted(one.name for one in key.parent.glob("identity-lost-*/submitted/*.json")) == jobs
+    assert (bool(jobs), (key.parent / "submitted").exists()) == (True, False)
