@@ -28,11 +28,11 @@ def command(*arguments, code=0):
     return found | {"said": done.stderr} if isinstance(found, dict) else found
 
 
-def embed(texts, *options, output="out.parquet", code=0):
-    with Path("in.csv").open("w", newline="") as file:
+def embed(texts, *options, output="out.parquet", code=0, table="in.csv"):
+    with Path(table).open("w", newline="") as file:
         csv.writer(file).writerows([("id", "text"), *enumerate(texts)])
     options = "--column", "text", "--output", output, *options
-    return command("embed", "model", "in.csv", *options, code=code)
+    return command("embed", "model", table, *options, code=code)
 
 
 def renew(node):

@@ -149,6 +149,20 @@ def test_an_abandoned_job_is_continued_stopped_or_named(net, node):
     command("verify", "out.parquet")
 
 
+def test_a_task_is_not_taken_for_one_that_reuses_half_of_its_rows(net):
+    embed(TEXTS[:20])
+    with paused(net):
+        other = interrupted(TEXTS[10:30], output="other.parquet", table="b.csv")["job"]["id"]
+        assert embed(TEXTS[:20], output="again.parquet")["job"]["id"] != other
+        assert interrupted(TEXTS[10:30], output="copy.parquet", table="c.csv")["job"]["id"] == other
+        edited = interrupted(TEXTS[15:35], output="copy.parquet", table="c.csv")
+        first = interrupted(TEXTS[10:30], output="first.parquet", table="d.csv")
+        assert edited["job"]["id"] == other != first["job"]["id"]
+    command("job", "watch", other)
+    command("job", "results", other, "--output", "other.parquet")
+    assert_right(vectors("other.parquet"), TEXTS[15:35])
+
+
 def test_deleted_rows_that_are_published_are_counted_and_can_be_skipped(net):
     with paused(net):
         first = interrupted(TEXTS[:40])["job"]["id"]

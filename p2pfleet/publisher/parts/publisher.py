@@ -172,8 +172,9 @@ class TaskPublisher:
             is_alike = (before.model, before.limit) == (origin.model, origin.limit)
             if not (is_alike and record.is_resumable() and self._has_terms(record, request)):
                 continue
-            jobs = {self._records.original(part.id) for part in record.parts}
-            shared = sum(any(one.job in jobs for one in some) for some in entries)
+            if not all(map(self.manifest_of, record.own_jobs)):  # another key published it
+                continue
+            shared = self._shared_rows(record, entries)
             # After sorting, only as many are known as the task had published.
             whole = record.expected.rows if record.expected and not record.prepared else 0
             likely = min(record.rows, len(entries) * record.rows / max(1, whole, record.rows))
@@ -183,6 +184,28 @@ class TaskPublisher:
             if (edited or copied) and shared >= max(1, most):
                 best, most = record, shared
         return best
+
+    def _shared_rows(self, record: Record, entries: Sequence[Sequence[Entry]]) -> int:
+        """Count the rows with these ``entries`` that a task has too.
+
+        Its jobs may hold many other rows: those of other tasks, or rows that have left its input.
+        """
+        whole, left = set[JobId](), dict[JobId, list[int]]()
+        for part in record.parts:
+            job = self._records.original(part.id)
+            may_need_all = not (part.reused or record.prepared)
+            if part.whole or may_need_all:
+                whole.add(job)
+            else:
+                left[job] = unpacked(part.uses, part.items)[:, 0].tolist()
+        shared = 0
+        for some in entries:
+            if any(one.job in whole for one in some):
+                shared += 1
+            elif used := next((e for e in some if e.job in left and left[e.job][e.item]), None):
+                left[used.job][used.item] -= 1
+                shared += 1
+        return shared
 
     def _has_terms(self, record: Record, request: SubmitRequest) -> bool:
         if record.asked:
