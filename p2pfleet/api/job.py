@@ -75,8 +75,8 @@ class Progress:
 
     Attributes:
         state: ``active``, ``completed``, ``cancelled``, ``expired`` or ``refused``;
-            ``interrupted``, for a task whose last rows were never published; or ``closed``, if
-            another copy of the data folder has collected the results.
+            ``interrupted``, if a task's last rows were never published or its key is missing; or
+            ``closed``, if another copy of the data folder has collected the results.
         units: Total number of units.
         open: Units without a result.
         certified: Units on which enough volunteers agree, but which still wait for audits.

@@ -281,7 +281,7 @@ class JobResults:
             with suppress(OSError):  # it is of the file that is about to be replaced
                 if copy:
                     evidence.rename(evidence_path(copy))
-                else:
+                elif not (evidence.exists() and path.is_file() and sha256_of(path) == digest):
                     evidence.unlink()
 
         def then(join: Join) -> None:
@@ -305,10 +305,11 @@ class JobResults:
                 faults.append(error.message)
             except OSError as error:
                 faults.append(f"{evidence} cannot be written: {error.strerror or error}.")
+        outcome = "The results are saved without evidence, so verify cannot check them"
+        if evidence.is_file():
+            outcome = f"{path.name} is unchanged, and keeps its earlier evidence"
         for fault in faults:
-            self._note(
-                f"The results are saved without evidence, so verify cannot check them: {fault}"
-            )
+            self._note(f"{outcome}: {fault}")
         return written
 
     def write(

@@ -19,7 +19,8 @@ from p2pfleet.config.network_file import NETWORK_FILE, load_network, save_networ
 from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.core.effects import SaveRecords
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.core.model.ids import peer_text
+from p2pfleet.core.model.ids import JobId, peer_text
+from p2pfleet.core.wire.messages import Sealed
 from p2pfleet.durable_file import os_errors_explained, replace_file, sync_folder
 from p2pfleet.jobs.earlier_keys import FOLDER_PREFIX
 from p2pfleet.node.data_dir import folder_option
@@ -67,15 +68,28 @@ def known_peer(folder: Path) -> str | None:
     return next((peer_text(one.signer) for one in manifests), None)
 
 
+def jobs_without_key(folder: Path) -> dict[JobId, Sealed]:
+    """Return the manifests of the open own jobs whose key the folder does not have."""
+    peer = None if has_damaged_key(folder) else current_peer(folder)
+    manifests = open_own_manifests(folder / "node.sqlite")
+    return {job: one for job, one in manifests.items() if peer_text(one.signer) != peer}
+
+
 def missing_key_warning(folder: Path) -> str:
-    """Return the warning for a folder that has a store but no key; otherwise ``""``."""
-    key, recover = folder / IDENTITY_FILE, f"p2pfleet project recover{folder_option(folder)}"
-    if key.exists() or (folder / NEXT_FILE).exists() or not (folder / "node.sqlite").exists():
+    """Return the warning for a folder that lacks the key of its store; otherwise ``""``."""
+    key, store = folder / IDENTITY_FILE, folder / "node.sqlite"
+    is_archive = folder.name.startswith(FOLDER_PREFIX) and (folder.parent / IDENTITY_FILE).exists()
+    if is_archive or (folder / NEXT_FILE).exists() or not store.exists():
         return ""
+    if key.exists() and (has_damaged_key(folder) or not jobs_without_key(folder)):
+        return ""
+    problem = "is missing, so this folder gets a new identity"
+    if key.exists():
+        problem = "is not the key that published this folder's unfinished jobs"
     return (
-        f"{key} is missing, so this folder gets a new identity. Only the old key can finish its "
-        "jobs or own its project. If you have a copy of the file, stop the node and put it back. "
-        f"Without one, a project's owner needs '{recover}'."
+        f"{key} {problem}. Only the old key can finish its jobs or own its project. If you have a "
+        "copy of it, stop the node and put it in that file's place. Without one, a project's owner "
+        f"needs 'p2pfleet project recover{folder_option(folder)}'."
     )
 
 

@@ -42,6 +42,7 @@ from p2pfleet.core.wire.verified import (
     VerifiedVisitor,
 )
 from p2pfleet.jobs.job_note import JobNote, is_copy
+from p2pfleet.ports.replies.jobs import INTERRUPTED
 from p2pfleet.ports.store import Store, StoredJob
 from p2pfleet.runtime.crypto.membership import opened_pages
 from p2pfleet.runtime.crypto.requirements import opened_requirement
@@ -84,6 +85,7 @@ async def restore(
         if job is None or (job.own and is_copy(job.manifest.manifest)):
             continue
         if job.manifest.manifest.network == network.id:
+            job = msgspec.structs.replace(job, state=state_for(me, stored))
             await submit(msgspec.structs.replace(job, earlier_ms=overdue.get(stored.job.hex(), 0)))
             if job.state == "active":
                 jobs[stored.job] = job.manifest.manifest if job.own else None
@@ -101,6 +103,16 @@ async def restore(
             ringers = await trio.to_thread.run_sync(_ringers, notes, known, manifest)
             if ringers is not None:
                 await submit(ringers)
+
+
+def state_for(me: PeerId, stored: StoredJob) -> str:
+    """Return the state of a stored job for a node with the key ``me``.
+
+    An open own job of another key must not run: peers would reject whatever this node signed for
+    it, and its closure too. It stays open in the store, and goes on once its key is back.
+    """
+    lacks_key = stored.own and stored.state == "active" and stored.manifest.signer != me
+    return INTERRUPTED if lacks_key else stored.state
 
 
 async def _requirement(submit: Submit, store: Store, network: NetworkFile, me: PeerId) -> None:

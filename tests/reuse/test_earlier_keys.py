@@ -243,6 +243,17 @@ def test_commands_name_the_subfolder_of_a_job_that_peers_tell_the_new_key_of(net
         assert done.exit_code == code, words
 
 
+def test_a_new_key_does_not_replace_the_evidence_that_a_lost_one_signed(node):
+    done = embed(TEXTS[:10], output="folder")["job"]
+    node.stop()
+    Path("data/identity.key").unlink()
+    for results, code in ("folder.table.parquet", 0), ("folder", 2):
+        saved = invoke("job", "results", done["id"], "--output", results)
+        assert (saved.exit_code, "no other key can sign" in saved.output) == (code, True)
+        assert "their proof" not in saved.output
+        command("verify", results, "--publisher", done["publisher"])
+
+
 def test_a_run_says_why_it_leaves_rows_of_an_earlier_key(lab, node):
     embed(TEXTS[:10], "--private", output="private.parquet")
     embed(TEXTS[10:20], output="other.parquet")

@@ -216,9 +216,10 @@ def _damaged(path: Path, reason: str) -> P2pfleetError:
     return P2pfleetError(
         f"the identity file {path} is damaged: {reason}.",
         suggest(
-            "Restore it from a backup. Without one, move it away and start again: the node gets a "
-            "new identity, without the old one's credit. If the key owned a project, use '{}' "
-            "instead.",
+            "Restore it from a backup, or from an export with '{}'. Without either, move it away "
+            "and start again: the node gets a new identity, without the old one's credit. If the "
+            "key owned a project, use '{}' instead.",
+            "identity import FILE",
             "project recover",
         ),
         ExitCode.DAMAGED,

@@ -167,23 +167,29 @@ def collect_first(
         return stakes + await _of_others(link, others)
 
     stakes = with_job_node(output, DataDir(folder, None), body, "Nothing else was changed.")
-    _accept_loss(output, stakes, no_collect, then)
+    _accept_loss(output, [*stakes, *(_without_key(folder) if own else ())], no_collect, then)
 
 
 def give_up_without_key(output: Output, folder: Path, no_collect: bool, then: str) -> None:
     """Say what is at stake in a folder whose key is lost. No node can collect for that key."""
+    _accept_loss(output, _without_key(folder), no_collect, then)
+
+
+def _without_key(folder: Path) -> list[Stake]:
     from p2pfleet.adapters.store.folder_reader import FolderReader
-    from p2pfleet.adapters.store.sqlite_store import open_own_manifests
+    from p2pfleet.node.renewal import jobs_without_key
     from p2pfleet.runtime.crypto.signing import stored_manifest
 
+    if not (jobs := jobs_without_key(folder)):
+        return []
     with FolderReader(folder) as reader:
         units = sum(
             stored_manifest(sealed).units
             - sum(state == "settled" for _, state, _ in reader.store.units(job))
-            for job, sealed in open_own_manifests(folder / "node.sqlite").items()
+            for job, sealed in jobs.items()
         )
     why = "only the old key can collect them (if you have a backup of it, restore that first)"
-    _accept_loss(output, [Stake(units, why, "unit")], no_collect, then)
+    return [Stake(units, why, "unit")]
 
 
 def _accept_loss(output: Output, stakes: Sequence[Stake], no_collect: bool, then: str) -> None:

@@ -140,6 +140,8 @@ def saved_lines(saved: Saved, place: DataDir | None, checks: bool = True) -> lis
 
     ``place`` is ``None`` if it is deleted.
     """
+    from p2pfleet.node.renewal import known_peer
+
     if not saved.written:
         return []
     lines, evidence = [f"results: {saved.path}"], saved.beside.get("evidence")
@@ -153,7 +155,7 @@ def saved_lines(saved: Saved, place: DataDir | None, checks: bool = True) -> lis
     elif checks and evidence is not None:
         lines[-1] += f" (keep {evidence.name} with it)"
         lines.append(f"check them: {verify_command(saved.path, place)}")
-    elif place is not None:
+    elif place is not None and known_peer(place.folder) in (None, saved.job["publisher"]):
         lines.append(f"to save them with their proof: {results_command(place, saved.job['id'])}")
     if errors := saved.beside.get("error_file"):
         lines.append(f"the failed requests are also in {errors}")

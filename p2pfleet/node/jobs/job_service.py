@@ -40,6 +40,7 @@ from p2pfleet.node.job_cleanup import FinishedJobs
 from p2pfleet.node.jobs.job_control import JobControl
 from p2pfleet.node.project.figures.counting import TaskCounter
 from p2pfleet.node.project.folders import name_and_link
+from p2pfleet.node.restore import state_for
 from p2pfleet.node.rpc import rpc
 from p2pfleet.ports.replies.certificates import CertificateView
 from p2pfleet.ports.replies.jobs import (
@@ -493,7 +494,7 @@ class JobService:
             id=job,
             manifest=stored_manifest(stored.manifest),
             own=stored.own,
-            state=stored.state,
+            state=state_for(self._node.me, stored),
             reason="",
             closure=stored.closure,
             counts=dict(Counter(state for _, state, _ in units if state != "open")),

@@ -30,6 +30,8 @@ class EffortView(TypedDict):
     budget: int | None
 
 
+INTERRUPTED = "interrupted"
+"""The state of a task whose last rows were never published, or of an open job without its key."""
 CLOSED = "closed"
 """The state of an own job that another copy of the data folder has completed."""
 

@@ -13,6 +13,7 @@ import trio
 
 from p2pfleet.adapters.store import FilePacks, SqliteStore
 from p2pfleet.config.node_file import NodeConfig
+from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.ids import JobId, cid_sha256, sha256
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.wire.messages import Manifest
@@ -87,6 +88,7 @@ class ResultsExporter:
             The views of the job and its retries.
         """
         folder, view, group = Path(output), await self.scan(job), self.groups.group(job)
+        self._check_key(job)
         usage, uses = self.groups.usage(job), self.groups.uses(job)
         written: WrittenResults = {"job": view}
         inner: dict[str, Any] = {} if file is None else {"file": None}
@@ -128,6 +130,16 @@ class ResultsExporter:
         with os_errors_explained(folder):
             await trio.to_thread.run_sync(write_all)
         return written
+
+    def _check_key(self, job: JobId) -> None:
+        """Refuse to sign for another key: that is invalid, and could replace a valid file."""
+        group = self.groups.group(job)
+        if any(self.stored(one.id).manifest.signer != self._node.me for one in group.members):
+            raise usage_error(
+                f"The key that published the job {job.hex()[:12]} is missing, and no other key can "
+                "sign its results.",
+                "Put its identity.key back, or save the results as a single file, such as a table.",
+            )
 
     async def scan(self, job: JobId) -> JobView:
         """Screen an own job's settled outputs; return its view, which counts malformed items."""

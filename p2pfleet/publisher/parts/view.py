@@ -11,14 +11,11 @@ from p2pfleet.evidence.failures import VOID
 from p2pfleet.evidence.joint_summary import joint_energy, merged_fields
 from p2pfleet.jobs.group import JobGroup, Member
 from p2pfleet.jobs.task_record import Record
-from p2pfleet.ports.replies.jobs import FailureView, JobView, PartView, SilentView
+from p2pfleet.ports.replies.jobs import INTERRUPTED, FailureView, JobView, PartView, SilentView
 from p2pfleet.publisher.results.items import LETTERS
 
 if TYPE_CHECKING:
     from p2pfleet.jobs.usage import Uses
-
-INTERRUPTED: Final = "interrupted"
-"""The state of a task whose parts have ended, but whose last rows were never published."""
 
 _SUMS: Final = ("units", "open", "certified", "settled", "contested", "failed", "running", "votes")
 _RETRY_SUMS: Final = ("settled", "votes", "seconds")

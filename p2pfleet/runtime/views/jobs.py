@@ -19,6 +19,7 @@ from p2pfleet.core.state.node.survey import job_survey, tab_offers
 from p2pfleet.core.state.publisher.stalls import STRANDED_MS
 from p2pfleet.ports.replies.jobs import (
     CLOSED,
+    INTERRUPTED,
     CoreView,
     CustodyView,
     DelegateView,
@@ -170,6 +171,7 @@ def ended_view(job: Ended) -> CoreView:
     """Describe a job that has ended."""
     units, settled = job.manifest.units, job.counts.get("settled", 0)
     state, reason = (CLOSED, CLOSED_ELSEWHERE) if job.closed_elsewhere else (job.state, job.reason)
+    reason = "the key that published it is missing" if state == INTERRUPTED else reason
     seen, completed = sum(job.counts.values()), state == "completed"
     decided = seen - job.counts.get("contested", 0)
     rows = job.audits.rows

@@ -47,13 +47,25 @@ def finish_task(project):
     project.run(OWNER, "verify", OUTPUT)
 
 
-def test_a_recovery_reuses_the_checked_rows_and_announces_the_others(project):
-    checked = interrupt_task(project)
-    (project.folder / OWNER / "identity.key").write_text("half a")
+@pytest.mark.parametrize("replaced", [False, True], ids=["damaged", "replaced"])
+def test_a_recovery_reuses_the_checked_rows_and_announces_the_others(project, replaced):
+    checked, key = interrupt_task(project), project.folder / OWNER / "identity.key"
+    key.write_text("half a")
+    if replaced:
+        key.unlink()
+        project.run(OWNER, "job", "list")
     moves.change_key("recover {link} --recovery-file recovery-key", project)
     recovery = next(one for _, one, _ in project.commands if "recover" in one.words)
     assert recovery.code == 0, recovery
     assert 0 < recovery.document["units_at_stake"] < UNITS
+
+    (aside,) = (project.folder / OWNER).glob("identity-*")
+    for _ in range(2):  # the node of the first command must leave the rows in the store
+        words = "job", "results", project.task, "--output", "old.parquet"
+        saved = project.attempt(f"{OWNER}/{aside.name}", *words)
+        assert (saved.code, "without evidence" in saved.stderr) == (1, True), saved
+        assert "project recover" not in saved.stderr
+        assert read_table(project.folder / "old.parquet").right == checked
 
     project.stop(*project.volunteers)
     project.volunteers.clear()
@@ -68,8 +80,9 @@ def test_a_missing_key_gets_a_warning_and_its_copy_finishes_the_task(project):
     copy = key.replace(project.folder / "copy")
     warned = project.attempt(OWNER, "job", "results", project.task, "--so-far", "--output", OUTPUT)
     assert "identity.key is missing" in warned.stderr
-    key.unlink()
-    with pytest.warns(JobWarning, match="identity.key is missing"):
+    refused = project.attempt(OWNER, "job", "cancel", project.task)
+    assert (refused.code, "identity.key is not the key" in refused.stderr) == (1, True), refused
+    with pytest.warns(JobWarning, match="identity.key is not the key"):
         Client(data_dir=key.parent).start().close()
     copy.replace(key)
     finish_task(project)

@@ -281,7 +281,8 @@ def delete(node: NodeState, evicted: Iterable[Ended]) -> list[Effect]:
 
 def drop_unlisted(node: NodeState) -> list[Effect]:
     """Delete the open and ended jobs of publishers that this node no longer admits."""
-    ended = [one for one in node.ended.values() if not node.admits(one.manifest.publisher)]
+    others = (one for one in node.ended.values() if not one.own)
+    ended = [one for one in others if not node.admits(one.manifest.publisher)]
     effects = delete(node, [node.ended.pop(one.id) for one in ended])
     for job in list(node.jobs.values()):
         if not node.admits(job.manifest.publisher):
