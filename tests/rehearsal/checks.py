@@ -156,14 +156,14 @@ def honest_volunteers_contributed_unharmed(project: Project, _: list[Task]) -> N
 
 
 def no_input_remains(project: Project, _: list[Task]) -> None:
-    """Her laptop keeps all inputs, which shows that the search would notice each of them."""
+    """The search finds all inputs on her laptop, and so would notice each of them elsewhere."""
     forms = {form.__name__: form(project) for form in inputs.FORMS}
     names = {piece: name for name, each in forms.items() for one in each for piece in one}
-    hers = set().union(*search(project.laptop.folder, names).values())
+    hers = inputs.on_the_laptop(project) | project.evicted
     for name, each in forms.items():
-        missed = sum(not one & hers for one in each)
-        say(f"  the laptop has {len(each) - missed} of {len(each)} inputs as {name}")
-        assert not missed
+        missed = [place for place, one in enumerate(each) if not one & hers]
+        say(f"  it found {len(each) - len(missed)} of {len(each)} inputs as {name} on the laptop")
+        assert not missed, f"the places of the missing {name}: {missed}"
     others = (project.host, project.visitor, *project.volunteers.values())
     left = [
         f"{file}: {dict(Counter(names[piece] for piece in found))}"

@@ -13,6 +13,7 @@ import psutil
 from p2pfleet import __version__
 from tests.e2e.hosted import NAME, stop
 from tests.e2e.small_network import cpu_s
+from tests.rehearsal import inputs
 from tests.rehearsal.computer import Computer, say, signal_tree, until
 from tests.rehearsal.materials import NEXT_VERSION
 from tests.rehearsal.project import Project
@@ -115,6 +116,7 @@ def the_car_drives_off(project: Project) -> None:
 def a_disk_fills(project: Project) -> None:
     one = (project.laptop, project.host, project.volunteers["desktop"])[project.seed % 3]
     say(f"  that of {one.name}")
+    before = inputs.on_the_laptop(project) if one is project.laptop else set()
 
     def named() -> bool:
         one.fill_disk()
@@ -125,6 +127,9 @@ def a_disk_fills(project: Project) -> None:
     time.sleep(15)
     project.look_around()
     one.free_disk()
+    if before:  # a full disk may cost the inputs of saved jobs (docs/stored-data.md)
+        project.evicted = before - inputs.on_the_laptop(project)
+        say(f"  the laptop has deleted {len(project.evicted)} of {len(before)} pieces of inputs")
 
 
 def she_bans_a_spammer(project: Project) -> None:

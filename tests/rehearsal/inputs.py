@@ -16,7 +16,7 @@ from tokenizers import Tokenizer
 from p2pfleet.tasks.transcribe import SETTINGS
 from p2pfleet.tasks.transcribe.features import FeatureEncoder
 from tests.rehearsal.project import Project
-from tests.rehearsal.search import PIECE, pieces
+from tests.rehearsal.search import PIECE, pieces, search
 
 QUESTION = ". Is this review positive?"
 
@@ -73,3 +73,9 @@ def plain_text(project: Project) -> list[set[bytes]]:
 
 BY_COMMAND = {"generate": prompts, "embed": texts, "transcribe": recordings}
 FORMS = (*BY_COMMAND.values(), plain_text)
+
+
+def on_the_laptop(project: Project) -> set[bytes]:
+    """Return the pieces of all forms that her data folder has now."""
+    wanted = (piece for form in FORMS for one in form(project) for piece in one)
+    return set().union(*search(project.laptop.folder, wanted).values())

@@ -49,6 +49,7 @@ class Project:
         for model in materials.models(programs):
             (self.laptop.home / model.name).symlink_to(model)
         self.task = self.command = None
+        self.evicted: set[bytes] = set()  # pieces of her inputs that a full disk cost the laptop
 
     def _at_home(self, name: str, programs: Path, line=HOME_LINE, kind=Computer) -> Computer:
         router = self.net.internet.router(f"{name}-router", "symmetric")

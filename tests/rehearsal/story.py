@@ -17,6 +17,7 @@ READ = (
 )
 # The laptop would finish these short tasks alone before it had uploaded their models.
 BY_VOLUNTEERS = "--own-cores 0"
+CAUGHT = "To correct your earlier tables too, repeat their commands"
 
 
 def schedule(seed: int) -> list[list]:
@@ -42,6 +43,11 @@ def find_her_inputs(project: Project) -> None:
         )
         count = len(set().union(*found.values()))
         say(f"  {one.name} has {count} pieces of her {form.__name__}, in {len(found)} files")
+
+
+def repeat(project: Project, tasks: list[Task]) -> None:
+    for task in tasks:
+        project.run(task)
 
 
 def live(project: Project) -> list[Task]:
@@ -89,6 +95,9 @@ def live(project: Project) -> list[Task]:
     project.run(read)
 
     say("she repeats her commands, since the table has changed and a volunteer was caught")
-    for task in tasks:
-        project.run(task)
+    repeat(project, tasks)
+    # The liar gets work in each new job. A second catch withdraws its rows of the other tasks too.
+    if any(CAUGHT in task.printed for task in tasks):
+        say("she repeats them once more, since a volunteer was caught again")
+        repeat(project, tasks)
     return tasks
