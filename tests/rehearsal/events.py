@@ -123,7 +123,18 @@ def a_disk_fills(project: Project) -> None:
         shown = project.terminal() if one is project.laptop else one.fleet("status").stdout
         return "the disk that holds" in shown
 
-    project.work_until(f"{one.name} names the full disk", named, 180)
+    def named_in_this_task() -> bool:
+        """A command refuses to start on a full disk, so the disk is full only while one runs."""
+        if " computed, " not in project.terminal():
+            return False
+        until(what, lambda: named() or project.command.poll() is not None, 180)
+        if project.command.poll() is None:
+            return True
+        one.free_disk()
+        return False
+
+    what = f"{one.name} names the full disk"
+    project.work_until(what, named_in_this_task if one is project.laptop else named, 180)
     time.sleep(15)
     project.look_around()
     one.free_disk()
