@@ -1,6 +1,6 @@
 # `make install`, `make demo` and `make test` need Python (with venv) and make, but no compiler.
-# They download from the package index that pip and uv are configured for. Without a Python 3.11 to
-# 3.14, install.py fetches one.
+# They download from the package index that pip and uv are configured for. Without the Python that
+# .python-version names, install.py fetches it.
 
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
@@ -9,8 +9,9 @@
 VENV := .venv
 BIN := $(VENV)/bin
 UV := $(BIN)/uv
-# Tried in this order; `make PYTHON=/path/to/python3.12 setup` names one.
-PYTHON := python3.13 python3.12 python3.11 python3.14 python3
+VERSION := $(shell cat .python-version)
+# Tried in this order; `make PYTHON=/path/to/python setup` names one.
+PYTHON := python$(VERSION) python3
 # Further arguments for pytest or the demo, as in `make test ARGS="-x -k certificate"`.
 ARGS :=
 
@@ -57,15 +58,15 @@ help:
 
 setup: $(VENV)/.stamp
 
-FITS := import sys, venv, ensurepip; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 14))
+FITS := import sys, venv, ensurepip; sys.exit(not sys.version.startswith("$(VERSION)."))
 
 # With the first Python that starts; install.py looks for another if that one does not fit.
 installer = for python in $(PYTHON); do \
 	    "$$python" -c '' 2>/dev/null && exec "$$python" install.py $(1); \
-	done; echo 'No Python was found (tried: $(PYTHON)). Install Python 3.13, or name one:' >&2; \
-	echo '    make PYTHON=/path/to/python3.13 $(or $(MAKECMDGOALS),setup)' >&2; exit 1
+	done; echo 'No Python was found (tried: $(PYTHON)). Install Python $(VERSION), or name one:' >&2; \
+	echo '    make PYTHON=/path/to/python $(or $(MAKECMDGOALS),setup)' >&2; exit 1
 
-$(VENV)/.tools: requirements/build.txt
+$(VENV)/.tools: requirements/build.txt .python-version
 	@if ! { $(BIN)/python -c '$(FITS)' && $(BIN)/python -m pip --version; } >/dev/null 2>&1; then \
 	    for python in $(PYTHON) ''; do "$$python" -c '$(FITS)' >/dev/null 2>&1 && break; done; \
 	    [ -n "$$python" ] || python=$$($(call installer,--prefix .cache/python --print-python)) \
@@ -231,14 +232,14 @@ $(PEERS)/.stamp: $(VENV)/.stamp requirements/peers.txt
 # hivemind brings torch, whose build differs from machine to machine: versions, but no hashes.
 $(HIVEMIND)/.stamp: $(VENV)/.stamp
 	$(BIN)/python -m venv $(HIVEMIND)
-	$(HIVEMIND)/bin/python -m pip install --quiet hivemind==1.1.12 torch==2.13.0 \
+	$(HIVEMIND)/bin/python -m pip install --quiet hivemind==1.1.12 torch==2.16.0 \
 	    $$(grep -oE '^(onnxruntime|numpy)==[^ ]+' requirements/release.txt)
 	@touch $@
 
 $(EMBEDDERS)/.stamp: $(VENV)/.stamp
 	$(BIN)/python -m venv $(EMBEDDERS)
-	$(EMBEDDERS)/bin/python -m pip install --quiet fastembed==0.10.0 sentence-transformers==6.3.0 \
-	    torch==2.13.0 $$(grep -oE '^(onnxruntime|numpy)==[^ ]+' requirements/release.txt)
+	$(EMBEDDERS)/bin/python -m pip install --quiet fastembed==0.10.1 sentence-transformers==6.3.0 \
+	    torch==2.16.0 $$(grep -oE '^(onnxruntime|numpy)==[^ ]+' requirements/release.txt)
 	@touch $@
 
 # Exit code 1 if a target is missed. The result is kept in tests/bench/results/bench.json.
@@ -277,8 +278,8 @@ bench-attack: $(VENV)/.stamp
 # ---- release ---------------------------------------------------------------------------------
 
 # No index and no host in these files: a pin is a version and its hashes, wherever it comes from.
-# One version of a package for every Python ("fewest"): results are compared byte for byte.
-COMPILE := $(UV) pip compile --quiet --universal --python-version 3.11 --fork-strategy fewest \
+# One version of a package for every system ("fewest"): results are compared byte for byte.
+COMPILE := $(UV) pip compile --quiet --universal --python-version $(VERSION) --fork-strategy fewest \
     --generate-hashes --no-emit-index-url --no-header $(if $(UPGRADE),--upgrade)
 
 lock: $(VENV)/.tools
@@ -293,16 +294,16 @@ lock: $(VENV)/.tools
 	    --no-annotate -o p2pfleet/convert/requirements-peft.txt
 	@$(MAKE) --no-print-directory check-wheels
 
-# Every pin of the release has a wheel for every system and Python that install.py accepts.
+# Every pin of the release has a wheel for every system that install.py accepts.
 SYSTEMS := x86_64-pc-windows-msvc aarch64-apple-darwin x86_64-manylinux_2_36 aarch64-manylinux_2_36
 
 check-wheels: $(VENV)/.tools
-	@for system in $(SYSTEMS); do for version in 3.11 3.12 3.13 3.14; do \
-	    echo "$$system, Python $$version"; \
+	@for system in $(SYSTEMS); do \
+	    echo "$$system"; \
 	    MACOSX_DEPLOYMENT_TARGET=14.0 $(UV) pip install --quiet --dry-run --python $(BIN)/python \
-	        --target build/no-packages --python-platform $$system --python-version $$version \
+	        --target build/no-packages --python-platform $$system \
 	        --no-deps $(ONLY_WHEELS) -r requirements/release.txt -r requirements/build.txt || exit 1; \
-	done; done
+	done
 
 # A wheel cannot override a dependency's pin, so the override and the pins are shipped beside it.
 release: $(VENV)/.stamp
@@ -316,5 +317,5 @@ clean:
 	rm -rf $(VENV) dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache \
 	    .cache/interop-* .cache/debian .cache/peers .cache/hivemind .cache/turbo-seti .cache/torch .cache/p2pfleet \
 	    .cache/aarch64 .cache/wheels .cache/bench .cache/generation .cache/embedders .cache/wine \
-	    .cache/python .cache/python3.14 .cache/rehearsal
+	    .cache/python .cache/old-python .cache/rehearsal
 	find $(wildcard p2pfleet tests testnet protocol) -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -123,7 +123,7 @@ def masks(entry: str) -> list[Mask] | None:
             if any(t >= n or rows[at][classes[t]] < 0 for at, t in enumerate(forced) if t >= 0):
                 return None
             found.append((classes, rows, forced, choices))
-    except (ValueError, struct.error, zlib.error):
+    except ValueError, struct.error, zlib.error:
         return None
     return found if len(found) <= 1024 else None
 

@@ -18,7 +18,7 @@ def told(data: bytes) -> list[int] | None:
     """[oldest, newest, minor] of a greeting or a goodbye of any version."""
     try:
         raw = msgpack.unpackb(data, raw=False, strict_map_key=False)
-    except (ValueError, msgpack.UnpackException):
+    except ValueError, msgpack.UnpackException:
         return None
     if type(raw) is not list or not raw or raw[0] not in ("hello", "goodbye"):
         return None

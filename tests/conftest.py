@@ -28,8 +28,7 @@ from tests.foreground import sitecustomize  # noqa: F401 - for nodes in this pro
 assert p2pfleet.__version__
 pytest.register_assert_rewrite("tests.support")
 
-if sys.version_info >= (3, 14):  # for tests that import libp2p first
-    import p2pfleet.adapters.network
+import p2pfleet.adapters.network  # noqa: E402 - for tests that import libp2p first
 
 # Started in the background by a shell, this process ignores SIGINT, and so would those it starts.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:

@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Collection
 from concurrent.futures import Future, wait
 from contextlib import AbstractAsyncContextManager, suppress
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import trio
 
@@ -23,16 +23,13 @@ from p2pfleet.core.errors import (
     usage_error,
 )
 
-Resource = TypeVar("Resource")
-Result = TypeVar("Result")
-
 CLOSE_TIMEOUT_S = 30.0
 WAKE_S = 0.2
 """The longest wait on a lock. A signal that comes just before one, or goes to another thread, does
 not end the wait, and Python handles it only afterwards."""
 
 
-class InterruptibleFuture(Future[Result]):
+class InterruptibleFuture[Result](Future[Result]):
     """A future whose ``result`` always ends on Ctrl-C."""
 
     def result(self, timeout: float | None = None) -> Result:
@@ -49,7 +46,7 @@ def wait_for_all(futures: Collection[Future[Any]]) -> None:
         futures = wait(futures, WAKE_S).not_done
 
 
-class Background(Generic[Resource]):
+class Background[Resource]:
     """Holds what ``open_resource`` opens, and lets other threads use it."""
 
     def __init__(
@@ -96,7 +93,7 @@ class Background(Generic[Resource]):
         self.start()
         return self._opened.result()
 
-    def call(self, function: Callable[..., Awaitable[Result]], *args: Any) -> Result:
+    def call[Result](self, function: Callable[..., Awaitable[Result]], *args: Any) -> Result:
         """What ``await function(*args)`` gives over there. An interruption here cancels it."""
         self.resource()
         answer: Future[Result] = InterruptibleFuture()

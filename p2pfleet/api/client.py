@@ -261,7 +261,7 @@ class Client(TaskMethods):
                         return
                 call.counted = True
 
-        def futures() -> Generator[Future[dict[str, Array]], None, None]:
+        def futures() -> Generator[Future[dict[str, Array]]]:
             nonlocal window
             while ahead:
                 yield ahead.popleft().future()

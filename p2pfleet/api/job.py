@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequenc
 from contextlib import aclosing
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import trio
@@ -50,7 +50,6 @@ from p2pfleet.tables.inputs import Array
 if TYPE_CHECKING:
     import pyarrow as pa
 
-T = TypeVar("T")
 
 LOOK_S, SOON_S = 2.0, 0.2
 MISSING_MAX = 100
@@ -364,7 +363,7 @@ class TrioJob:
         except P2pfleetError as error:
             raise fresh(error) from None
 
-    async def _joined(self, join: Callable[[JobResults], T]) -> T:
+    async def _joined[T](self, join: Callable[[JobResults], T]) -> T:
         """Call ``join`` on the job's results in a thread, and turn its notes into warnings."""
         notes: list[str] = []
         results = JobResults(ThreadLink(self._link), self._files.data_dir, self.id, notes.append)

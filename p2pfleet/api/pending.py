@@ -132,11 +132,11 @@ def _complete(future: Future[Outputs], outcome: Outcome) -> None:
         future.set_exception(fresh(error))
 
 
-class MapFutures(Generator[Future[Outputs], None, None]):
+class MapFutures(Generator[Future[Outputs]]):
     """The futures of :meth:`Client.map`, in input order: a generator with an error bound."""
 
     def __init__(
-        self, futures: Generator[Future[Outputs], None, None], bound: Callable[[], ErrorBound]
+        self, futures: Generator[Future[Outputs]], bound: Callable[[], ErrorBound]
     ) -> None:
         self._futures = futures
         self._bound = bound

@@ -73,7 +73,7 @@ class TaskMethod(Protocol[Arguments, Usual, Frame]):
     def __call__(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Usual: ...
 
 
-def _task_method(
+def _task_method[**Arguments, Result](
     method: Callable[Concatenate[Any, Arguments], Result],
 ) -> TaskMethod[Arguments, Result, Any]:
     return cast("TaskMethod[Arguments, Result, Any]", method)
@@ -501,7 +501,7 @@ class TaskCall:
             self._on_bound(bound)
 
 
-def asynchronous(
+def asynchronous[**Arguments, Result](
     method: TaskMethod[Arguments, Result, Any],
 ) -> TaskMethod[Arguments, Coroutine[Any, Any, Result], Coroutine[Any, Any, Any]]:
     """Return ``method`` for a class whose ``_run_task`` is async."""

@@ -28,7 +28,7 @@ from contextlib import (
 from functools import partial
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any, TypeVar, Unpack, cast
+from typing import Any, Unpack, cast
 
 import msgspec
 import numpy as np
@@ -85,7 +85,6 @@ from p2pfleet.tasks.task import Task
 _PATHS = (str, os.PathLike)
 _LIMITS = ("memory_mb", "cpu_s", "output_mb")
 
-Checked = TypeVar("Checked", bound=Findings)
 AnyPath = str | os.PathLike[str]
 
 
@@ -392,7 +391,7 @@ class TrioClient:
     def _job(self, answer: SubmitReply) -> TrioJob:
         return TrioJob(self._link, answer, self._timeout_s, self._files)
 
-    async def _ask(
+    async def _ask[Checked: Findings](
         self, method: ControlMethod[Checked], job: Job, terms: Mapping[str, Any] | None
     ) -> Checked:
         """Write the job's inputs to disk if necessary, and call the node's ``method``."""
@@ -435,7 +434,7 @@ class TrioClient:
         answer["notes"][:0] = map(Note, notes)
         return answer
 
-    async def _ask_units(
+    async def _ask_units[Checked: Findings](
         self,
         method: ControlMethod[Checked],
         request: SubmitRequest,
@@ -450,7 +449,7 @@ class TrioClient:
             with lent(file, in_memory) if in_memory else nullcontext():
                 return await self._ask_files(method, request, model, [file])
 
-    async def _ask_files(
+    async def _ask_files[Checked: Findings](
         self,
         method: ControlMethod[Checked],
         request: SubmitRequest,

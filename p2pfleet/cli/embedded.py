@@ -11,15 +11,11 @@ import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
 from types import FrameType
-from typing import Generic, TypeVar
 
 import trio
 
 from p2pfleet.system.console import without_quick_edit
 from p2pfleet.system.signals import ALARM, STOP, set_alarm
-
-Resource = TypeVar("Resource")
-Result = TypeVar("Result")
 
 # Abandoned event loops. They stay referenced because finalising them would only print tracebacks.
 wrecks: list[BaseException] = []
@@ -30,7 +26,7 @@ CLOSE_TIMEOUT_S = 20.0
 FORCED_CLOSE_TIMEOUT_S = 3.0
 
 
-class Ended(Generic[Result]):
+class Ended[Result]:
     """How a run ended: with a ``result``, ``interrupted`` by a signal, or else by a stop request
     on the control socket. ``torn``: the node did not close in time."""
 
@@ -124,7 +120,7 @@ class _Stopper:
         raise _GaveUp
 
 
-def supervise(
+def supervise[Resource, Result](
     context: AbstractAsyncContextManager[Resource],
     body: Callable[[Resource], Awaitable[Result]],
     *,
@@ -164,7 +160,7 @@ def _gave_up(error: BaseException | None, seen: tuple[int, ...] = ()) -> bool:
     return isinstance(error, _GaveUp) or any(_gave_up(one, (*seen, id(error))) for one in inner)
 
 
-async def _run(
+async def _run[Resource, Result](
     context: AbstractAsyncContextManager[Resource],
     body: Callable[[Resource], Awaitable[Result]],
     until: Callable[[], Awaitable[None]] | None,

@@ -6,7 +6,7 @@ import functools
 import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -15,15 +15,15 @@ from p2pfleet.core.errors import suggest, usage_error
 from p2pfleet.jobs.effort import span_ms
 from p2pfleet.node.data_dir import DataDir
 
-Command = TypeVar("Command", bound=Callable[..., Any])
-
 FILE = click.Path(path_type=Path, dir_okay=False)
 FOLDER = click.Path(path_type=Path, file_okay=False)
 BY_DEFAULT = "(default: P2PFLEET_DATA_DIR, or the platform's data folder)"
 _JOB_TEXT = re.compile(r"[0-9a-fA-F]{8,64}", re.ASCII)
 
 
-def stacked(*options: Callable[[Any], Any]) -> Callable[[Command], Command]:
+def stacked[Command: Callable[..., Any]](
+    *options: Callable[[Any], Any],
+) -> Callable[[Command], Command]:
     """Combine options into one decorator; ``--help`` lists them in this order."""
 
     def decorate(command: Command) -> Command:
@@ -34,7 +34,7 @@ def stacked(*options: Callable[[Any], Any]) -> Callable[[Command], Command]:
     return decorate
 
 
-def renamed_option(
+def renamed_option[Command: Callable[..., Any]](
     flag: str, name: str, *, was: str, **settings: Any
 ) -> Callable[[Command], Command]:
     """Add an option and its released flag ``was``, which is hidden. Both set ``name``."""
@@ -53,7 +53,7 @@ def _set_debug(context: click.Context, _: click.Parameter, value: bool) -> None:
         context.ensure_object(Output).debug = True
 
 
-def common(command: Command) -> Command:
+def common[Command: Callable[..., Any]](command: Command) -> Command:
     """Add ``--json`` and ``--debug``. The job scripts of release 0.1.0 import this."""
     command = click.option(
         "--debug", is_flag=True, is_eager=True, expose_value=False, callback=_set_debug,
@@ -79,7 +79,7 @@ def _not_a_link(_: click.Context, __: click.Parameter, file: Path | None) -> Pat
     return file
 
 
-def data_dir_option(help: str) -> Callable[[Command], Command]:
+def data_dir_option[Command: Callable[..., Any]](help: str) -> Callable[[Command], Command]:
     """``--data-dir`` for a command without ``--network``. Suggested commands repeat it."""
 
     def remember(context: click.Context, _: click.Parameter, folder: Path | None) -> Path | None:

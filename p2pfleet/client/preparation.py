@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sized
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 import trio
@@ -40,7 +40,6 @@ from p2pfleet.tasks.input_state import InputState
 from p2pfleet.tasks.long_rows import LongRows
 from p2pfleet.tasks.row_keys import ModelKey
 
-T = TypeVar("T")
 Build = Callable[[Callable[[int], None], Callable[[PreparedTask], None]], PreparedTask]
 """Prepares a task. Reports the rows read, hands over each part but the last, and returns that."""
 
@@ -181,7 +180,7 @@ class Preparation:
             for waiting in self._waiting:
                 waiting(first)
 
-    def ask(self, method: ControlMethod[T], **params: object) -> T:
+    def ask[T](self, method: ControlMethod[T], **params: object) -> T:
         """In the thread, call a method of the node about earlier results."""
         if self._node is None:
             self._ready.put(None)
@@ -271,7 +270,7 @@ class Preparation:
                 await trio.Path(file).unlink()
         return reply
 
-    async def alongside(
+    async def alongside[T](
         self,
         link: Link,
         task: str,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta
@@ -30,8 +30,6 @@ MAX_DEPARTURES = 32
 MAX_PROGRAMS = 200
 MAX_PROGRAM_NAME = 100
 _BASES = {"none": Preferences(), "vehicle": VEHICLE, "home": HOME}
-
-_Parsed = TypeVar("_Parsed")
 
 
 class _WindowRow(msgspec.Struct, forbid_unknown_fields=True):
@@ -168,9 +166,9 @@ def _departures(tables: Sequence[Mapping[str, Any]], mistakes: Mistakes) -> Iter
             yield Departure(at % DAY_MINUTES, days, row.trip_km)
 
 
-def _parsed(
-    parse: Callable[[object], _Parsed], written: object, key: str, mistakes: Mistakes
-) -> _Parsed | None:
+def _parsed[Parsed](
+    parse: Callable[[object], Parsed], written: object, key: str, mistakes: Mistakes
+) -> Parsed | None:
     try:
         return parse(written)
     except ValueError as error:

@@ -92,7 +92,7 @@ def default_settings(folder: Path) -> dict[str, int]:
         answer = msgspec.json.decode((folder / AGREEMENT_FILE).read_bytes(), type=_Answer)
     except FileNotFoundError:
         answer = _Answer()
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return {}  # reported when the node asks for consent
     share = answer.share
     if not answer.version:

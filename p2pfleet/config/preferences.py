@@ -60,7 +60,7 @@ def _change(line: str, mistakes: Mistakes) -> dict[str, Any]:
     for attempt in (value, f'"{value}"'):
         try:
             found = tomllib.loads(f"value = {attempt}")
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             continue
         if len(found) == 1:
             return {key: found["value"]}

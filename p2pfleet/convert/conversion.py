@@ -101,7 +101,7 @@ def _record(model: ModelSource) -> dict[str, Any]:
     try:
         record = json.loads(model.onnx.with_name(RECORD).read_bytes())
         return record if record["files"][model.onnx.name] == model.onnx.stat().st_size else {}
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         return {}
 
 
@@ -343,7 +343,7 @@ def _is_whole(folder: Path) -> bool:
     try:
         sizes = json.loads((folder / RECORD).read_bytes())["files"]
         return all((folder / file).stat().st_size == size for file, size in sizes.items())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

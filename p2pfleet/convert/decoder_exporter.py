@@ -64,7 +64,7 @@ def refusing(reason: str) -> Iterator[None]:
     """Turn a library's error in the block into a refusal. The log gets the error itself."""
     try:
         yield
-    except (exporter.Refusal, OSError, MemoryError):
+    except exporter.Refusal, OSError, MemoryError:
         raise
     except Exception as error:
         raise exporter.Refusal(reason) from error

@@ -25,13 +25,11 @@ from p2pfleet.system.processes import VENV_PYTHON, library_path
 REQUIREMENTS = Path(__file__).with_name("requirements.txt")
 PEFT_REQUIREMENTS = REQUIREMENTS.with_name("requirements-peft.txt")
 """These get a folder of their own, so that they do not make an installed converter obsolete."""
-# For Windows and macOS. The wheel of 2.13 has folders that are too deep for Windows without long
-# paths. torchvision must be of the same release, and replaces the one in REQUIREMENTS.
-TORCH, TORCHVISION = "torch==2.14.1", "torchvision==0.29.1"
-# For Linux, and what p2pfleet 0.3.0 installed on every system.
-TORCH_2_13 = "torch==2.13.0" + CPU_BUILD
+TORCH = ("torch==2.16.0", "torchvision==0.29.2")
 TORCH_INDEX = "https://download.pytorch.org/whl/cpu"
 DOWNLOAD_MB, DISK_MB = 400, 1700
+WITH_CUDA_GB, WITH_CUDA_DISK_GB = 3, 7
+"""On Linux, the usual index has only the build for CUDA, which needs NVIDIA's libraries."""
 POLL_S = 0.2
 
 _INHERITED = ("PATH", "LANG", "LC_ALL", "SYSTEMROOT")
@@ -52,8 +50,8 @@ def _pip_install(python: Path, pinned: bool = True) -> list[str]:
     return [*pip, "--only-binary", ":all:", "--no-input", "--disable-pip-version-check"]
 
 
-def _folder(torch: str) -> Path:
-    pins = REQUIREMENTS.read_bytes() + f"{torch} {sys.implementation.cache_tag}".encode()
+def _folder() -> Path:
+    pins = REQUIREMENTS.read_bytes() + f"{TORCH[0]} {sys.implementation.cache_tag}".encode()
     return cache_folder() / f"converter-{hashlib.sha256(pins).hexdigest()[:12]}"
 
 
@@ -98,21 +96,22 @@ class Converter:
 
         If the environment is missing, ask whether to install it for ``model``, and do so.
         """
-        torch = [TORCH_2_13] if CPU_BUILD else [TORCH, TORCHVISION]
-        folder = _folder(torch[0])
-        for one in filter(_is_installed, (folder, _folder(TORCH_2_13))):
-            return one / VENV_PYTHON
+        if _is_installed(folder := _folder()):
+            return folder / VENV_PYTHON
         require("pip", f"converting {model}")
         question = (
             f"{model} must be converted to ONNX. The converter (PyTorch and transformers) is not "
             f"installed yet: it downloads about {DOWNLOAD_MB} MB and takes {DISK_MB / 1000} GB in "
             f"{folder.parent}."
         )
+        self._ask(question)
+        self._create(folder, lambda: self._install(folder))
+        return folder / VENV_PYTHON
+
+    def _ask(self, question: str) -> None:
         if not self.agrees(question):
             flag = option("install_converter" if uses_keywords() else "yes", True)
             raise usage_error(question, f"To install it, add {flag}")
-        self._create(folder, lambda: self._install(folder, torch))
-        return folder / VENV_PYTHON
 
     def install_packages(
         self, folder: Path, title: str, arguments: Sequence[str], disk_gb: float
@@ -158,17 +157,25 @@ class Converter:
                 (folder / "installed").touch()
         return folder
 
-    def _install(self, folder: Path, torch: Sequence[str]) -> None:
-        pip = _pip_install(folder / VENV_PYTHON)
+    def _install(self, folder: Path) -> None:
         log, step = folder.parent / "install.log", "installing the converter: "
+        pip, small = _pip_install(folder / VENV_PYTHON), [one + CPU_BUILD for one in TORCH]
         pinned = [*pip, "--require-hashes", "--requirement", str(REQUIREMENTS)]
-        # A mirror that pip is configured for comes first.
-        failure = self.run(pinned, f"{step}transformers and the exporters", log) or (
-            self.run([*pip, *torch], f"{step}PyTorch", log)
-            and self.run([*pip, "--index-url", TORCH_INDEX, *torch], f"{step}PyTorch", log)
-        )
-        if failure:
+        if failure := self.run(pinned, f"{step}transformers and the exporters", log):
             raise _not_installed("the converter", failure, DISK_MB / 1000, log)
+        # A mirror that pip is configured for comes first.
+        for index in ([], ["--index-url", TORCH_INDEX]):
+            if not (failure := self.run([*pip, *index, *small], f"{step}PyTorch", log)):
+                return
+        if not CPU_BUILD:
+            raise _not_installed("the converter", failure, DISK_MB / 1000, log)
+        self._ask(
+            f"PyTorch's small build cannot be installed from {TORCH_INDEX}. The usual build "
+            f"downloads {WITH_CUDA_GB} GB and takes {WITH_CUDA_DISK_GB} GB in {folder.parent}."
+        )
+        usual = [*_pip_install(folder / VENV_PYTHON, pinned=False), TORCH[0]]
+        if failure := self.run(usual, f"{step}PyTorch ({WITH_CUDA_GB} GB)", log):
+            raise _not_installed("the converter", failure, WITH_CUDA_DISK_GB, log)
 
     def run(
         self,

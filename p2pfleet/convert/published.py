@@ -137,7 +137,7 @@ def _cached(
     def earlier() -> Verdict | None:
         try:
             verdict = Verdict(**json.loads(path.read_bytes()))
-        except (OSError, TypeError, ValueError):
+        except OSError, TypeError, ValueError:
             return None
         return None if verdict.status == "unchecked" and converter.agreed else verdict
 

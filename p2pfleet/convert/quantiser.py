@@ -132,7 +132,7 @@ def is_tied(table: Array, rows: Array) -> bool:
     """Whether a product's ``rows`` have the values of the embedding ``table``."""
     if table.__array_interface__ == rows.__array_interface__:
         return True
-    return table.shape == rows.shape and all(map(np.array_equal, table, rows))
+    return table.shape == rows.shape and all(map(np.array_equal, table, rows, strict=True))
 
 
 def _int8(rows: Array) -> tuple[Array, ...]:

@@ -114,7 +114,7 @@ def _check_rows(claimed: Any, settled: int, sampled: bool) -> None:
     try:
         counts = msgspec.convert(claimed, dict[str, Annotated[int, msgspec.Meta(ge=0, lt=2**53)]])
         rows = _rows_of(counts)
-    except (msgspec.ValidationError, KeyError):
+    except msgspec.ValidationError, KeyError:
         raise Malformed("'rows' is not a set of counts") from None
     if rows.items != settled or not settled <= rows.settled <= rows.total:
         raise Malformed(f"its rows are not those of the {settled} settled units")

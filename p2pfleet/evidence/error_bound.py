@@ -232,7 +232,7 @@ def _pooled(parts: Sequence[JobPart]) -> AuditTally:
         tally.ratchet and (at == 0 or tally.level >= findings or basis["block"] >> tally.level <= 1)
         for at, (basis, tally, findings) in enumerate(zip(bases, tallies, found, strict=True))
     )
-    sums = {name: sum(getattr(one, name) for one in tallies) for name in COUNTS}
+    sums: dict[str, Any] = {name: sum(getattr(one, name) for one in tallies) for name in COUNTS}
     return replace(AuditTally(**sums), ratchet=int(ratchet), history=_history(tallies))
 
 

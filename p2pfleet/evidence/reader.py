@@ -12,7 +12,7 @@ import os
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -61,7 +61,6 @@ from p2pfleet.jobs.output_names import MAX_REPORT_BYTES
 from p2pfleet.runtime.crypto.signing import open_sealed, signed_results
 from p2pfleet.tables.outputs.misfits import MALFORMED
 
-T = TypeVar("T")
 PROBLEMS_MAX = 100
 MAX_LINE_BYTES = 256 * 1024
 
@@ -112,7 +111,7 @@ def read_report(folder: Path) -> Report:
     try:
         data = read_bounded(folder / REPORT, MAX_REPORT_BYTES)
         fields = msgspec.json.decode(data, type=dict[str, Any])
-    except (OSError, msgspec.MsgspecError, ValueError, RecursionError):
+    except OSError, msgspec.MsgspecError, ValueError, RecursionError:
         return Report(b"", {})
     version = fields.get("format", UNSIGNED_FORMAT)
     if type(version) is not int or version < UNSIGNED_FORMAT:
@@ -141,7 +140,7 @@ def check_signature(
     try:
         data = read_bounded(folder / SIGNATURE, MAX_LINE_BYTES)
         signature = _strict(data.removesuffix(b"\n"), SignatureText).signature
-    except (OSError, Malformed):
+    except OSError, Malformed:
         problems.add(f"{SIGNATURE} is missing or damaged: get the results again")
         return False
     if not signed_results(publisher, job, report.data, signature):
@@ -237,7 +236,7 @@ def check_files(
     report = read.fields
     try:
         hashes = dict(report["files"])
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         problems.add(f"{REPORT} is missing or damaged")
         return unknown
     for name in read.hashed:
@@ -254,7 +253,7 @@ def check_files(
         parameters: NetworkParameters = msgspec.convert(
             report.get("network"), NetworkText
         ).parameters()
-    except (msgspec.ValidationError, Malformed, AttributeError):
+    except msgspec.ValidationError, Malformed, AttributeError:
         problems.add(f"{REPORT} lacks valid network parameters")
         return unknown
     terms = network_terms(parameters)
@@ -358,7 +357,7 @@ def read_snapshots(folder: Path, problems: Problems) -> dict[Digest, VerifiedSna
     return snapshots
 
 
-def lines(path: Path, kind: type[T], problems: Problems) -> Iterator[tuple[int, T]]:
+def lines[T](path: Path, kind: type[T], problems: Problems) -> Iterator[tuple[int, T]]:
     """Yield the number and value of each line that is a canonically encoded ``kind``."""
     try:
         with path.open("rb") as file:
@@ -385,7 +384,7 @@ def read_bounded(path: Path, limit: int) -> bytes:
     return data
 
 
-def _strict(data: bytes, kind: type[T]) -> T:
+def _strict[T](data: bytes, kind: type[T]) -> T:
     """Decode canonically encoded JSON. Raises :class:`Malformed`."""
     try:
         value = msgspec.json.decode(data, type=kind)

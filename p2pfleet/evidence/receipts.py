@@ -69,7 +69,7 @@ class _Check:
         """Check one line."""
         try:
             verified = open_sealed(msgspec.json.decode(line, type=SealedText).sealed())
-        except (msgspec.MsgspecError, UnicodeDecodeError):
+        except msgspec.MsgspecError, UnicodeDecodeError:
             return self.problem(number, "not a signed receipt")
         except Malformed as error:
             return self.problem(number, f"{error}")

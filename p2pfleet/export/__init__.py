@@ -102,6 +102,6 @@ def train_step(module: Any, loss: Callable[[Any, Any], Any], example: Any) -> Tr
         from p2pfleet.export.training import step_of
     except ImportError as error:  # it uses private modules of torch
         message = f"this version of torch cannot export a training step: {error}."
-        raise P2pfleetError(message, "Install torch 2.13.") from None
+        raise P2pfleetError(message, "Install torch 2.16.") from None
 
     return TrainStep(*step_of(module, loss, example))

@@ -17,7 +17,8 @@ from p2pfleet.installation.layout import (
     Installation,
     program,
 )
-from p2pfleet.installation.pythons import GLIBC_MINOR, Python
+from p2pfleet.installation.pythons import GLIBC_MINOR, VERSION, Python
+from p2pfleet.installation.stubs.current import STAY
 from p2pfleet.installation.tools import (
     HASHED,
     Failure,
@@ -38,16 +39,36 @@ LIBRARIES = (
 )
 NEEDED_MB = 900
 _PACKAGES = "import sysconfig; print(sysconfig.get_path('purelib'))"
+_VERSION = "import sys; print(*sys.version_info[:2], sep='.')"
 _STUBS = PACKAGE / "installation" / "stubs"
 
 
 def outer_packages(ours: Installation) -> Path | None:
     """Return the outer environment's ``site-packages``; ``None`` if its Python has changed."""
     with suppress(Failure, OSError):
-        found = Path(run("", ours.python, "-I", "-Xutf8", "-c", _PACKAGES).strip())
+        found = Path(_ask_outer(ours, _PACKAGES))
         if found.is_dir() and ours.environment.resolve() in found.resolve().parents:
             return found
     return None
+
+
+def _ask_outer(ours: Installation, program: str) -> str:
+    return run("", ours.python, "-I", "-Xutf8", "-X", STAY, "-c", program).strip()
+
+
+def _outer_fits(ours: Installation) -> bool:
+    """Return whether the outer environment has the Python that this release needs."""
+    return _ask_outer(ours, _VERSION) == VERSION
+
+
+def renew_outer(ours: Installation) -> None:
+    """After an upgrade to another Python, stop depending on the old one.
+
+    Until then the old version must start too. Windows cannot replace a program that is running, so
+    there the old Python goes on starting the new one (``stubs/current.py``).
+    """
+    if not (WINDOWS or _outer_fits(ours)):
+        _add_stubs(ours, _make_outer(ours))
 
 
 def build_version(ours: Installation, source: str, index: tuple[str, ...]) -> str:
@@ -69,14 +90,18 @@ def build_version(ours: Installation, source: str, index: tuple[str, ...]) -> st
     folder, scratch = ours.folder(name), ours.versions / f"{name}.tmp"
     folder.mkdir(parents=True)
     outer = outer_packages(ours)
-    _fill(folder, scratch, ours.python if outer else _base_python(), index)
+    _fill(folder, scratch, ours.python if outer and _outer_fits(ours) else _base_python(), index)
     package = ours.package(name)
     assert package is not None
     (package / RECORDED).write_text(build_id(), "ascii")
     (folder / "source.txt").write_bytes(os.fsencode(source))
     (folder / "in-use").touch()
     _check_libraries(program(folder, "python"))
-    _add_stubs(ours, outer or _make_outer(ours), scratch)
+    packages = outer or _make_outer(ours)
+    if WINDOWS and not program(ours.environment, "p2pfleet").exists():
+        remove(packages / "0-p2pfleet.pth")  # uv would name the current version's Python
+        run("", *_uv(scratch, ours.python), "--reinstall", _command_wheel(scratch))
+    _add_stubs(ours, packages)
     remove(scratch)
     return name
 
@@ -167,11 +192,8 @@ def _make_outer(ours: Installation) -> Path:
     return packages
 
 
-def _add_stubs(ours: Installation, packages: Path, scratch: Path) -> None:
+def _add_stubs(ours: Installation, packages: Path) -> None:
     """Make the outer environment load the current version."""
-    if WINDOWS and not program(ours.environment, "p2pfleet").exists():
-        remove(packages / "0-p2pfleet.pth")  # uv would name the current version's Python
-        run("", *_uv(scratch, ours.python), "--reinstall", _command_wheel(scratch))
     for name in ("start.py", "repair.py"):
         write(ours.environment / name, (_STUBS / name).read_bytes())
     write(packages / "_p2pfleet_current.py", (_STUBS / "current.py").read_bytes())

@@ -14,7 +14,13 @@ from pathlib import Path
 
 from p2pfleet.installation.build import PACKAGE, change_between, described, identify
 from p2pfleet.installation.command import claim, make_command
-from p2pfleet.installation.environment import build_version, delete_unused, download, offline_index
+from p2pfleet.installation.environment import (
+    build_version,
+    delete_unused,
+    download,
+    offline_index,
+    renew_outer,
+)
 from p2pfleet.installation.files import remove, write
 from p2pfleet.installation.layout import (
     Installation,
@@ -53,6 +59,7 @@ def install(ours: Installation, options: argparse.Namespace) -> None:
         finally:
             if not ours.journal.exists():
                 delete_unused(ours)
+        renew_outer(ours)
         if origin:
             write(ours.origin, os.fsencode(origin + "\n"))
         elif not options.repair:
@@ -139,12 +146,14 @@ def uninstall(ours: Installation) -> None:
         raise Failure(
             f"p2pfleet is not installed in {ours.prefix}. Give the PREFIX that you installed with."
         )
-    # A release up to 0.5.0 lacks this step, but has the packages that the clone's needs.
-    path = "" if ours.current() else f"import sys; sys.path.insert(0, {str(CLONE)!a}); "
-    python = (ours.python, "-I", "-B", "-c")
+    if not ours.current() and _works(ours):
+        raise Failure(
+            "The installed release is from before 0.6.0, and this installer cannot stop its nodes. "
+            "Upgrade it by running install.py without --uninstall, and then run this again."
+        )
     with exclusive(ours):
-        if succeeds(*python, f"{path}import {STEPS}"):
-            if hand_over(*python, f"{path}import {STEPS} as s; s.main()", ours.prefix, "stop"):
+        if succeeds(ours.python, "-I", "-B", "-c", f"import {STEPS}"):
+            if hand_over(ours.python, "-I", "-B", "-m", STEPS, ours.prefix, "stop"):
                 raise Failure("p2pfleet may still be running, so it was not removed.")
         elif ours.package(ours.current()):
             say("It does not start, so any node, service and launcher are left alone.")

@@ -27,13 +27,13 @@ from p2pfleet.installation.tools import (
     succeeds,
 )
 
-# In order of preference. The first is fetched if none is installed.
-VERSIONS = ("3.13", "3.14", "3.12", "3.11")
+# As in .python-version, which an installed copy lacks.
+VERSION = "3.14"
 GLIBC_MINOR = 28
 # Debian and Ubuntu have only one Python in most releases, so they are not listed.
 _PACKAGES = {
-    "fedora": "Run 'sudo dnf install python3.12'",
-    "suse": "Run 'sudo zypper install python311'",
+    "fedora": f"Run 'sudo dnf install python{VERSION}'",
+    "suse": f"Run 'sudo zypper install python{VERSION.replace('.', '')}'",
 }
 
 
@@ -116,8 +116,8 @@ class Python(NamedTuple):
             if "debian" in self.family.split():
                 return f"This Python lacks venv. Run: sudo apt install python{self.version}-venv"
             return f"This Python lacks the module ensurepip. {get}."
-        if self.version not in VERSIONS:
-            return f"This is Python {self.version}; p2pfleet needs 3.11 to 3.14. {get}."
+        if self.version != VERSION:
+            return f"This is Python {self.version}; p2pfleet needs {VERSION}. {get}."
         if not self.standard:
             return f"The wheels need a standard CPython, not PyPy or a free-threaded build. {get}."
         if self.store:
@@ -129,15 +129,15 @@ class Python(NamedTuple):
 
     def _how_to_get_another(self) -> str:
         if self.system == "win32":
-            return f"Run 'py install {VERSIONS[0]}', or get that version from python.org"
+            return f"Run 'py install {VERSION}', or get that version from python.org"
         if self.system == "darwin":
-            return f"Install Python {VERSIONS[0]} from python.org"
+            return f"Install Python {VERSION} from python.org"
         commands = (_PACKAGES[one] for one in self.family.split() if one in _PACKAGES)
-        return next(commands, "Install Python 3.11 to 3.14 with your package manager or conda")
+        return next(commands, f"Install Python {VERSION} with your package manager or conda")
 
     def can_fetch_another(self) -> bool:
         """Return whether only its version or build is wrong, so that it can install uv."""
-        return not self._replace(version=VERSIONS[0], standard=True).problem()
+        return not self._replace(version=VERSION, standard=True).problem()
 
 
 def _family() -> str:
@@ -150,18 +150,18 @@ def _family() -> str:
 def fetched_python(ours: Installation) -> list[str]:
     """Return the command of the Python that was fetched, or an empty list."""
     name = "python.exe" if WINDOWS else "bin/python3"
-    return [str(one) for one in ours.pythons.glob(f"cpython-3.*.*/{name}")][:1]
+    return [str(one) for one in ours.pythons.glob(f"cpython-{VERSION}.*/{name}")][:1]
 
 
 def fetch_python(ours: Installation) -> list[str]:
     """Download a Python that fits, with the pinned uv, which knows its hash."""
     claim(ours)
-    print(f"Fetching Python {VERSIONS[0]} into {ours.pythons}", flush=True)
+    print(f"Fetching Python {VERSION} into {ours.pythons}", flush=True)
     with tempfile.TemporaryDirectory(prefix="p2pfleet-install-") as scratch:
         download_tools(Path(scratch), only="uv")
         # Other programs do not see it: it gets no entry in PATH or in the registry.
         install = ("python", "install", "--reinstall", "--no-bin", "--no-registry")
-        place = ("--install-dir", ours.pythons, f"cpython@{VERSIONS[0]}")
+        place = ("--install-dir", ours.pythons, f"cpython@{VERSION}")
         uv, connection = program(Path(scratch), "uv"), connection_of_pip(Path(scratch))
         run("Downloading Python", uv, *install, *place, more=connection)
     command = fetched_python(ours)
@@ -171,8 +171,8 @@ def fetch_python(ours: Installation) -> list[str]:
 
 def other_python(ours: Installation, problem: str, fetch: bool = True) -> list[str]:
     """Return the command of a Python that fits: an installed one, or else one that is fetched."""
-    named = (["py", f"-{one}"] if WINDOWS else [f"python{one}"] for one in VERSIONS)
-    for command in filter(None, (fetched_python(ours), *named)):
+    named = ["py", f"-{VERSION}"] if WINDOWS else [f"python{VERSION}"]
+    for command in filter(None, (fetched_python(ours), named)):
         if succeeds(*command, CLONE / "install.py", "--check"):
             return command
     # The Pythons that uv fetches are unsigned.

@@ -118,5 +118,5 @@ def unit_names(data_dir: Path, job: str) -> UnitNames:
     """Return the names of one published job's items; none if they are not known."""
     try:
         return UnitNames.of(msgspec.json.decode(JobNote.read(data_dir / SUBMITTED, job).unit_names))
-    except (ValueError, msgspec.MsgspecError):
+    except ValueError, msgspec.MsgspecError:
         return UnitNames()

@@ -77,7 +77,7 @@ class JobNote(msgspec.Struct, frozen=True):
         """Return the note of ``job`` in the folder ``notes``; an empty one if it is gone."""
         try:
             note = msgspec.json.decode(note_path(notes, job).read_bytes(), type=cls)
-        except (OSError, UnicodeError, msgspec.MsgspecError):
+        except OSError, UnicodeError, msgspec.MsgspecError:
             return cls()
         if not note.version and note.own_cores_asked is not UNSET:  # 0.4.0 wrote no number
             return msgspec.structs.replace(note, version=1)

@@ -155,7 +155,7 @@ class Record(msgspec.Struct, frozen=True):
             record = msgspec.json.decode((notes / f"{task}{_SUFFIX}").read_bytes(), type=cls)
         except FileNotFoundError:
             return None
-        except (OSError, msgspec.MsgspecError):
+        except OSError, msgspec.MsgspecError:
             record = cls("", "", (Part(task, 0),), closed=True)
         if record.version > 1:  # version 3 only adds fields
             return replace(record, version=max(VERSION, record.version))

@@ -98,7 +98,7 @@ class Usage(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
         if len(sizes) != len(self.parts):
             raise Malformed(f"it does not describe {len(sizes)} parts")
-        uses = np.concatenate([*map(unpacked, self.parts, sizes)])
+        uses = np.concatenate([*map(unpacked, self.parts, sizes, strict=True)])
         rows, distinct = uses.sum(axis=0).tolist()
         if rows - distinct != sum((n - 1) * count for n, count in self.repeats.items()):
             raise Malformed("its equal rows do not add up")

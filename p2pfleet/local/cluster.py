@@ -574,6 +574,6 @@ def _is_free(port: int) -> bool:
         allow_restart(probe)
         try:
             probe.bind(("127.0.0.1", port))
-        except (OSError, OverflowError):
+        except OSError, OverflowError:
             return False
     return True

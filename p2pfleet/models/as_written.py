@@ -43,7 +43,7 @@ def as_written(data: bytes) -> bytes:
     try:
         model = Reader(wire := Wire(data)).model()
         found = Arithmetic(wire, model)
-    except (BadMessage, Refusal):  # the sandbox explains it
+    except BadMessage, Refusal:  # the sandbox explains it
         return data
     main = set(map(id, model.graph.nodes))
     if any(id(one.site.node) not in main for one in found.overflowing):

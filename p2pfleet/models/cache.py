@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, cast
 
 import msgspec
 
@@ -22,8 +22,6 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.durable_file import make_folder, replacing
 from p2pfleet.installation.build import build_id
 from p2pfleet.system.files import change_time_ns, opened
-
-T = TypeVar("T")
 
 TICK_NS: Final = 20 * 10**6
 COARSE_TICK_NS: Final = 2 * 10**9
@@ -65,7 +63,7 @@ def caching_in(data_dir: Path) -> Iterator[None]:
                 _entries.clear()
 
 
-def cached(
+def cached[T](
     kind: str,
     key: object,
     compute: Callable[[], T],
@@ -106,7 +104,7 @@ def cached(
     return value
 
 
-def _stored(
+def _stored[T](
     file: Path,
     key: str,
     kind: Any,

@@ -100,7 +100,7 @@ class GraphEditor:
             dtype = _DTYPES[next(tensor.integers(_DATA_TYPE), 0)]
             values = np.frombuffer(raw.document.view[raw.start : raw.stop], dtype)
             return values.reshape(list(tensor.integers(TENSOR_DIMS)))
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return None
 
     def replace_attributes(self, node: Node, old: Callable[[str], bool], new: list[Piece]) -> None:

@@ -90,7 +90,7 @@ class HubRepository:
                 raise refused from error
             try:
                 listing = json.loads(record.read_bytes())
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 raise self._unavailable("the list of its files", error) from error
         self._id, self._commit, self.files = listing
         self.name: str = self._id.rpartition("/")[2]

@@ -340,7 +340,7 @@ def _inputs(jobs: Sequence[tuple[JobId, Manifest]], packs: FilePacks) -> list[ev
     for job, manifest in jobs:
         try:
             table = checked_table(packs.read(manifest.table), manifest)
-        except (KeyError, Malformed, P2pfleetError):
+        except KeyError, Malformed, P2pfleetError:
             continue
         known.append(packs_known(job, manifest, table))
     return known

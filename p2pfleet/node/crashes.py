@@ -15,9 +15,9 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
-Log: TypeAlias = "logging.StreamHandler[Any]"
+type Log = logging.StreamHandler[Any]
 
 _TAIL_BYTES = 2**18
 # Windows also reports exceptions that a library goes on to handle; those have only a code.

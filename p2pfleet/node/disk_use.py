@@ -51,7 +51,7 @@ def input_blobs(packs: FilePacks, table: Cid, only_weights: bool = False) -> lis
     """Return the packs and weights that a unit table names; none if it is gone. Blocks."""
     try:
         found = decode_table(packs.read(table))
-    except (KeyError, Malformed, P2pfleetError):
+    except KeyError, Malformed, P2pfleetError:
         return []
     weights = [blob.cid for blob in options_of(found).weights]
     return weights if only_weights else [*found.packs, *weights]

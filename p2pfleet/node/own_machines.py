@@ -172,7 +172,7 @@ class OwnMachines:
                     states[machine.peer] = "silent"
                     return
                 report: MachineReport = decode(data, MachineReport, MAX_REPORT_BYTES)
-            except (PeerGone, Malformed):
+            except PeerGone, Malformed:
                 return
             states[machine.peer] = "here"
             seen_ms = self._clock.wall_ms()

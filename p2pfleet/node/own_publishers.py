@@ -25,7 +25,7 @@ def remember_publisher(peer: str) -> None:
     try:
         make_folder(folder)
         (folder / peer).touch()
-    except (OSError, P2pfleetError):
+    except OSError, P2pfleetError:
         log.warning(
             "%s cannot be written. Check these results with: p2pfleet verify --publisher %s",
             folder,

@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 import trio
@@ -53,7 +52,6 @@ log = logging.getLogger(__name__)
 FRAMES_AT_ONCE = 256
 
 Submit = Callable[[ev.Event], Awaitable[None]]
-V = TypeVar("V", bound=Verified)
 
 
 async def restore(
@@ -156,7 +154,7 @@ def restored_roster(network: NetworkFile, stored: Iterable[Sealed], wall_ms: int
     return roster
 
 
-def _verified(records: Iterable[Sealed], kind: type[V], what: str) -> list[V]:
+def _verified[V: Verified](records: Iterable[Sealed], kind: type[V], what: str) -> list[V]:
     """Verify stored records and return those of type ``kind``; log and skip damaged ones."""
     found = []
     for sealed in records:
@@ -167,7 +165,9 @@ def _verified(records: Iterable[Sealed], kind: type[V], what: str) -> list[V]:
     return [each for each in found if isinstance(each, kind)]
 
 
-async def _load(read: Callable[[], Iterable[Sealed]], kind: type[V], what: str) -> list[V]:
+async def _load[V: Verified](
+    read: Callable[[], Iterable[Sealed]], kind: type[V], what: str
+) -> list[V]:
     return await trio.to_thread.run_sync(lambda: _verified(read(), kind, what))
 
 

@@ -13,7 +13,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
 from types import NoneType
-from typing import Any, TypeVar, get_type_hints
+from typing import Any, get_type_hints
 
 import msgspec
 
@@ -25,11 +25,10 @@ from p2pfleet.durable_file import explain_os_error
 from p2pfleet.jobs.earlier_keys import archived_job
 
 Handler = Callable[..., Awaitable[Any]]
-H = TypeVar("H", bound=Handler)
 _declared: set[Handler] = set()
 
 
-def rpc(handler: H) -> H:
+def rpc[H: Handler](handler: H) -> H:
     """Offer a service's method on the control socket, under its own name."""
     _declared.add(handler)
     return handler

@@ -242,7 +242,7 @@ def _device_id(file: Path) -> str:
     with os_errors_explained(file):
         try:
             return file.read_text("ascii").strip()[:64]
-        except (FileNotFoundError, UnicodeDecodeError):
+        except FileNotFoundError, UnicodeDecodeError:
             name = random_device_id()
             replace_file(file, name.encode())
             return name

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from functools import cached_property
-from typing import Any, Generic, Protocol, TypeVar, cast, get_args
+from typing import Any, Protocol, cast, get_args
 
 import msgspec
 
 from p2pfleet.core.errors import WHERE_TO_REPORT, P2pfleetError
-
-Reply = TypeVar("Reply")
 
 
 class Link(Protocol):
@@ -26,7 +24,7 @@ class BlockingLink(Protocol):
     def call(self, method: str, /, **params: Any) -> object: ...
 
 
-class ControlMethod(Generic[Reply]):
+class ControlMethod[Reply]:
     """A method's name and the type of its reply, as in ``ControlMethod[Status]("status")``."""
 
     def __init__(self, name: str) -> None:

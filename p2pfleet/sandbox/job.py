@@ -8,7 +8,7 @@ import signal
 from bisect import bisect_right
 from collections.abc import Coroutine, Mapping, Sequence
 from itertools import accumulate, pairwise, repeat
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 import trio
@@ -46,10 +46,7 @@ from p2pfleet.sandbox.replies import (
 _GRACE_SECONDS = 1
 _SURVIVED = ("input", "output")
 
-_T = TypeVar("_T")
 log = logging.getLogger(__name__)
-
-_R = TypeVar("_R", Ready, Counted, Done, Advanced, Surveyed)
 
 
 class Child(Protocol):
@@ -177,7 +174,7 @@ class ChildJob(SandboxJob):
             self._released = True
             self._child.close()
 
-    async def _use(self, call: Coroutine[Any, Any, _T], survived: Sequence[str] = ()) -> _T:
+    async def _use[T](self, call: Coroutine[Any, Any, T], survived: Sequence[str] = ()) -> T:
         """Run one call. Any failure ends the child, except for faults of a ``survived`` kind."""
         if self._busy or self._released:
             call.close()
@@ -282,9 +279,9 @@ class ChildJob(SandboxJob):
             times_us = tuple(end - start for start, end in pairwise(ends_us))
         return list(map(Execution, outputs, times_us, repeat(math.ceil(wall_ms / len(outputs)))))
 
-    async def _ask(
-        self, expected: type[_R], limits_ms: tuple[int, int], *request: Any
-    ) -> tuple[_R, bytes, int]:
+    async def _ask[R: (Ready, Counted, Done, Advanced, Surveyed)](
+        self, expected: type[R], limits_ms: tuple[int, int], *request: Any
+    ) -> tuple[R, bytes, int]:
         """Return the reply, its large output if it has one, and the milliseconds until it came."""
         wall_ms, cpu_ms = limits_ms
         message = b""

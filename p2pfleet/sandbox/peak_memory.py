@@ -67,7 +67,7 @@ def _status(pid: int, *names: bytes) -> list[int] | None:
         lines = Path(f"/proc/{pid}/status").read_bytes().splitlines()
         fields = {name: value for name, _, value in (line.partition(b":") for line in lines)}
         return [int(fields[name].split()[0]) * 1024 for name in names]
-    except (OSError, KeyError):
+    except OSError, KeyError:
         return None
 
 

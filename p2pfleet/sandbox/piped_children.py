@@ -94,7 +94,7 @@ async def probe_child(start: Start, reply: Any, wall_ms: int) -> Any:
             with trio.move_on_after(wall_ms / 1000):
                 data = await child.exchange(msgspec.msgpack.encode(["probe", b""]))
                 return msgspec.msgpack.decode(data, type=reply)
-        except (EOFError, BadReply, msgspec.MsgspecError):
+        except EOFError, BadReply, msgspec.MsgspecError:
             raise OSError(last_words(log.fileno())) from None
         finally:
             await child.end(0)

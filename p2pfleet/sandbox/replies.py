@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Literal, TypeVar
+from typing import Annotated, Literal
 
 import msgspec
 from msgspec import Meta
@@ -109,7 +109,6 @@ class FaultReply(_Reply, frozen=True, tag="fault"):
 
 
 Reply = Ready | Done | Advanced | Counted | Surveyed | EngineCall | FaultReply
-_R = TypeVar("_R")
 
 
 def shapes_of(bundle: bytes) -> list[tuple[str, tuple[int, ...]]]:
@@ -120,7 +119,7 @@ def shapes_of(bundle: bytes) -> list[tuple[str, tuple[int, ...]]]:
 _decoder: msgspec.msgpack.Decoder[Reply] = msgspec.msgpack.Decoder(Reply)
 
 
-def parse_reply(data: bytes, request: int, expected: type[_R]) -> _R | EngineCall:
+def parse_reply[R](data: bytes, request: int, expected: type[R]) -> R | EngineCall:
     """Return the child's answer to ``request``. Raises :class:`BadReply`, or the fault in it."""
     try:
         reply = _decoder.decode(data)

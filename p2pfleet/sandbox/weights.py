@@ -54,7 +54,7 @@ class SharedWeights:
         self._held: dict[tuple[Blobs, bool], _Held] = {}
         self._filling = trio.Lock()
 
-    async def contents(self, blobs: Blobs) -> AsyncGenerator[bytes, None]:
+    async def contents(self, blobs: Blobs) -> AsyncGenerator[bytes]:
         """Yield each blob. Raises :class:`ExecutionFault`, and as ``Packs.read``."""
         assert self._read is not None, "this sandbox was opened without a store"
         for blob in blobs:
@@ -72,7 +72,7 @@ class SharedWeights:
         try:
             with ExitStack() as closing:
                 await trio.to_thread.run_sync(self._opened, blobs, closing)
-        except (OSError, KeyError, ValueError):
+        except OSError, KeyError, ValueError:
             return False
         return True
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Ignore, Malformed, Reject
@@ -18,8 +18,6 @@ from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.verified import Verified, as_verified
-
-V = TypeVar("V", bound=Verified)
 
 
 def peer_of(name: str) -> PeerId:
@@ -45,7 +43,7 @@ def unseal(sealed: ms.Sealed) -> Verified:
     return _unseal_as(sealed, ms.SignedBody)
 
 
-def opened(sealed: ms.Sealed, kind: type[V]) -> V:
+def opened[V: Verified](sealed: ms.Sealed, kind: type[V]) -> V:
     """Verify a sealed body that must be of this kind."""
     verified = unseal(sealed)
     assert isinstance(verified, kind)

@@ -103,7 +103,7 @@ def compare(fleet: Fleet, terms: TableTerms, seeds: range) -> Compared:
         _scenario(fleet, terms, len(seeds), random.Random(f"{seed}/history/{cell}"))  # noqa: S311
         for seed in seeds
     ]
-    full = list(map(simulate, scenarios, seeds))
+    full = list(map(simulate, scenarios, seeds, strict=True))
     rate = wrong_rate(scenarios[0], full)
     assert rate is not None
     units = fleet.units

@@ -285,10 +285,8 @@ def console_python(python: Path) -> Path:
 
 def start_detached(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
     """Start a program that outlives this process and its terminal. Raises :class:`OSError`."""
-    streams = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
-    child = subprocess.Popen(
-        command, cwd=Path(sys.executable).anchor, **(streams | options), **DETACHED
-    )
+    options = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL) | options
+    child = subprocess.Popen(command, cwd=Path(sys.executable).anchor, **options, **DETACHED)
     threading.Thread(target=child.wait, daemon=True).start()  # or it would remain as a zombie
     return child
 

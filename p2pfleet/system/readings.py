@@ -133,7 +133,7 @@ else:
 
         try:
             found = psutil.sensors_battery()
-        except (OSError, RuntimeError):
+        except OSError, RuntimeError:
             return Battery(None, None)
         if found is None:
             return None
@@ -157,6 +157,6 @@ def output_of(*command: str, timeout_s: float = _ASK_S) -> str:
         done = subprocess.run(
             command, capture_output=True, timeout=timeout_s, check=True, stdin=subprocess.DEVNULL
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ""
     return done.stdout.decode(errors="replace")

@@ -15,7 +15,7 @@ def text(path: Path) -> str:
     try:
         with opened(path, os.O_RDONLY) as descriptor:
             return os.read(descriptor, MAX_BYTES).decode(errors="replace").strip()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
 
 

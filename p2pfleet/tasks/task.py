@@ -7,7 +7,7 @@ import pkgutil
 from collections.abc import Callable, Collection, Mapping
 from importlib import import_module
 from pathlib import Path
-from typing import Any, ClassVar, Protocol, TypeVar
+from typing import Any, ClassVar, Protocol
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.models import ModelSource, resolve_model
@@ -62,11 +62,10 @@ class Task(Protocol):
         """Return how outputs become columns. ``about`` is what ``prepare`` put in ``job.about``."""
 
 
-_T = TypeVar("_T", bound=Task)
 _TASKS: dict[str, type[Task]] = {}
 
 
-def register(task: type[_T]) -> type[_T]:
+def register[T: Task](task: type[T]) -> type[T]:
     """Register a task class under its kind, for its command and for reading its results."""
     _TASKS[task.kind] = task
     return task

@@ -7,7 +7,7 @@ import math
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated, Any, Final, Literal, TypeVar
+from typing import Annotated, Any, Final, Literal
 
 import msgspec
 import segno
@@ -49,7 +49,6 @@ CHANGED_BY_ACTIONS: Final = (
     "status", "job", "jobs", "settings", "work", "timeline", "members", "invitations", "names",
     "volunteers", "car",
 )  # fmt: skip
-Parsed = TypeVar("Parsed")
 
 
 class _Query(msgspec.Struct):
@@ -126,7 +125,8 @@ class Dashboard:
             return _json({"upkeep": upkeep})
         query = _parsed(dict(request.query_params), _Query)
         member = self._fleet.viewed(query.node)
-        found = pages.frame(self._fleet, member, query.page) | {"upkeep": upkeep}
+        found = pages.frame(self._fleet, member, query.page)
+        found["upkeep"] = upkeep
         if self._upkeep and (found["absent"] or {}).get("stopped"):
             start = member.reader.in_background("service", self._upkeep.start_command, 5, wait_s=2)
             found["startable"] = bool(start.value)
@@ -219,7 +219,7 @@ class Dashboard:
         return Response(exposition(self._fleet), media_type=CONTENT_TYPE_LATEST)
 
 
-def _parsed(given: bytes | dict[str, Any], kind: type[Parsed]) -> Parsed:
+def _parsed[Parsed](given: bytes | dict[str, Any], kind: type[Parsed]) -> Parsed:
     try:
         if isinstance(given, bytes):
             return msgspec.json.decode(given, type=kind)

@@ -17,7 +17,7 @@ from p2pfleet.client.stored_tasks import unfinished_tasks, with_input
 from p2pfleet.core.errors import usage_error
 from p2pfleet.evidence.row_text import expected_units
 from p2pfleet.evidence.summary import ACCOUNT
-from p2pfleet.ports.control import ControlMethod, Reply
+from p2pfleet.ports.control import ControlMethod
 from p2pfleet.ports.replies.jobs import (
     JOB,
     JOBS,
@@ -110,7 +110,7 @@ class JobPages:
         active = job["state"] == "active"
         version = job["state"], job["votes"], job["certified"], job["settled"], job["failed"]
 
-        def slowly(
+        def slowly[Reply](
             method: ControlMethod[Reply], every_s: float, at_most_s: float, **params: Any
         ) -> Entry[Reply]:
             fetch = partial(method.call_sync, reader, job=job["id"], **params)

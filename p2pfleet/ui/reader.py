@@ -10,11 +10,11 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Generic
+from typing import Any, Final
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.ports.control import ControlMethod, Reply
+from p2pfleet.ports.control import ControlMethod
 
 READ_TIMEOUT_S: Final = 15.0
 RETRY_S: Final = 0.8
@@ -22,7 +22,7 @@ ENTRIES_MAX: Final = 64
 
 
 @dataclass
-class Entry(Generic[Reply]):
+class Entry[Reply]:
     """The last answer to one request: its ``value``, or the ``error`` that prevented it."""
 
     value: Reply | None = None
@@ -52,7 +52,9 @@ class NodeReader:
         self._entries: OrderedDict[Hashable, Entry[Any]] = OrderedDict()
         self._lock = threading.Lock()
 
-    def entry(self, method: ControlMethod[Reply], every_s: float, **params: Any) -> Entry[Reply]:
+    def entry[Reply](
+        self, method: ControlMethod[Reply], every_s: float, **params: Any
+    ) -> Entry[Reply]:
         """Return the answer to ``method``, at most ``every_s`` seconds old."""
         entry = self._entry((method.name, *params.items()))
         with entry.loading:
@@ -61,11 +63,13 @@ class NodeReader:
                 entry.load(partial(method.call_sync, client, **params))
         return entry
 
-    def read(self, method: ControlMethod[Reply], every_s: float, **params: Any) -> Reply | None:
+    def read[Reply](
+        self, method: ControlMethod[Reply], every_s: float, **params: Any
+    ) -> Reply | None:
         """Return the value of :meth:`entry`; ``None`` if the node did not give one."""
         return self.entry(method, every_s, **params).value
 
-    def in_background(
+    def in_background[Reply](
         self,
         key: Hashable,
         fetch: Callable[[], Reply],

@@ -142,7 +142,7 @@ def run(command: click.Command) -> NoReturn:
         _fail(error)
     except click.ClickException as error:
         _fail(P2pfleetError(error.format_message(), "See --help.", USAGE))
-    except (KeyboardInterrupt, click.Abort):
+    except KeyboardInterrupt, click.Abort:
         _fail(P2pfleetError("interrupted.", code=INTERRUPTED))
 
 

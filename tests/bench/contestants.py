@@ -49,7 +49,7 @@ class Contestant(Protocol):
 
 def compare(pairs: Iterable[tuple[Arrays, Arrays]]) -> None:
     for one, other in pairs:
-        if not all(map(np.array_equal, one, other)):
+        if not all(map(np.array_equal, one, other, strict=False)):
             raise SystemExit("two workers gave different answers")
 
 

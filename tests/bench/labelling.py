@@ -121,7 +121,7 @@ def choice_figures(
     return {
         who: {
             "rows_per_s": len(own) / runs[who]["s"],
-            "equal": {"all": fmean(map(eq, own, first))},
+            "equal": {"all": fmean(map(eq, own, first, strict=False))},
             "right": fmean(map(eq, own, cycle(choices))),
         }
         for who, own in labels.items()

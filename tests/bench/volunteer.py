@@ -120,7 +120,7 @@ def measure(name, work, only, scratch):
         }
     for who, run in runs.items():
         (rows, figures), (first, _) = run.result(), next(iter(runs.values())).result()
-        found[who] = figures | {"equal_rows": sum(map(eq, rows, first))}
+        found[who] = figures | {"equal_rows": sum(map(eq, rows, first, strict=False))}
     if "llama" in only and work == "text":
         found["llama"] = with_llama(name, model, scratch)
     print(work, found, file=sys.stderr)

@@ -72,7 +72,7 @@ def restricted(new: Any, old: Any) -> Any:
         kept = (key for key in old if key in new)
         return {key: old[key] if key in WORDING else restricted(new[key], old[key]) for key in kept}
     if isinstance(new, list) and isinstance(old, list) and len(new) == len(old):
-        return list(map(restricted, new, old))
+        return list(map(restricted, new, old, strict=False))
     return new
 
 

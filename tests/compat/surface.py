@@ -78,7 +78,7 @@ def _first(places: list[str]) -> Any:
         module, name = place.split(":")
         try:
             return getattr(importlib.import_module(f"p2pfleet.{module}"), name)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             continue
     raise LookupError(f"none of {places} exists: add the new location to SETTINGS")
 
@@ -173,7 +173,7 @@ def exists(name: str) -> bool:
         value = __import__(module, fromlist=[members.split(".")[0]])
         for member in members.split("."):
             value = getattr(value, member)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return False
     return True
 

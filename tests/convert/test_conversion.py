@@ -211,20 +211,6 @@ def test_peft_is_added_to_an_installed_converter_only_as_pinned(tmp_path, cache,
     assert (Converter().peft(python) / "tuner.py").exists()
 
 
-@pytest.mark.parametrize("build", ["+cpu", ""], ids=["Linux", "others"])
-def test_the_converter_of_release_0_3_0_is_still_used(cache, monkeypatch, build):
-    monkeypatch.setattr(environment, "CPU_BUILD", build)
-    monkeypatch.setattr(environment, "TORCH_2_13", environment.TORCH_2_13.split("+")[0] + build)
-    tag = f"torch==2.13.0{build} {sys.implementation.cache_tag}"
-    key = hashlib.sha256(environment.REQUIREMENTS.read_bytes() + tag.encode()).hexdigest()
-    python = cache / f"converter-{key[:12]}" / "bin" / "python"
-    python.parent.mkdir(parents=True)
-    for file in (python, python.parents[1] / "installed"):
-        file.touch()
-
-    assert Converter().python("m") == python
-
-
 @pytest.mark.long
 def test_the_converter_fits_the_default_path_limit_of_windows(tmp_path, cache):
     """This downloads its wheels for Windows."""
@@ -232,10 +218,10 @@ def test_the_converter_fits_the_default_path_limit_of_windows(tmp_path, cache):
     wanted = [pin for pin in pins if not pin.startswith(("torchvision=", "httpx2-jsfetch="))]
     pip = [sys.executable, "-m", "pip", "download", "-q", "--no-deps", "--only-binary", ":all:"]
     target = ["--platform", "win_amd64", "--python-version", "3.14", "--dest", tmp_path / "wheels"]
-    subprocess.run([*pip, *target, *wanted, environment.TORCH, environment.TORCHVISION], check=True)
+    subprocess.run([*pip, *target, *wanted, *environment.TORCH], check=True)
     # The longest logon name and domain, and the number that Windows adds if the folder exists.
     account = f"{'n' * 20}.{'d' * 15}.000"
-    folder = environment._folder(environment.TORCH).name
+    folder = environment._folder().name
     place = f"C:/Users/{account}/AppData/Local/p2pfleet-cache/{folder}/Lib/site-packages/"
 
     paths = []

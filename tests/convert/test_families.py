@@ -75,7 +75,7 @@ def test_float32_gives_the_greedy_tokens_of_transformers_and_rounds_to_int8(answ
     model = find_model(family, Generate(), Converter())
     for ours, theirs in zip(answer_and_check(model, family, None), answers[family], strict=True):
         assert ours["tokens"].tolist() == theirs["tokens"]
-        expected = list(map(sketch, np.float32(theirs["logits"]), theirs["tokens"]))
+        expected = list(map(sketch, np.float32(theirs["logits"]), theirs["tokens"], strict=False))
         np.testing.assert_allclose(ours["sketch"], expected, atol=2e-3)
     graph = model.onnx.read_bytes()
     assert (b"GroupQueryAttention" in graph) == (family not in TRACED), "the builder's fast graph"

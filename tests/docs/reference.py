@@ -101,12 +101,12 @@ def _signature(name: str, node: Function, *, method: bool) -> str:
     args = node.args
     positional = args.posonlyargs + args.args
     defaults = [*[None] * (len(positional) - len(args.defaults)), *args.defaults]
-    words = list(map(word, positional, defaults))
+    words = list(map(word, positional, defaults, strict=False))
     if args.posonlyargs:
         words.insert(len(args.posonlyargs), "/")
     if args.vararg or args.kwonlyargs:
         words.append("*" + (args.vararg.arg if args.vararg else ""))
-    words += map(word, args.kwonlyargs, args.kw_defaults)
+    words += map(word, args.kwonlyargs, args.kw_defaults, strict=False)
     if args.kwarg:
         words.append("**" + args.kwarg.arg)
     decorators = [ast.unparse(decorator) for decorator in node.decorator_list]

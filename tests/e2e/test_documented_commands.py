@@ -219,7 +219,7 @@ def test_a_project_from_nothing_to_verified_results_with_and_without_its_page(
         *_, verified = type_in(lab, *blocks(NETWORKS)["A first job"])
         assert "36: 36 certified, 36 of them settled" in verified
         after = [node.client.call("status")["executed"] for node in nodes]
-        assert all(map(int.__gt__, after, before))
+        assert all(map(int.__gt__, after, before, strict=False))
 
     compute()
     print(*(f"{one.host.name}: {', '.join(one.typed)}" for one in (lab, cable, mobile)), sep="\n")

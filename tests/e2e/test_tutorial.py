@@ -71,7 +71,7 @@ def steps() -> list[Step]:
         else:
             before, *parts = re.split(r"(?m)^(\w+)[$#] (.+)\n", block)
             assert (kind, before) == ("console", ""), "the test would skip this block"
-            found += map(Step, parts[::3], parts[1::3], parts[2::3])
+            found += map(Step, parts[::3], parts[1::3], parts[2::3], strict=False)
     return found
 
 

@@ -11,7 +11,7 @@ import pytest
 
 CHECKOUT = Path(__file__).parents[2]
 ENVIRONMENT = CHECKOUT / ".cache" / "torch"
-PACKAGES = ("torch==2.13.0", "onnxscript==0.7.2")
+PACKAGES = ("torch==2.16.0", "onnxscript==0.7.2")
 
 
 def torch_python() -> Path:

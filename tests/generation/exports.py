@@ -15,7 +15,7 @@ MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 FOLDER = Path(
     os.environ.get("P2PFLEET_TEST_EXPORTS") or Path(__file__).parents[2] / ".cache" / "generation"
 )
-TORCH = "torch==2.13.0"
+TORCH = "torch==2.16.0"
 AMX_CONFIG = Path(__file__).with_name("amx_config.h")
 ENVIRONMENTS = {
     "env": (TORCH, "optimum-onnx==0.1.0", "onnxruntime"),

@@ -108,7 +108,7 @@ def test_a_job_with_several_masks_gives_their_answers_and_verifies(net, tmp_path
     over = finished(net.owner.client, job)
     assert (over["settled"], over["basis"]["wrong"], over["basis"]["near"]) == (6, 0, 0)
     assert over["volunteers"] >= 2
-    assert answers(net, job, 6) == list(map(under, masks, PROMPTS))
+    assert answers(net, job, 6) == list(map(under, masks, PROMPTS, strict=False))
     found = arrays_from_bundle(outputs(net, job, 6)[1], 2**20)["probabilities"]
     assert found == pytest.approx(masked.probabilities(Plain(decoder()), PROMPTS[1]), abs=1e-5)
     assert penalised(net, before) == []

@@ -118,7 +118,10 @@ def test_prompts_and_runs_share_calls_and_no_token_is_read_twice(calls, steps): 
     )
     calls.clear()
     drafts = (arrays(one)["tokens"].tobytes() for one in outputs)
-    assert same(Grouped(model(), GREEDY)([*map(with_draft, inputs, drafts, [2000] * 8)]), outputs)
+    assert same(
+        Grouped(model(), GREEDY)([*map(with_draft, inputs, drafts, [2000] * 8, strict=False)]),
+        outputs,
+    )
     assert (np.sum(calls, 0).tolist(), len(calls)) == (read, 2)
 
 
@@ -153,7 +156,7 @@ def test_any_draft_in_any_group_gives_the_answer_of_the_reference_loop(how, memo
         for n, at in enumerate(random.integers([len(one) for one in drafts])):
             drafts[n][at] ^= change or 0
             drafts[n] = drafts[n][: at + 1 if change is None else None].tobytes()
-        checks = list(map(with_draft, inputs, drafts, [2000] * len(inputs)))
+        checks = list(map(with_draft, inputs, drafts, [2000] * len(inputs), strict=False))
         assert same(child(checks, 9), right)
         assert same([bytes(child.model.run(memoryview(one), 2**20)) for one in checks], right)
     assert child.model.group._packer._most == packer.CALL_TOKENS, "a call has failed"

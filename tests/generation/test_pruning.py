@@ -67,9 +67,11 @@ def test_only_a_job_whose_tolerance_allows_it_reads_fewer_spellings(calls):  # n
     right, before = Grouped(model(), GREEDY)(inputs), sum(rows for _, rows in calls)
     for drafts in ([b""] * len(inputs), map(draft_of, right)):
         calls.clear()
-        found = Grouped(model(), GREEDY)(list(map(new.prompt, inputs, drafts)))
+        found = Grouped(model(), GREEDY)(list(map(new.prompt, inputs, drafts, strict=False)))
         assert sum(rows for _, rows in calls) < 0.9 * before
-        assert {*map(verdict, found, right, [PRUNED_TOLERANCE] * len(right))} == {"same"}
+        assert {*map(verdict, found, right, [PRUNED_TOLERANCE] * len(right), strict=False)} == {
+            "same"
+        }
 
 
 @pytest.mark.parametrize(

@@ -42,7 +42,7 @@ def test_answers_and_corrected_drafts_are_those_of_plain_onnxruntime(layout, sta
     assert [tokens_of(one) for one in group(inputs, 3)] == right
     assert max(rows for _, rows in steps) == 3
     drafts = np.int32(right) ^ np.eye(12, dtype="i4")[[0, 5, 11, 1]]
-    assert [tokens_of(one) for one in map(loop, inputs, drafts)] == right
+    assert [tokens_of(one) for one in map(loop, inputs, drafts, strict=False)] == right
     checks = [with_draft(one, draft.tobytes(), 2000) for one, draft in zip(inputs, drafts)]  # noqa: B905
     assert [tokens_of(one) for one in group(checks, 3)] == right
 
@@ -96,7 +96,9 @@ def test_any_draft_in_a_tree_gives_the_answer_of_the_reference_loop(memory, deco
         drafts = [arrays(one)["tokens"].copy() for one in right]
         for number, draft in enumerate(drafts):
             draft[5 * number % len(draft)] ^= change
-        checks = list(map(with_draft, inputs, map(bytes, drafts), [2000] * len(inputs)))
+        checks = list(
+            map(with_draft, inputs, map(bytes, drafts), [2000] * len(inputs), strict=False)
+        )
         assert same(child(checks, 9), right)
         assert same([bytes(child.model.run(memoryview(one), 2**20)) for one in checks], right)
     assert calls

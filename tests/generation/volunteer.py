@@ -114,7 +114,9 @@ async def run(kind, sandboxed, inputs):
         found["probabilities"][-1:] += 0.012 if kind == "near-share" else 0.2
         if kind == "unread-run":  # the right tokens, from a pass over the decisions alone
             rows = Plain(decoder()).step(np.r_[given["prompt"], tokens[decided[:-1]]].tolist())[0]
-            found["sketch"][decided] = list(map(sketch, rows[-len(decided) :], tokens[decided]))
+            found["sketch"][decided] = list(
+                map(sketch, rows[-len(decided) :], tokens[decided], strict=False)
+            )
         tensors = (Tensor(k, v.dtype.name, v.shape, v.tobytes()) for k, v in found.items())
         done = replace(done, outputs=encode_bundle(tuple(tensors)))
     if kind == "early-stop":

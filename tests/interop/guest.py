@@ -22,7 +22,7 @@ SOURCES = Path(__file__).with_name("js")
 # Git-ignored, and reused by the next run: a clean checkout installs once.
 CACHE = Path(__file__).parents[2] / ".cache"
 INSTALL_S = 240.0
-NODE_MIN = 20
+NODE_MIN = 26
 LOCKED = ("package.json", "package-lock.json", ".npmrc")
 
 
@@ -36,10 +36,10 @@ def missing(project: Path = SOURCES) -> str | None:
 def _no_node() -> str | None:
     for program in ("node", "npm"):
         if shutil.which(program) is None:
-            return f"{program} is not installed (Debian: nodejs, npm)"
+            return f"{program} is not installed (Node.js {NODE_MIN} has both)"
     version = subprocess.run(["node", "--version"], capture_output=True, text=True, check=True)
     if int(version.stdout.strip().lstrip("v").split(".")[0]) < NODE_MIN:
-        return f"node is {version.stdout.strip()}, and js-libp2p needs {NODE_MIN} or newer"
+        return f"node is {version.stdout.strip()}, and the tests need {NODE_MIN} or newer"
     return None
 
 

@@ -8,10 +8,9 @@ import sys
 from pathlib import Path
 
 from p2pfleet.config.devices import PYTHON_VARIABLE, DevicesConfig
-from p2pfleet.convert.environment import TORCH, TORCH_2_13, TORCH_INDEX, Converter
+from p2pfleet.convert.environment import Converter
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.node.gpus import pytorch
-from p2pfleet.system import CPU_BUILD
 from p2pfleet.system.processes import VENV_PYTHON
 from tests.debian import NoProgram
 
@@ -32,18 +31,14 @@ PYTHON = python()
 
 
 def fetch() -> None:
-    """Install the small build for the processor, or for a GPU the one that users get."""
+    """Install the PyTorch that users get."""
     if python() is not None:
         return
-    torch, converter = TORCH_2_13 if CPU_BUILD else TORCH, Converter()
     try:
-        if DEVICE != "cpu":
-            pytorch.install(DevicesConfig(), converter)
-            return
-        try:
-            converter.install_packages(CACHE, "PyTorch", [torch], 1)
-        except P2pfleetError:
-            converter.install_packages(CACHE, "PyTorch", ["--index-url", TORCH_INDEX, torch], 1)
+        if DEVICE == "cpu":
+            Converter().install_packages(CACHE, "PyTorch", [pytorch.TORCH], pytorch.DISK_GB)
+        else:
+            pytorch.install(DevicesConfig(), Converter())
     except P2pfleetError as error:
         raise NoProgram(error.message) from None
 

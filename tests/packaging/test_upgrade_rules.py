@@ -119,8 +119,8 @@ def test_a_node_of_another_build_gets_no_job_command(tmp_path):
 
 def test_versions_are_ordered_as_numbers():
     order = [{"version": one} for one in ("0.9.0", "0.10.0.dev0", "0.10.0rc1", "0.10.0", "1.0.0")]
-    assert set(map(change_between, order, order[1:])) == {"newer"}
-    assert set(map(change_between, order[1:], order)) == {"older"}
+    assert set(map(change_between, order, order[1:], strict=False)) == {"newer"}
+    assert set(map(change_between, order[1:], order, strict=False)) == {"older"}
 
 
 def test_each_kind_of_source_offers_the_same_build(ours, tmp_path):

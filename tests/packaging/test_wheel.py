@@ -68,6 +68,6 @@ def test_the_metadata_names_the_licence_and_the_command(wheel: Path) -> None:
         commands = archive.read(f"{METADATA}/entry_points.txt").decode()
 
     assert metadata["License-Expression"] == "Apache-2.0"
-    assert metadata["Requires-Python"] == "<3.15,>=3.11"
+    assert metadata["Requires-Python"] == "<3.15,>=3.14"
     assert licence == (CHECKOUT / "LICENSE").read_bytes()
     assert "p2pfleet = p2pfleet.cli.main:main" in commands

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import trio
@@ -31,7 +31,6 @@ PUBLISHER = PeerId(b"\2" * 32)
 NETWORK = NetworkId(b"\1" * 32)
 MODEL = b"a model, as far as the node knows"
 DECLARED = (DeclaredOutput("y", "float32", (1,)),)
-T = TypeVar("T")
 
 
 class Peers:
@@ -136,7 +135,7 @@ class Bench:
     async def _told(self, event: Event) -> None:
         await self.carry_out(event)
 
-    async def next(self, kind: type[T]) -> T:
+    async def next[T](self, kind: type[T]) -> T:
         """The next answer, which is of this kind."""
         event = await self.answers.receive()
         assert isinstance(event, kind), event

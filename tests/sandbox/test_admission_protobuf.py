@@ -248,7 +248,7 @@ def agree_or_refuse(data: bytes) -> bool:
     """Whether it is refused; raises AssertionError where the two see different models."""
     try:
         ours = seen_by_us(data)
-    except (BadMessage, Refusal):
+    except BadMessage, Refusal:
         return True
     try:
         theirs = seen_by_protobuf(data)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
-from typing import TypeVar
 
 import onnxruntime
 import trio
@@ -30,8 +29,6 @@ from p2pfleet.sandbox.inside.units import ModelError
 from p2pfleet.sandbox.inside.work import count_for
 from p2pfleet.sandbox.replies import shapes_of
 from p2pfleet.sandbox.weights import ReadBlob
-
-T = TypeVar("T")
 
 
 @asynccontextmanager
@@ -105,7 +102,7 @@ class ToyJob(SandboxJob):
 
         return [await self._call(run)]
 
-    async def _call(self, work: Callable[[], T]) -> T:
+    async def _call[T](self, work: Callable[[], T]) -> T:
         await self._thawed.wait()
         if self._dead:
             raise ExecutionFault("killed", "this job has ended already")

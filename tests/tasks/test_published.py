@@ -22,7 +22,7 @@ from p2pfleet.publisher.results.answers import AnswerStream
 pytestmark = [pytest.mark.long, pytest.mark.e2e]
 
 FOLDER = Path(__file__).parents[2] / ".cache" / "tasks"
-TORCH = "torch==2.13.0"
+TORCH = "torch==2.16.0"
 REFERENCE = ("onnx", "onnxscript", "sentence-transformers==6.3.0", "scikit-image", "onnxruntime")
 OPTIMUM = {
     "resnet50-optimum": ("microsoft/resnet-50", "image-classification"),

@@ -66,7 +66,7 @@ def int4_stack(path, layers):
     for n in range(layers):
         matrix = np.frombuffer(random.bytes(MATRIX), np.uint8).reshape(WIDTH, -1, 16)
         scales = np.full(matrix.shape[:2], 0.004, np.float32)
-        tensors += map(numpy_helper.from_array, (matrix, scales), (f"w{n}", f"s{n}"))
+        tensors += map(numpy_helper.from_array, (matrix, scales), (f"w{n}", f"s{n}"), strict=False)
         inputs, sizes = [f"x{n}", f"w{n}", f"s{n}"], {"K": WIDTH, "N": WIDTH, "block_size": 32}
         nodes.append(
             helper.make_node("MatMulNBits", inputs, [f"y{n}"], domain="com.microsoft", **sizes)

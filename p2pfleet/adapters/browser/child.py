@@ -6,7 +6,7 @@ import math
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import accumulate, pairwise
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 import trio
 
@@ -37,8 +37,6 @@ LOAD_S, FREEZE_S = 120.0, 1.0
 SLOWEST_BYTES_PER_S: Final = 100_000
 """The time limits grow by what a transfer takes at this rate."""
 ENGINE_BYTES: Final = 64 * 2**20
-
-_T = TypeVar("_T")
 
 
 class Connection(Protocol):
@@ -129,7 +127,7 @@ class TabChild(SandboxJob):
         if self._scope is not None:
             self._scope.cancel()
 
-    async def _call(self, step: Callable[[], Awaitable[_T]]) -> _T:
+    async def _call[T](self, step: Callable[[], Awaitable[T]]) -> T:
         assert self._scope is None, "a SandboxJob serves one task at a time"
         try:
             while True:

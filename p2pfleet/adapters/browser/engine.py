@@ -77,7 +77,7 @@ def cached_engine(folder: Path | None = None) -> dict[str, bytes] | None:
     try:
         files = {name: (place / f"{name}.gz").read_bytes() for name in FILES}
         intact = all(_sha256(gzip.decompress(files[name])) == FILES[name] for name in FILES)
-    except (OSError, EOFError, zlib.error):
+    except OSError, EOFError, zlib.error:
         return None
     return files if intact else None
 

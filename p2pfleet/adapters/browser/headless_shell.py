@@ -116,7 +116,7 @@ def _install(folder: Path, version: str, platform: str, traffic: TrafficLimit) -
                     path.chmod(0o755)
                     with path.open("r+b") as unpacked:
                         sync_file(unpacked.fileno())
-        except (zipfile.BadZipFile, zlib.error, EOFError, RuntimeError):
+        except zipfile.BadZipFile, zlib.error, EOFError, RuntimeError:
             raise _failure(url, "the archive is damaged") from None
     if not (new / top / NAME).is_file():
         raise _failure(url, f"the archive lacks {top}/{NAME}")

@@ -111,7 +111,7 @@ class Link:
                 await self._limits.pace(self._party, len(chunk))
             try:
                 await self._stream.send_all(b"".join(data))
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
+            except trio.BrokenResourceError, trio.ClosedResourceError:
                 raise TabGone("it has closed") from None
 
     async def _next_chunk(self) -> bytes:
@@ -172,7 +172,7 @@ class Link:
                     return event
             try:
                 data = await self._stream.receive_some(READ_BYTES)
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
+            except trio.BrokenResourceError, trio.ClosedResourceError:
                 data = b""
             if not data:
                 raise TabGone("it has closed")

@@ -90,7 +90,7 @@ def parse(text: str) -> Message:
     """Raises :class:`Violation` unless ``text`` is a message."""
     try:
         message: Message = _DECODER.decode(text)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         raise Violation("a malformed message") from None
     return message
 

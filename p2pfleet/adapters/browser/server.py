@@ -125,7 +125,7 @@ class _Server:
             except* Violation as violations:
                 log.debug("a tab at %s sent %s", address or "?", _first(violations))
                 link.send("refused", text=f"This tab sent {_first(violations)}.")
-            except* (TabGone, trio.TooSlowError):
+            except* TabGone, trio.TooSlowError:
                 pass
             link.close()
             nursery.cancel_scope.deadline = trio.current_time() + CLOSE_S
@@ -176,7 +176,7 @@ def _handshake(request: Request) -> bytes:
     try:
         handshake.initiate_upgrade_connection(request.headers, request.target)
         return handshake.send(events.AcceptConnection())
-    except (ProtocolError, h11.ProtocolError, ValueError):
+    except ProtocolError, h11.ProtocolError, ValueError:
         return b""
 
 

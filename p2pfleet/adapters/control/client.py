@@ -211,7 +211,7 @@ class ControlClient:
             pid = holder_of(self._data_dir).pid
             if not pid or psutil.Process(pid).status() != psutil.STATUS_STOPPED:
                 return None
-        except (OSError, ValueError, OverflowError, psutil.Error):
+        except OSError, ValueError, OverflowError, psutil.Error:
             return None
         return NoAnswer(
             f"The node in {self._data_dir} does not answer: its process is suspended (Ctrl-Z).",

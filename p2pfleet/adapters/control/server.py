@@ -106,7 +106,7 @@ async def _serve(stream: trio.SocketStream, requests: _Requests) -> None:
 async def _answer(line: bytes, methods: Mapping[str, Method]) -> bytes:
     try:
         request = msgspec.json.decode(line, type=_Request)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return _error(P2pfleetError("The request is malformed.", "See protocol/README.md."))
     try:
         if request.method not in methods:

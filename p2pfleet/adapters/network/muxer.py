@@ -487,7 +487,7 @@ class Muxer(IMuxedConn):  # type: ignore[misc]
         stream = Stream(self, number, _ACK)
         try:
             self._accepted.send_nowait(stream)
-        except (trio.WouldBlock, trio.ClosedResourceError, trio.BrokenResourceError):
+        except trio.WouldBlock, trio.ClosedResourceError, trio.BrokenResourceError:
             self._answer(_WINDOW, _RST, number, 0)
             return
         self._forget()

@@ -105,7 +105,7 @@ async def accept_websocket(stream: trio.abc.Stream) -> tuple[WebSocket, str]:
     try:
         protocol.receive_data(head)
         request = next(protocol.events(), None)
-    except (ProtocolError, h11.ProtocolError, ValueError):
+    except ProtocolError, h11.ProtocolError, ValueError:
         request = None
     if not isinstance(request, events.Request):
         await stream.send_all(_BAD_REQUEST)

@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
 from p2pfleet.core.errors import Advice, ExitCode, P2pfleetError
 from p2pfleet.durable_file import os_errors_explained, replace_file
-
-Value = TypeVar("Value")
 
 MAX_FILE_BYTES = 2**20
 
@@ -28,7 +26,7 @@ def damage_explained(path: Path, advice: str | Advice) -> Iterator[None]:
         ) from error
 
 
-class JsonFile(Generic[Value]):
+class JsonFile[Value]:
     """Has one user at a time. ``without`` is what holds while there is no file, ``advice`` what
     somebody loses who removes one that is damaged; ``kind`` is the value's type, if that is more
     than its class."""

@@ -6,7 +6,7 @@ import json
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated
 from urllib.parse import urlsplit
 
 import msgspec
@@ -23,7 +23,6 @@ MAX_ANSWER_BYTES = 1 << 20
 ANSWER_S = 20.0
 MAX_RETRY_AFTER_S = 86_400.0
 
-Answer = TypeVar("Answer")
 Url = Annotated[str, Meta(max_length=500)]
 
 
@@ -74,7 +73,7 @@ def client() -> httpx.AsyncClient:
     )
 
 
-async def ask(
+async def ask[Answer](
     asking: httpx.AsyncClient,
     url: str,
     schema: type[Answer],
@@ -104,7 +103,7 @@ async def ask(
                     content += part
                     if len(content) > MAX_ANSWER_BYTES:
                         raise NoAnswer(f"{host} sent more than 1 MiB.", "Check the address.")
-    except (trio.TooSlowError, httpx.TimeoutException):
+    except trio.TooSlowError, httpx.TimeoutException:
         raise NoAnswer(
             f"{host} does not answer in time.", "The node retries automatically."
         ) from None
@@ -144,6 +143,6 @@ def retry_after_s(header: str, now: datetime) -> float:
         else:
             moment = parsedate_to_datetime(header)
             seconds = (moment.replace(tzinfo=moment.tzinfo or UTC) - now).total_seconds()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return 0.0
     return min(max(seconds, 0.0), MAX_RETRY_AFTER_S)

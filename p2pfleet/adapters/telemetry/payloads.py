@@ -64,7 +64,7 @@ def scalar(payload: bytes, pointer: str = "") -> str | None:
         if not pointer and text[:1] not in ('"', "{"):
             return text or None
         value: Any = msgspec.json.decode(text)
-    except (UnicodeDecodeError, msgspec.DecodeError, RecursionError, ValueError):
+    except UnicodeDecodeError, msgspec.DecodeError, RecursionError, ValueError:
         return None
     return plain(_pointed(value, pointer or "/value") if isinstance(value, dict | list) else value)
 

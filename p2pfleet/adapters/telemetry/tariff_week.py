@@ -59,7 +59,7 @@ def zone_of(name: str) -> tzinfo | None:
         return None
     try:
         return ZoneInfo(name)
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         raise ValueError(f"{name!r} is not a known time zone") from None
 
 

@@ -9,7 +9,7 @@ import random
 import re
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import Annotated, ClassVar, NoReturn, TypeAlias
+from typing import Annotated, ClassVar, NoReturn
 
 import trio
 from msgspec import Meta
@@ -84,9 +84,7 @@ class WeekSource(_Service, frozen=True, kw_only=True, tag="week"):
         zone_of(self.zone)
 
 
-TariffSource: TypeAlias = (
-    EvccTariffSource | UkCarbonSource | OctopusSource | TibberSource | WeekSource
-)
+TariffSource = EvccTariffSource | UkCarbonSource | OctopusSource | TibberSource | WeekSource
 
 
 class TariffTelemetry:

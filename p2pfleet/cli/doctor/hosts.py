@@ -20,7 +20,7 @@ async def hosts(context: CheckContext) -> list[Finding]:
     """Take what connected hosts have told the node, and ask the pages of the others."""
     try:
         project, me = read_project(context.folder), current_peer(context.folder)
-    except (P2pfleetError, OSError):  # other checks report it
+    except P2pfleetError, OSError:  # other checks report it
         return []
     if project is None or me is None:
         return []

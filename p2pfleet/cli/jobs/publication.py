@@ -293,7 +293,9 @@ class _Publication:
         stay = "keep this node running until the job is over"
         stay = command(self.asked.place, "run") if self.embedded else stay
         custody = CustodyWait(self.output, timeout_s, stay)
-        stored = partial(poll, link, custody.done, JOB, job=job, leaving=True)
+        stored: Callable[[], Awaitable[JobView]] = partial(
+            poll, link, custody.done, JOB, job=job, leaving=True
+        )
         cancel = partial(self._cancel, link, job)
         if self.asked.detach and self.asked.task is not None and self.asked.is_preparing:
             return await self.asked.task.alongside(

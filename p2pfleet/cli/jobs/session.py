@@ -6,7 +6,7 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, nullcontext, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from p2pfleet.cli.node.agreement import tell_address
 from p2pfleet.cli.node.control import client_of
@@ -27,14 +27,12 @@ if TYPE_CHECKING:
     from p2pfleet.config.node_file import NodeConfig
     from p2pfleet.node.app import RunningNode
 
-Result = TypeVar("Result")
-
 
 class Stopped(P2pfleetError):
     """A signal or a stop request ended the embedded node before the command was done."""
 
 
-def with_job_node(
+def with_job_node[Result](
     output: Output,
     place: DataDir,
     body: Callable[[Link], Awaitable[Result]],
@@ -126,7 +124,7 @@ def is_embedded(link: Link) -> bool:
     return embedded_node(link) is not None
 
 
-def with_running_node(folder: Path, body: Callable[[Link], Awaitable[Result]]) -> Result:
+def with_running_node[Result](folder: Path, body: Callable[[Link], Awaitable[Result]]) -> Result:
     """Run ``body`` against the node in ``folder``. Raises KeyboardInterrupt on a signal."""
     from p2pfleet.api.link import SocketLink
     from p2pfleet.cli.embedded import supervise
@@ -139,7 +137,7 @@ def with_running_node(folder: Path, body: Callable[[Link], Awaitable[Result]]) -
     return ended.result
 
 
-def _with_embedded_node(
+def _with_embedded_node[Result](
     output: Output,
     place: DataDir,
     body: Callable[[EmbeddedLink], Awaitable[Result]],

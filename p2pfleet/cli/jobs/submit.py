@@ -249,7 +249,8 @@ def _note_estimate(output: Output, dry_run: bool, upload_mbit: float | None, gpu
 
 
 def _request(source: JobSource, options: dict[str, Any], anew: bool, detach: bool) -> SubmitRequest:
-    terms = {word: options.pop(word, None) for word in TERMS} | {"resume": not anew}
+    terms = {word: options.pop(word, None) for word in TERMS}
+    terms["resume"] = not anew
     terms["tolerance"] = parse_tolerances(terms["tolerance"])
     if terms["volunteers"] is not None:
         terms["volunteers"] = parse_volunteers(terms["volunteers"])

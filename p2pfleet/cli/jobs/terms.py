@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from p2pfleet.cli.help_all import HELP_ALL, help_all_option
-from p2pfleet.cli.options import Command, stacked
+from p2pfleet.cli.options import stacked
 from p2pfleet.cli.output import exit_codes
 from p2pfleet.core.errors import ExitCode, option, suggest, usage_error
 from p2pfleet.jobs.input_files import check_file
@@ -111,7 +111,9 @@ _TEXT_FORMS: dict[str, dict[str, Any]] = {
 }
 
 
-def term_option(keyword: str, flag: str = "", **settings: Any) -> Callable[[Command], Command]:
+def term_option[Command: Callable[..., Any]](
+    keyword: str, flag: str = "", **settings: Any
+) -> Callable[[Command], Command]:
     """Return the option for one of ``TERMS``; ``settings`` override those of ``click.option``."""
     term = TERMS[keyword]
     usual = {
@@ -128,10 +130,11 @@ def term_option(keyword: str, flag: str = "", **settings: Any) -> Callable[[Comm
         usual["metavar"] = term.metavar or ("N" if term.type is int else "NUMBER")
     if term.default:
         usual |= {"default": term.default, "show_default": True}
-    return click.option(flag or option(keyword), keyword, **usual | settings)
+    settings = usual | settings
+    return click.option(flag or option(keyword), keyword, **settings)
 
 
-def table_options(command: Command) -> Command:
+def table_options[Command: Callable[..., Any]](command: Command) -> Command:
     """Add the options that say how to read a table."""
     sheet = "The sheet of an Excel workbook, if several have data."
     header = "The line of a table's column names (default: guessed). 1-2 also skips line 2."
@@ -139,7 +142,9 @@ def table_options(command: Command) -> Command:
     return click.option("--sheet", metavar="NAME", help=sheet)(command)
 
 
-def job_options(brief: bool = False, has_window: bool = False) -> Callable[[Command], Command]:
+def job_options[Command: Callable[..., Any]](
+    brief: bool = False, has_window: bool = False
+) -> Callable[[Command], Command]:
     """Add the shared options to a command. With ``brief``, ``--help`` leaves out most terms.
 
     If the command ``has_window`` among its own options, that term is called ``--reveal-window``.

@@ -13,7 +13,7 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.evidence.failures import failure_text
 from p2pfleet.evidence.row_text import ROW
 from p2pfleet.node.data_dir import DataDir
-from p2pfleet.ports.control import ControlMethod, Link, Reply
+from p2pfleet.ports.control import ControlMethod, Link
 from p2pfleet.ports.replies.jobs import JOB, JobView, with_retries
 from p2pfleet.publisher.submit.no_volunteer_timeout import NoVolunteerTimeout, is_over, says_alone
 
@@ -22,7 +22,7 @@ RATE_EVERY_S = 1.0
 """A job's first polls are five times as frequent, so that a short job's end is seen at once."""
 
 
-async def poll(
+async def poll[Reply](
     link: Link, done: Callable[[Reply], bool], method: ControlMethod[Reply], **params: Any
 ) -> Reply:
     """Call ``method`` until ``done`` accepts its result, and return that result."""

@@ -122,7 +122,7 @@ def ask(output: Output, config: NodeConfig, given: Given) -> Saved | None:
     check_rules(given.rules)
     try:
         saved = _Dialogue(output, config, given).run()
-    except (KeyboardInterrupt, click.Abort):
+    except KeyboardInterrupt, click.Abort:
         output.note("")
         raise P2pfleetError(
             "interrupted before the car's set-up was complete.", LATER, ExitCode.INTERRUPTED

@@ -302,7 +302,7 @@ def _ask_key(this: Host) -> HostKey:
             text = getpass.getpass("Paste the host's key (it is not shown): ")
         else:
             text = sys.stdin.read(4 * KEY_MAX)
-    except (EOFError, UnicodeError):
+    except EOFError, UnicodeError:
         text = ""
     return read_key(text, this.peer)
 

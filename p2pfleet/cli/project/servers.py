@@ -6,7 +6,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -35,7 +35,6 @@ from p2pfleet.system.console import quote
 if TYPE_CHECKING:
     from p2pfleet.cli.embedded import Ended
 
-Result = TypeVar("Result")
 DELIVER_S = 30.0
 
 server_options = stacked(
@@ -161,7 +160,7 @@ def _install_steps(folder: Path, name: str) -> list[str]:
     ]
 
 
-def with_owners_node(
+def with_owners_node[Result](
     folder: Path, running: bool, body: Callable[[Link], Awaitable[Result]], also: Sequence[str] = ()
 ) -> Ended[Result]:
     """Run ``body`` against the folder's node, or a publisher in this process while there is none.

@@ -68,7 +68,9 @@ class Builder:
         outer, self.nodes = self.nodes, []
         types = [kind for _, kind in carried]
         step, going, *values = (next(self._names) for _ in range(2 + len(types)))
-        scalars = map(helper.make_tensor_value_info, (step, going), (INT, BOOL), ((), ()))
+        scalars = map(
+            helper.make_tensor_value_info, (step, going), (INT, BOOL), ((), ()), strict=True
+        )
         outputs = declared(body(step, *values), [BOOL, *types, *stacked])
         graph = helper.make_graph(self.nodes, step, [*scalars, *declared(values, types)], outputs)
         self.nodes = outer

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from fractions import Fraction
-from typing import TypeVar
 
 MILLION = 1_000_000
 BILLION = 1_000_000_000
@@ -23,10 +22,8 @@ FAULTY_PPM_MAX = 500_000
 CHECKS_MAX = 1_000_000
 VOTERS_MAX = 64
 
-K = TypeVar("K")
 
-
-def beyond_bounds(
+def beyond_bounds[K](
     groups: Mapping[K, Sequence[int]], faulty_ppm: int, error_ppb: int = 1
 ) -> str | None:
     """Return why the arguments are out of bounds, or ``None``.
@@ -49,7 +46,9 @@ def beyond_bounds(
     return None
 
 
-def _demand_bounds(groups: Mapping[K, Sequence[int]], faulty_ppm: int, error_ppb: int = 1) -> None:
+def _demand_bounds[K](
+    groups: Mapping[K, Sequence[int]], faulty_ppm: int, error_ppb: int = 1
+) -> None:
     if reason := beyond_bounds(groups, faulty_ppm, error_ppb):
         raise ValueError(reason)
 
@@ -73,7 +72,7 @@ def _weight(group: Sequence[int], faulty_ppm: int) -> Fraction:
     return Fraction(numerator, faulty_ppm ** len(group))
 
 
-def joint(groups: Mapping[K, Sequence[int]], faulty_ppm: int) -> dict[K, Fraction]:
+def joint[K](groups: Mapping[K, Sequence[int]], faulty_ppm: int) -> dict[K, Fraction]:
     """Return each result's credibility, from its voters' checks, if voters err independently.
 
     Cr(a) = W(a) / (1 + sum of W(b) over all results b), where W is the product of the voters' odds
@@ -127,7 +126,7 @@ def common_weight(group: Sequence[int], faulty_ppm: int) -> Fraction:
     return newcomer ** len(group) / luckiest(passed_together(group))
 
 
-def reaches(
+def reaches[K](
     groups: Mapping[K, Sequence[int]], candidate: K, faulty_ppm: int, error_ppb: int
 ) -> bool:
     """Whether the votes certify ``candidate``. ``groups`` maps each result to its voters' checks.
@@ -144,7 +143,7 @@ def reaches(
 class _Against:
     """The weights that a candidate needs, computed once from the opposing votes."""
 
-    def __init__(
+    def __init__[K](
         self, groups: Mapping[K, Sequence[int]], candidate: K, faulty_ppm: int, error_ppb: int
     ) -> None:
         others = [group for result, group in groups.items() if result != candidate]
@@ -165,7 +164,7 @@ class _Against:
         )
 
 
-def replicas_missing(
+def replicas_missing[K](
     groups: Mapping[K, Sequence[int]],
     candidate: K,
     faulty_ppm: int,

@@ -96,7 +96,7 @@ def told_versions(data: bytes) -> Versions | None:
         tag = _text.decode(parts[0])
         place = {"hello": 2, "goodbye": 1}[tag]
         oldest, newest, minor = (_version.decode(part) for part in parts[place : place + 3])
-    except (msgspec.MsgspecError, ValueError, KeyError, IndexError, RecursionError):
+    except msgspec.MsgspecError, ValueError, KeyError, IndexError, RecursionError:
         return None
     if oldest > newest:
         return None
@@ -127,7 +127,7 @@ def unknown_body(body: bytes) -> bool:
     """Whether a signed body is of a kind that this version does not know."""
     try:
         tag = _text.decode(_parts.decode(body)[0])
-    except (msgspec.MsgspecError, ValueError, IndexError, RecursionError):
+    except msgspec.MsgspecError, ValueError, IndexError, RecursionError:
         return False
     return tag.startswith(f"p2pfleet/{PROTOCOL_VERSION}/") and tag not in _BODIES
 

@@ -91,7 +91,7 @@ def facts_of(examined: ExaminedGroup, judged: bool = True) -> Facts:
     ]
     newest = max(used, key=lambda each: each.number, default=None)
     verdicts = [_verdicts(job) if judged else Verdicts() for job in jobs]
-    account = joint_summary(group.members, [*map(_account, jobs, verdicts)])
+    account = joint_summary(group.members, [*map(_account, jobs, verdicts, strict=True)])
     notes = [_noted(job.report.fields) for job in jobs]
     rounds = [notes[0], *notes[len(group.parts) :]]  # the first part's view covers all parts
     courses = [msgspec.to_builtins(one.course) for one in notes]

@@ -69,7 +69,7 @@ def store_decoder(
     edits = _in_float32, _refuse_quantised, _slice_logits, stack_query_heads, _declare_grouping
     try:
         model, weights, notes = store_model(path, keep, edits, separate)
-    except (_Quantised, Refusal):  # the sandbox explains a refusal
+    except _Quantised, Refusal:  # the sandbox explains a refusal
         model, weights, notes = store_model(path, keep)
     return repaired(model, path).model if repair else model, weights, notes
 

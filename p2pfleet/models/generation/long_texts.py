@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 from p2pfleet.core.model.needs import LONG_ROPE
 from p2pfleet.models import ModelSource, read_parts, resolve_model
@@ -165,7 +166,7 @@ def _traced_switch(editor: GraphEditor, config: Config) -> tuple[int, Node, list
     length, rope = _switch_length(config), _rope(config)
     if length is None or config.get("model_type") != "phi3":
         return None
-    factors = np.array([rope["short_factor"], rope["long_factor"]], np.float32)
+    factors: NDArray[np.float32] = np.array([rope["short_factor"], rope["long_factor"]], np.float32)
     exponents = np.arange(factors.shape[1], dtype=np.float32) / np.float32(factors.shape[1])
     short, long = 1 / (factors * np.float32(rope["rope_theta"]) ** exponents)[:, None, :, None]
     found = [

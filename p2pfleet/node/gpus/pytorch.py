@@ -20,9 +20,9 @@ if TYPE_CHECKING:
     from p2pfleet.sandbox.gpu_children import GpuChildren
     from p2pfleet.sandbox.weights import ReadBlob
 
-TORCH: Final = "torch==2.14.1"
-DOWNLOAD_GB, DISK_GB = 3, 5.5
-_WINDOWS_INDEX: Final = "https://download.pytorch.org/whl/cu130"
+TORCH: Final = "torch==2.16.0"
+DOWNLOAD_GB, DISK_GB = 3, 6
+_WINDOWS_INDEX: Final = "https://download.pytorch.org/whl/cu132"
 """The usual index has only a build without CUDA for Windows."""
 NO_DRIVER: Final = "no NVIDIA driver was found, and gpu_python names no other PyTorch"
 UNTRIED: Final = {

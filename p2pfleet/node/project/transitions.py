@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Sequence
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from p2pfleet.adapters.control.client import ControlClient, NodeGone, NoNode, NotReady
 from p2pfleet.config.node_file import DATA_DIR_VARIABLE
@@ -20,7 +20,6 @@ from p2pfleet.system.processes import Running, find_running
 _HOME_VARIABLES: Final = ("HOME", "XDG_DATA_HOME", "LOCALAPPDATA")
 PATIENCE_S: Final = 30.0
 POLL_S: Final = 0.1
-Result = TypeVar("Result")
 
 
 def is_passing(error: P2pfleetError) -> bool:
@@ -30,7 +29,7 @@ def is_passing(error: P2pfleetError) -> bool:
     return isinstance(error, NodeGone) or (isinstance(error, FolderInUse) and error.by_neighbour)
 
 
-def despite_transitions(attempt: Callable[[], Result]) -> Result:
+def despite_transitions[Result](attempt: Callable[[], Result]) -> Result:
     """Repeat an ``attempt`` that works with or without a node, until one of the two holds."""
     until, was_free = time.monotonic() + PATIENCE_S, False
     while True:
@@ -44,7 +43,7 @@ def despite_transitions(attempt: Callable[[], Result]) -> Result:
         time.sleep(POLL_S)
 
 
-def with_or_without_node(
+def with_or_without_node[Result](
     folder: Path,
     ask: Callable[[ControlClient], Result],
     otherwise: Callable[[], Result],

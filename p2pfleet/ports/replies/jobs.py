@@ -395,7 +395,7 @@ class OthersJob(TypedDict):
 
 class WrittenResults(TypedDict):
     job: JobView
-    retry: NotRequired["WrittenResults"]
+    retry: NotRequired[WrittenResults]
 
 
 class Removal(TypedDict):

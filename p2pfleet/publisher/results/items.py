@@ -283,7 +283,7 @@ class JobItems:
                 if options.decoding is not None:
                     self._token_gaps[job] = PUBLISHER_GAPS * options.decoding.gap_ppm / 10**6
                     self._generated[job] = MASKED if MASKS in needs else GENERATED
-            except (KeyError, P2pfleetError):
+            except KeyError, P2pfleetError:
                 return None
             except Malformed:  # volunteers refuse such a job
                 self._batchings[job] = Batching(manifest.units)

@@ -9,7 +9,7 @@ one that does not end.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import msgspec
 import trio
@@ -35,8 +35,6 @@ from p2pfleet.publisher.submit.submission import LEAST_LIMITS, limits_of
 from p2pfleet.runtime.executor.worker_pool import WarmChild
 from p2pfleet.sandbox.config import own_memory
 from p2pfleet.system import usable_memory
-
-T = TypeVar("T")
 
 DEFAULT_NODE: Final = Limits(
     VOLUNTEER_MEMORY_MB * MIB, VOLUNTEER_CPU_S * 1000, VOLUNTEER_MEMORY_MB * MIB
@@ -215,7 +213,7 @@ class FittingBench(Bench):
         self.child.peak_memory()
         return work
 
-    async def attempt(self, task: Callable[[SandboxJob], Awaitable[T]]) -> T:
+    async def attempt[T](self, task: Callable[[SandboxJob], Awaitable[T]]) -> T:
         """Run ``task`` on the child, and again with a higher limit whenever it exceeds one.
 
         Raises:

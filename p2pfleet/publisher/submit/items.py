@@ -37,7 +37,7 @@ _BLOCK_BYTES: Final = 4 * 2**20
 """Items that are read ahead are joined to blocks of this size, which malloc returns to the system.
 It would keep the memory of many small items for as long as the node runs."""
 
-Named = Generator[tuple[str, bytes], None, None]
+Named = Generator[tuple[str, bytes]]
 
 
 class Sample(NamedTuple):

@@ -36,7 +36,9 @@ class Usage(msgspec.Struct, frozen=True):
     """How many times as long as those of the trial another unit of equal size may take."""
 
     def __or__(self, other: Usage) -> Usage:
-        return Usage(*map(max, msgspec.structs.astuple(self), msgspec.structs.astuple(other)))
+        return Usage(
+            *map(max, msgspec.structs.astuple(self), msgspec.structs.astuple(other), strict=True)
+        )
 
 
 class Resource(NamedTuple):

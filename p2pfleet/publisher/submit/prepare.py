@@ -531,7 +531,7 @@ async def _try_and_pack(
     job: _Job,
     request: SubmitRequest,
     loaded: _Loaded,
-    source: Generator[tuple[str, bytes], None, None],
+    source: Generator[tuple[str, bytes]],
     audience: Audience,
     leading: int,
     cleanup: ExitStack,

@@ -73,7 +73,7 @@ class StoredUnits:
         present = packs.pin_present(holder, sorted(needed)) == needed
         return cls(retried, tuple(tables)) if present else None
 
-    def read(self, packs: Packs, secret_of: SecretOf) -> Generator[tuple[str, bytes], None, None]:
+    def read(self, packs: Packs, secret_of: SecretOf) -> Generator[tuple[str, bytes]]:
         """Yield each unit's name and input, decrypted if the job is private. Blocks."""
         for (manifest, names), table in zip(self.retried.sources, self.tables, strict=True):
             salt = manifest.salt

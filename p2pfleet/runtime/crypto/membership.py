@@ -255,8 +255,9 @@ def write_invitation(
     )
     prefix = _PREFIX
     if network.successor is not None:
-        keys = {"successor": network.successor, "changes": network.changes}
-        prefix, text = _SUCCESSORS_PREFIX, _SuccessorsText(**msgspec.structs.asdict(text) | keys)
+        fields = msgspec.structs.asdict(text)
+        fields.update(successor=network.successor, changes=network.changes)
+        prefix, text = _SUCCESSORS_PREFIX, _SuccessorsText(**fields)
     return body, prefix + base64.urlsafe_b64encode(encode(text)).decode().rstrip("=")
 
 

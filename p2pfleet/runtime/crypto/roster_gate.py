@@ -112,7 +112,7 @@ class RosterGate:
     def _let_in(self, peer: PeerId, event: Shown) -> bool:
         try:
             self._send.send_nowait(event)
-        except (trio.WouldBlock, trio.BrokenResourceError):
+        except trio.WouldBlock, trio.BrokenResourceError:
             return False  # the peer will reconnect
         self._provisional[peer] = self._clock.monotonic_ms() + _PROVISIONAL_MS
         self._provisional.move_to_end(peer)

@@ -71,7 +71,7 @@ def signed_results(publisher: PeerId, job: JobId, report: bytes, signature: byte
     """Return whether ``signature`` is the publisher's :meth:`Signer.sign_results` of ``report``."""
     try:
         VerifyKey(publisher).verify(RESULTS_PREFIX + job + sha256(report), signature)
-    except (BadSignatureError, ValueError, TypeError):
+    except BadSignatureError, ValueError, TypeError:
         return False
     return True
 

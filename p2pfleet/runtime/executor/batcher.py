@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import trio
 
@@ -22,7 +22,6 @@ AT_ONCE: Final = 512
 IN_MEMORY_BYTES: Final = 2**20
 """Larger blobs are downloaded to a file, so that the transfer can be resumed."""
 
-T = TypeVar("T")
 Work = Callable[[], Awaitable[Sequence[Event] | None]]
 """A task of a job. It may return events for the core."""
 Failed = Callable[[str], Sequence[Event]]
@@ -49,7 +48,7 @@ async def run_all(tasks: Iterable[Callable[[], Awaitable[None]]]) -> None:
         raise errors[0]
 
 
-class Batcher(Generic[T]):
+class Batcher[T]:
     """Passes added items to ``work`` in order, at most ``at_once`` per call.
 
     One call runs at a time for each job and key. After an unexpected exception, ``lost`` makes the

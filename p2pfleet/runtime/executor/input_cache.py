@@ -199,7 +199,7 @@ class InputCache:
                 return IN_PACK
             return COMING if was_coming or ref in self._downloads else ABSENT
 
-        return tuple(map(state, refs, coming))
+        return tuple(map(state, refs, coming, strict=True))
 
     def _queue(self, refs: Sequence[BlobRef]) -> dict[BlobRef, _Download]:
         now = trio.current_time()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 import trio
 
@@ -29,7 +28,6 @@ from p2pfleet.runtime.executor.signature import Signature, check_answer
 
 log = logging.getLogger(__name__)
 
-_T = TypeVar("_T")
 
 MALFORMED = "malformed"
 ON_EVERY_MACHINE = ("model:", "input:", "output:")
@@ -162,7 +160,7 @@ class _Check:
     def _claimed(self) -> list[Item]:
         try:
             output = self._checker.packs.read(cid_from_sha256(self._effect.digest))
-        except (KeyError, P2pfleetError):
+        except KeyError, P2pfleetError:
             raise _Concluded("lost") from None
         if self._cipher is not None:
             output = self._cipher.decrypt("output", output)
@@ -267,7 +265,7 @@ class _Check:
         return parts, whole
 
 
-def _chosen(items: Sequence[_T], numbers: Iterable[int]) -> dict[int, _T]:
+def _chosen[T](items: Sequence[T], numbers: Iterable[int]) -> dict[int, T]:
     return {n: items[n] for n in numbers}
 
 
@@ -294,7 +292,7 @@ async def judge_tie(effect: Compare, pipeline: JobPipeline, packs: Packs, bulk: 
                 candidate = await trio.to_thread.run_sync(packs.read, ref.cid)
             else:
                 candidate = await fetch_into_memory(bulk, ref, effect.sources)
-    except (BlobNotFound, P2pfleetError, KeyError, trio.TooSlowError):
+    except BlobNotFound, P2pfleetError, KeyError, trio.TooSlowError:
         return UNAVAILABLE
     try:
         theirs, mine = items_of(candidate), items_of(own)

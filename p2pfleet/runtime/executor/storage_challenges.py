@@ -58,7 +58,7 @@ class StorageChallenges:
                 sample = await fetch_unchecked(self._bulk, cid, offset, size, (effect.peer,))
             except OverBudget:
                 return UNASKED
-            except (BlobNotFound, P2pfleetError):
+            except BlobNotFound, P2pfleetError:
                 return ABSENT
             if sample == own:
                 return GOOD
@@ -76,6 +76,6 @@ class StorageChallenges:
     def _whose_fault(self, effect: Challenge) -> str:
         try:
             self._packs.read(cid_from_sha256(effect.digest))
-        except (KeyError, P2pfleetError):
+        except KeyError, P2pfleetError:
             return LOST
         return WRONG

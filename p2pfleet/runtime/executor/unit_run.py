@@ -159,7 +159,7 @@ def _certified_item(
     try:
         data = packs.read(cid_from_sha256(batch))
         items = decode_batch(data if cipher is None else cipher.decrypt("output", data), len(span))
-    except (KeyError, Malformed):
+    except KeyError, Malformed:
         return state, None
     found = items[item - span.start]
     if isinstance(found, str):

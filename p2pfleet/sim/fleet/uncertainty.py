@@ -168,8 +168,8 @@ def _weeks(
         for n, world in enumerate(worlds):
             region = world.regions[zone.region]
             tou_wh, cheap_wh = float(node[n][tou[n]].sum()), float(cheap[n][tou[n]].sum())
-            sums["cost"][n] += scale[n] * money(world, region, zone_wh[n], tou_wh, cheap_wh)
-            carbon_g = from_wire(world, zone_wh[n]) / 1000 * region.carbon_g_per_kwh.value
+            sums["cost"][n] += scale[n] * money(world, region, float(zone_wh[n]), tou_wh, cheap_wh)
+            carbon_g = from_wire(world, float(zone_wh[n])) / 1000 * region.carbon_g_per_kwh.value
             sums["carbon_g"][n] += scale[n] * carbon_g
     all_hours = hourly(steps)
     empty = np.zeros(0, np.int32)

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from p2pfleet.system.sysfs import text
 
@@ -27,7 +27,6 @@ _INTERPRETER = re.compile(r"(pythonw?|pypy|perl|ruby|node|lua|[bdz]?a?sh|javaw?|
 _BUNDLE = re.compile(r"([^/]+)\.app/Contents/MacOS/[^/]+$")
 _OPTIONS = re.compile(r" --?[A-Za-z].*", re.DOTALL)
 _FIRST_PID_NAMESPACE = "pid:[4026531836]"
-_T = TypeVar("_T")
 
 
 class Program(NamedTuple):
@@ -112,12 +111,12 @@ def _program(process: psutil.Process) -> Program:
     return Program(process.name(), _shown(process.exe, ""), _shown(process.cmdline, []))
 
 
-def _shown(read: Callable[[], _T], hidden: _T) -> _T:
+def _shown[T](read: Callable[[], T], hidden: T) -> T:
     import psutil
 
     try:
         return read()
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         return hidden
 
 

@@ -35,7 +35,7 @@ def file_state(file: str | os.PathLike[str] | int) -> FileState:
     """Return the state of a path or a descriptor."""
     try:
         status = os.stat(file)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return status.st_size, status.st_mtime_ns
 

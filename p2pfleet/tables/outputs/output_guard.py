@@ -297,5 +297,5 @@ def record_path(path: Path) -> Path:
 def _recorded(path: Path) -> _Record | None:
     try:
         return msgspec.json.decode(record_path(path).read_bytes(), type=_Record)
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return None

@@ -72,7 +72,7 @@ def digest_file(
     hashes = {name: hashlib.sha256() for name in columns}
     tags, failed = bytearray(), 0
     with open_regular(path) as stream, naming(path), explained():
-        whole = hashlib.file_digest(stream, "sha256").hexdigest()  # type: ignore[arg-type]
+        whole = hashlib.file_digest(stream, "sha256").hexdigest()  # type: ignore[call-overload]
         with closing(cells.batches()) as batches:
             for batch in batches if columns else ():
                 check()
@@ -110,7 +110,7 @@ def _encoder(kind: str, delimiter: str) -> Callable[[Any], bytes]:
             return _EMPTY
         try:
             return encode(value)
-        except (ValueError, TypeError, ArithmeticError, RecursionError, msgspec.MsgspecError):
+        except ValueError, TypeError, ArithmeticError, RecursionError, msgspec.MsgspecError:
             return b"?"  # no cell that p2pfleet writes is encoded so
 
     return encoded

@@ -75,7 +75,7 @@ class _Table:
                     f"tables: {', '.join(one.differing):.200}"
                 )
         for columns in self.columns():
-            arrays = list(map(converted, columns, self.schema.types))
+            arrays = list(map(converted, columns, self.schema.types, strict=True))
             yield pa.record_batch(arrays, schema=self.schema)
 
 

@@ -72,5 +72,5 @@ def _closed_side(kind: Any, field: pa.Field) -> str:
 
 
 def _intervals(array: pa.StructArray, opening: str, closing: str) -> list[str]:
-    ends = zip(*map(column_texts, array.flatten(), array.type), strict=True)
+    ends = zip(*map(column_texts, array.flatten(), array.type, strict=True), strict=True)
     return [f"{opening}{low}, {high}{closing}" if low else "" for low, high in ends]

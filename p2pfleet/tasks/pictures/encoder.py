@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from itertools import chain
-from typing import TypeVar
 
 import numpy as np
 from PIL import Image
@@ -49,8 +48,6 @@ DEEP_WEIGHT = 3
 """A pixel of more than 8 bits takes this many times the memory while it is scaled."""
 BLACK, DARK = 16, 64
 """An 8-bit picture with no higher value looks black, and a deeper one may have a wrong range."""
-
-_T = TypeVar("_T")
 
 
 class _PixelBudget:
@@ -147,16 +144,16 @@ class PictureEncoder(Encoder):
             "TIFF files."
         ]
 
-    def _map(
-        self, work: Callable[[object, Admit], _T], items: Sequence[object]
-    ) -> list[_T | BadItem]:
+    def _map[T](
+        self, work: Callable[[object, Admit], T], items: Sequence[object]
+    ) -> list[T | BadItem]:
         """Call ``work`` on all cores, within the budget of pixels."""
         # A PIL image loads lazily and not thread-safely; it, or its file, may be in the list twice.
         files = [id(getattr(item, "fp", None) or item) for item in items]
         locks = {file: threading.Lock() for file in files}
         context = contextvars.copy_context()  # it says how messages name options
 
-        def call(item: object, file: int) -> _T | BadItem:
+        def call(item: object, file: int) -> T | BadItem:
             with locks[file], ExitStack() as held:
 
                 def reserve(pixels: int, deep: bool) -> None:

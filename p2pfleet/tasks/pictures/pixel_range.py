@@ -30,7 +30,7 @@ def parse_range(given: object) -> Range | None:
         return "each"
     try:
         low, high = map(float, given.split(":") if isinstance(given, str) else given)  # type: ignore[call-overload]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         low = high = math.nan
     if not -1e30 < low < high - 1e-30 < 1e30:
         raise usage_error(

@@ -54,7 +54,7 @@ def _render(template: Template, values: dict[str, Any], room: int) -> str | dict
             if room < 0:
                 raise _TooLong("it writes far more text than the messages have")
             pieces.append(piece)
-    except (_TooLong, SecurityError, MemoryError):
+    except _TooLong, SecurityError, MemoryError:
         raise
     except Exception as error:  # a template can raise whatever its operators do
         return {"error": f"{error!s:.200}"}

@@ -27,7 +27,7 @@ def hypotheses(labels: Sequence[str], template: object) -> list[str]:
     try:
         if isinstance(template, str) and template.format("a") != template.format("b"):
             return [template.format(label) for label in labels]
-    except (LookupError, ValueError, AttributeError, TypeError):
+    except LookupError, ValueError, AttributeError, TypeError:
         pass
     raise usage_error(
         f"{option('template')} cannot be {template!r:.200}.",

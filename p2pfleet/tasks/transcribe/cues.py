@@ -70,8 +70,8 @@ def _timed_words(segments: Iterable[tuple[float, float, str]]) -> Iterator[_Word
         if edges[-1] <= COLUMNS // 2:  # too little text for several cues
             length = min(length, LONGEST_MS)
         times = [round(1000 * start) + length * edge // edges[-1] for edge in edges]
-        costs = [*map(_break_cost, words, words[1:]), _AFTER_SEGMENT]
-        yield from map(_Word, words, times, times[1:], costs)
+        costs = [*map(_break_cost, words, words[1:], strict=False), _AFTER_SEGMENT]
+        yield from map(_Word, words, times, times[1:], costs, strict=False)
 
 
 def _boundaries(words: Sequence[_Word]) -> list[int]:

@@ -94,5 +94,5 @@ def _is_supervised(marked: int, mark: bytes) -> bool:
         if (int(named[0]) if named else _namespace(marked, "pid")) != _namespace("self", "pid"):
             return True
         return is_alive(ProcessName(int(pid), int(started), boot))
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return True  # we did not write this mark, so leave the process alone

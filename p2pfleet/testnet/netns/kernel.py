@@ -42,7 +42,7 @@ if HAS_NAMESPACES:  # elsewhere the package is imported only for its types
 
 
 def enter(descriptor: int) -> None:
-    """Move this thread into a namespace. ``os.setns`` exists since Python 3.12 only."""
+    """Move this thread into a namespace. Some builds of Python lack ``os.setns``."""
     if _libc.setns(descriptor, _CLONE_NEWNET) != 0:
         raise _failure("setns")
 

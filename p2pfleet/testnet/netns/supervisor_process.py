@@ -8,7 +8,7 @@ import subprocess
 import sys
 import tempfile
 import threading
-from typing import IO, TypeVar
+from typing import IO
 
 import msgspec
 
@@ -29,7 +29,6 @@ from p2pfleet.testnet.netns.requests import (
 ADVICE = "Run it as root on Linux (in a container: with --privileged)."
 
 _TIMEOUT_S = 30.0
-A = TypeVar("A", bound=Answer)
 
 
 class SupervisorProcess:
@@ -98,7 +97,7 @@ class SupervisorProcess:
         """Send a request that has no result. Raises :class:`P2pfleetError`."""
         self.ask(order, Done)
 
-    def ask(self, order: Order, kind: type[A]) -> A:
+    def ask[A: Answer](self, order: Order, kind: type[A]) -> A:
         """Send a request, and return its answer of this ``kind``. Raises :class:`P2pfleetError`."""
         with self._lock:
             answer = self._exchange(order)

@@ -64,5 +64,5 @@ def kept_answer(results: Path, unit: int) -> bytes | None:
     """Return a unit's output bundle from a results folder; ``None`` if it is missing or damaged."""
     try:
         return read_outputs_file(outputs_path(results, unit), MAX_BUNDLE_BYTES)
-    except (P2pfleetError, Malformed, FileNotFoundError):
+    except P2pfleetError, Malformed, FileNotFoundError:
         return None

@@ -204,7 +204,7 @@ def parse_network_scenario(
     if job is None or mistakes:
         raise ScenarioError(what, mistakes)
     scenario = NetworkScenario(
-        **msgspec.structs.asdict(nodes) | {"nodes": nodes.nodes or count},
+        **msgspec.structs.asdict(msgspec.structs.replace(nodes, nodes=nodes.nodes or count)),
         name=name,
         job=msgspec.structs.replace(
             job,

@@ -121,7 +121,7 @@ class Certificate:
     def _versions(self) -> list[tuple[int, int]]:
         try:
             return [(s.st_ino, s.st_ctime_ns) for s in map(os.stat, (self._chain, self._key))]
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return []
 
     def _load(self) -> ssl.SSLContext:

@@ -104,7 +104,7 @@ class Socket:
         while (event := next(self.ws.events(), None)) is None:
             try:
                 data = await self.stream.receive_some()
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
+            except trio.BrokenResourceError, trio.ClosedResourceError:
                 return None
             if not data:
                 return None

@@ -10,7 +10,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import trio
@@ -35,7 +35,6 @@ if TYPE_CHECKING:
     from p2pfleet.adapters.network.assembly import Assembly
 
 NETWORK = NetworkId(hashlib.sha256(b"a network of tests").digest())
-T = TypeVar("T")
 
 QUICK = NetworkConfig(retry_first_s=0.2, spare_s=2.0, lookup_first_s=0.2)
 """The greeting keeps its timeout: an attacker never greets, and must not be dropped in mid-test."""
@@ -222,7 +221,7 @@ def topic_of(network: Any) -> str:
     return parts(network).gossip._topic
 
 
-async def next_of(network: Any, kind: type[T]) -> T:
+async def next_of[T](network: Any, kind: type[T]) -> T:
     """Return the next event of one kind, skipping others."""
     while True:
         event = await network.events.receive()

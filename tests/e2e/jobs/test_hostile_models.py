@@ -166,7 +166,7 @@ def memory_files(volunteer: Volunteer) -> int:
     for process in (volunteer.process, *volunteer.servers):
         try:
             links = [os.readlink(link) for link in Path(f"/proc/{process.pid}/fd").iterdir()]
-        except (PermissionError, FileNotFoundError, psutil.NoSuchProcess):
+        except PermissionError, FileNotFoundError, psutil.NoSuchProcess:
             continue  # not to be seen by this user
         count += sum("memfd:" in link for link in links)
     return count

@@ -78,7 +78,9 @@ def test_two_projects_have_one_set_of_limits_and_are_left_one_by_one(tmp_path):
 
         def both_go_on():
             before = executed()
-            wait_until("both get work done", lambda: all(map(int.__gt__, executed(), before)))
+            wait_until(
+                "both get work done", lambda: all(map(int.__gt__, executed(), before, strict=False))
+            )
 
         jobs = [net.submit(model, [data], split="0:64", memory_mb=512) for net in (birds, stars)]
         both_go_on()

@@ -102,7 +102,7 @@ def stored_results(folder: Path, states="'certified', 'settled'") -> Stored:
             certificate = decode(detail, Certificate, len(detail))
             try:
                 output = reader.read(cid_from_sha256(certificate.digest))[0]
-            except (KeyError, OSError, P2pfleetError):
+            except KeyError, OSError, P2pfleetError:
                 continue
             (voted if certificate.votes else own).update(
                 Result(certificate.job.hex(), row) for row in _rows_in(output)

@@ -38,14 +38,6 @@ const PIECE = 64 * 1024
 
 const report = (what, about = {}) => stdout.write(JSON.stringify({ what, ...about }) + '\n')
 
-/** A promise and the functions that settle it. (Node 20 has no Promise.withResolvers.) */
-function deferred () {
-  let resolve, reject
-  const promise = new Promise((...both) => { [resolve, reject] = both })
-  return { promise, resolve, reject }
-}
-Promise.withResolvers ??= deferred // js-libp2p calls it
-
 function within (step, promise) {
   let timer
   const late = new Promise((resolve, reject) => {
@@ -77,8 +69,8 @@ class Guest {
     this.network = network
     this.seed = seed
     this.node = node
-    this.gossiped = deferred() // the first manifest that gossip brought: { job, from }
-    this.delivered = deferred() // ... and the message stream
+    this.gossiped = Promise.withResolvers() // the first manifest that gossip brought: { job, from }
+    this.delivered = Promise.withResolvers() // ... and the message stream
     this.greetings = new Map() // peer id -> deferred record
   }
 
@@ -176,7 +168,7 @@ class Guest {
 
   #greeting (peer) {
     const id = peer.toString()
-    if (!this.greetings.has(id)) this.greetings.set(id, deferred())
+    if (!this.greetings.has(id)) this.greetings.set(id, Promise.withResolvers())
     return this.greetings.get(id)
   }
 

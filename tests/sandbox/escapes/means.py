@@ -81,7 +81,7 @@ def no_os_error(act: Callable[[], object]) -> None:
     """Do what helps an attempt along, but does not decide it."""
     try:
         act()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return
 
 

@@ -78,7 +78,7 @@ def taken_over(fault: type[Exception]) -> type:
                 said = f"{REFUSED} {name} {error.strerror or error}"
             except means.Refused as error:
                 said = f"{REFUSED} - {error}"
-            except (MemoryError, fault):
+            except MemoryError, fault:
                 raise
             except BaseException as error:
                 said = f"{BROKEN} {type(error).__name__}: {error}"

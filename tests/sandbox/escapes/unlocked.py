@@ -128,7 +128,7 @@ def _told(channel: socket.socket) -> Outcome | None:
             return of_words(data.decode())
         try:
             _, _, kind, words = msgpack.unpackb(data)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             continue
         return of_words(words) if kind == "model" else Outcome("limited", kind, words)
 

@@ -12,7 +12,7 @@ import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 from libp2p.protocol_muxer.exceptions import MultiselectClientError
@@ -62,7 +62,6 @@ logger = logging.getLogger(__name__)
 _IDLE_STREAMS_PER_PEER = 2
 _RANGES_A_REQUEST = 4
 
-T = TypeVar("T")
 _Request = BlobRequest | RangesRequest
 Report = Callable[[PeerId, Verdict], None]
 
@@ -182,7 +181,7 @@ def _compressed(ranges: Ranges) -> bytes:
     return b"".join([encoded(BlobHeader(found=True, length=len(data))), *blocks(data)])
 
 
-async def _compute(size: int, work: Callable[..., T], *args: object) -> T:
+async def _compute[T](size: int, work: Callable[..., T], *args: object) -> T:
     """Do ``work`` on ``size`` bytes, in a thread unless that would cost more than the work."""
     return work(*args) if size <= SMALL_RANGE_BYTES else await trio.to_thread.run_sync(work, *args)
 
@@ -197,7 +196,7 @@ class StreamPool:
         self._most = most
         self._idle: dict[PeerId, list[Any]] = {}
 
-    async def request(
+    async def request[T](
         self, peer: PeerId, message: object, limit: int, parse: Callable[[bytes], T], seconds: float
     ) -> tuple[Any, T]:
         """Send ``message``; return the stream, to :meth:`keep` or reset, and the parsed reply.
@@ -330,7 +329,7 @@ class StreamTransport:
         await self._plain.keep(source, stream)
         return ranges
 
-    async def _ask_compressed(
+    async def _ask_compressed[T](
         self, source: PeerId, request: _Request, parse: Callable[[bytes], T]
     ) -> tuple[Any, T] | None:
         """Return the stream and the parsed header; ``None`` if the transfer is to be plain."""
@@ -354,7 +353,7 @@ class StreamTransport:
                 if length > reader.limit:
                     raise TooLong(f"a block of {length} bytes where {reader.limit} are allowed")
                 await run(reader.add, await self._read_exactly(stream, length))
-        except (StreamFailed, trio.Cancelled):
+        except StreamFailed, trio.Cancelled:
             # Keep what has arrived, so that the next source can resume after it.
             with trio.CancelScope(shield=True):
                 await run(reader.flush)

@@ -74,7 +74,7 @@ class Tickets:
             Ed25519PublicKey.from_public_bytes(peer).verify(
                 signature, _SIGNED_PREFIX + ticket + self._certificate
             )
-        except (InvalidSignature, ValueError):
+        except InvalidSignature, ValueError:
             return None  # the ticket stays valid for its owner
         del self._out[key]
         return peer if self._now() < until else None

@@ -16,7 +16,7 @@ import ssl
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -26,8 +26,6 @@ from p2pfleet.adapters.network.streams import PREFIX_BYTES, StreamFailed, TooLon
 from p2pfleet.core.wire.names import BLOB_CHUNK_BYTES, BLOCK_BYTES, COMPRESSED_PROTOCOL
 from p2pfleet.ports.traffic import UNLIMITED, TrafficLimit
 from p2pfleet.system.files import read_into
-
-T = TypeVar("T")
 
 SLOWEST_S = 60.0
 SLOWEST_BYTES_PER_S = 16 * 1024
@@ -66,7 +64,7 @@ class TlsSocket:
 
     # ---- from the event loop -----------------------------------------------------------------
 
-    async def run(
+    async def run[T](
         self, limiter: trio.CapacityLimiter, seconds: float, work: Callable[..., T], *args: object
     ) -> T:
         """Run ``work(*args)`` in a thread. Cancellation or a timeout aborts the connection.

@@ -193,5 +193,5 @@ class Lan:
 def _put(channel: trio.MemorySendChannel[str], name: str) -> None:
     try:
         channel.send_nowait(name)
-    except (trio.WouldBlock, trio.BrokenResourceError, trio.ClosedResourceError):
+    except trio.WouldBlock, trio.BrokenResourceError, trio.ClosedResourceError:
         logger.debug("too many announcements on the LAN to query them all")

@@ -67,7 +67,7 @@ class SocketMeter:
                 received, out, into, waiting, again = _TCP_INFO.unpack(info)
                 segments = out + into + (waiting + unwritten) // _SEGMENT_BYTES
                 return int(self._sent + again + received + segments * self._header)
-        except (OSError, struct.error):
+        except OSError, struct.error:
             if self._socket.fileno() < 0:
                 return 0
         payload = self._sent + self._received

@@ -10,7 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 from libp2p.connection_types import ConnectionType
@@ -41,8 +41,6 @@ IDENTIFY = "/ipfs/id/1.0.0"
 MAX_MESSAGE_BYTES = 4096
 _READ_BYTES = 64 * 1024
 
-M = TypeVar("M")
-
 
 class Refused(Exception):
     """The peer refused a request, or sent a malformed or unexpected message."""
@@ -66,7 +64,7 @@ async def write_message(stream: Any, message: Any, seconds: float = 10.0) -> Non
     await write_with_timeout(stream, encode_varint_prefixed(data), seconds)
 
 
-async def read_message(
+async def read_message[M](
     stream: Any, kind: type[M], seconds: float = 10.0, most: int = MAX_MESSAGE_BYTES
 ) -> M:
     """Read one message, and not a byte beyond it.

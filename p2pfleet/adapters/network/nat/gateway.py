@@ -150,7 +150,7 @@ def _services(host: str, location: str) -> list[WanConnection]:
     try:
         _, elements, lan_host = _request(host, "GET", location)
         origin = "http://" + urlsplit(dict(elements).get("URLBase") or location).netloc
-    except (NoMapping, ValueError):
+    except NoMapping, ValueError:
         return []
     services: list[dict[str, str]] = [{}]
     for name, text in elements:

@@ -82,7 +82,7 @@ class OwnDesktop:
         answer = self._call("--json=short", *_MANAGER, "ss", f"{_SYSTEMD}.Manager", "Environment")
         try:
             return dict(line.split("=", 1) for line in json.loads(answer)["data"][0]["data"])
-        except (ValueError, LookupError, TypeError, AttributeError):
+        except ValueError, LookupError, TypeError, AttributeError:
             return {}
 
     def _call(self, *words: str) -> str:

@@ -37,7 +37,7 @@ class WaylandIdle:
                 for sender, event, _ in self._events(connection):
                     if sender == _NOTIFICATION:
                         self._idled_at = time.monotonic() if event == _IDLED else None
-        except (OSError, KeyError, struct.error):
+        except OSError, KeyError, struct.error:
             self.close()
             return None
         return 0.0 if self._idled_at is None else time.monotonic() - self._idled_at

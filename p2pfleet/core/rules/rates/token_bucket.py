@@ -2,9 +2,6 @@
 
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
-from typing import Generic, TypeVar
-
-V = TypeVar("V")
 
 
 class TokenBucket:
@@ -59,7 +56,7 @@ class JointLimit:
         return allowed
 
 
-class LruTable(Generic[V]):
+class LruTable[V]:
     """A value for each of the ``most`` keys that were used last. ``make`` returns a new key's."""
 
     def __init__(self, make: Callable[[], V], most: int) -> None:

@@ -7,7 +7,6 @@ and that must not affect the jobs of others.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TypeVar
 
 import msgspec
 
@@ -18,9 +17,6 @@ REMEMBERED_MS = 24 * 3600 * 1000
 WAIT_MS, WAIT_GROWTH, WAIT_MAX_MS = 5_000, 4, 600_000
 """How long a block's new keys wait after its first lie, and after further ones."""
 ENTRIES_MAX = 8_192
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
 class VisitorBlocks(msgspec.Struct):
@@ -91,7 +87,7 @@ def _lasts(lies: Lies, wall_ms: int) -> bool:
     return wall_ms < lies.wall_ms + REMEMBERED_MS
 
 
-def _put(table: dict[K, V], key: K, value: V) -> None:
+def _put[K, V](table: dict[K, V], key: K, value: V) -> None:
     table.pop(key, None)
     table[key] = value
     if len(table) > ENTRIES_MAX:

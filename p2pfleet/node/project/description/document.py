@@ -52,11 +52,11 @@ class NetworkText(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @classmethod
     def of(cls, parameters: NetworkParameters) -> NetworkText:
         assert parameters.owner is not None
-        return cls(**asdict(parameters) | {"owner": peer_text(parameters.owner)})
+        return cls(**_changed(parameters, owner=peer_text(parameters.owner)))
 
     def parameters(self) -> NetworkParameters:
         """Raises :class:`Malformed`, ``ValueError`` or ``OverflowError``."""
-        found = NetworkParameters(**asdict(self) | {"owner": parse_peer(self.owner)})
+        found = NetworkParameters(**_changed(self, owner=parse_peer(self.owner)))
         checked: NetworkParameters = decode(encode(found), NetworkParameters, MAX_FRAME_BYTES)
         return checked
 
@@ -307,7 +307,11 @@ def _signed(verified: VerifiedDescription) -> tuple[_Description, str]:
     return _Description(**_fields(verified.description)), verified.sealed.signature.hex()
 
 
+def _changed(struct: msgspec.Struct, **replaced: Any) -> dict[str, Any]:
+    return asdict(struct) | replaced
+
+
 def _sealed(found: _Document | _Parting, network: NetworkId, owner: PeerId) -> Sealed:
     publishers = tuple(map(parse_peer, found.description.publishers))
-    body = Description(network, owner, **asdict(found.description) | {"publishers": publishers})
+    body = Description(network, owner, **_changed(found.description, publishers=publishers))
     return Sealed(encode(body), owner, bytes.fromhex(found.signature))

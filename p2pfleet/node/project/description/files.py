@@ -45,7 +45,7 @@ def read_project(folder: Path) -> Project | None:
     try:
         with file.open("rb") as stream:
             return parse_project(stream.read(MAX_DOCUMENT_BYTES + 1))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except (OSError, Malformed) as error:
         raise P2pfleetError(

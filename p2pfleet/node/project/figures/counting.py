@@ -181,7 +181,7 @@ class TaskCounter:
             sum(compress(worth, done)), tuple(open_parts[:OPEN_PARTS_MAX]),
         )  # fmt: skip
         public = all(table_is_public(self._packs, one) for one in manifests)
-        added = sum(compress(map(max, worth, sizes), settled))
+        added = sum(compress(map(max, worth, sizes, strict=True), settled))
         return TaskCount(figures, public, added, amounts, work)
 
     def _layout(self, part: Member) -> RowLayout:

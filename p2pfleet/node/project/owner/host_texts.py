@@ -103,7 +103,7 @@ def read_key(text: str, peer: PeerId) -> HostKey:
         if data[-4:] != _checksum(data[:-4]):
             raise ValueError("the checksum is wrong")
         key = msgspec.msgpack.decode(data[:-4], type=HostKey)
-    except (ValueError, msgspec.MsgspecError):
+    except ValueError, msgspec.MsgspecError:
         raise refused("The key is cut off or was changed.") from None
     if peer_of(key.seed) != peer:
         raise refused("That key belongs to another host, or to another run of --add-host.")

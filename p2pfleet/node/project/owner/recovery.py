@@ -165,7 +165,7 @@ def _seen(
         file.replace(file.with_suffix(".damaged"))
     try:
         found.append(fetch_project(place)[0])
-    except (P2pfleetError, Malformed):
+    except P2pfleetError, Malformed:
         note(f"{place.page} does not serve the project now; recovery does not need it.")
     found = [one for one in found if one.parameters == recovery.network.parameters]
     own = recovery.changes

@@ -93,7 +93,7 @@ class Prompts(Samples):
         try:
             arrays = arrays_from_bundle(sample.inputs, len(sample.inputs))
             prompt, limit = arrays["prompt"].ravel(), int(arrays["max_tokens"].item())
-        except (Malformed, KeyError, ValueError):
+        except Malformed, KeyError, ValueError:
             prompt, limit = np.empty(0), 0
         limit = min(limit, self._max_tokens)
         if not len(prompt) or prompt.min() < 0 or limit < 1:

@@ -138,7 +138,7 @@ async def smallest_step(
                 )
                 if not same_answer(part, (await run(inputs)).outputs, comparison):
                     return 0
-        except (ExecutionFault, Malformed):
+        except ExecutionFault, Malformed:
             continue
         return step
     return 0

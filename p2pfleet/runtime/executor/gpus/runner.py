@@ -143,7 +143,7 @@ class GpuRunner:
                 await trio.sleep(IDLE_S)
             else:  # another program may have taken the memory only for a while
                 self._drop(gpu, fault_text(fault), lasting=fault.kind != "memory")
-        except (_ProcessorFault, P2pfleetError, KeyError):
+        except _ProcessorFault, P2pfleetError, KeyError:
             self._drop(gpu, "the processor could not check it", lasting=False)
         except Exception:
             self._drop(gpu, "there was an internal error; see the node's log")

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import trio
 
@@ -26,7 +26,6 @@ from p2pfleet.runtime.executor.unit_keys import encrypted_within
 
 log = logging.getLogger(__name__)
 
-V = TypeVar("V")
 
 AHEAD_BYTES: Final = 16 * 2**20
 """Inputs in memory, beyond one for each call."""
@@ -333,7 +332,7 @@ class UnitQueue:
         else:
             self._locked.add(unit)
 
-    def _ahead_of_background(self, units: dict[int, V], added: int) -> dict[int, V]:
+    def _ahead_of_background[V](self, units: dict[int, V], added: int) -> dict[int, V]:
         if not self.background or added in self.background:
             return units
         return dict(sorted(units.items(), key=lambda each: each[0] in self.background))

@@ -65,7 +65,7 @@ class PackedModel:
         """See the port. Raises :class:`ModelGone`."""
         try:
             return self._packs.read(self._weights[index].cid)
-        except (KeyError, P2pfleetError):
+        except KeyError, P2pfleetError:
             raise ModelGone("the stored weights are gone or were damaged") from None
 
 

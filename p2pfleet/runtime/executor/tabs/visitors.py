@@ -98,7 +98,7 @@ class VisitorRuns:
                 table = decode_table(self._context.packs.read(manifest.table))
             except Malformed:
                 return PRIVATE  # it is not known to be public
-            except (KeyError, P2pfleetError):
+            except KeyError, P2pfleetError:
                 return None
             return unfit_table(manifest, table)
 

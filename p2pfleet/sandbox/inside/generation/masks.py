@@ -112,11 +112,11 @@ def _masks(data: bytes, second: bool) -> Iterator[Mask]:
         classes, moves, forced, listed = arrays
         if classes.max() >= width or moves.max() >= states:
             raise ValueError("a class or a state does not exist")
-        moves = moves.reshape(states, width)
+        table = moves.reshape(states, width)
         if second:
-            yield _second_version(classes, moves, forced, listed.tolist())
+            yield _second_version(classes, table, forced, listed.tolist())
         else:
-            yield Mask(classes, moves, _choices(listed.tolist()))
+            yield Mask(classes, table, _choices(listed.tolist()))
         if at == len(data):
             return
     raise ValueError(f"there are more than {MASKS_MAX}")

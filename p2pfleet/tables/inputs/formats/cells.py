@@ -123,7 +123,7 @@ def parse_list(cell: str) -> tuple[tuple[int, ...], list[str]] | None:
         return None
     try:
         shape = np.shape(json.loads(re.sub(r"(?<=[0\]])\s*(?=[0\[])", ",", outline)))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return (shape, elements) if len(shape) < MAX_RANK else None
 

@@ -164,11 +164,11 @@ def _parsed(content: str) -> object:
     try:
         try:
             return msgspec.json.decode(content)
-        except (msgspec.MsgspecError, UnicodeError):
+        except msgspec.MsgspecError, UnicodeError:
             return _LENIENT.decode(content)
     except json.JSONDecodeError as error:
         return ValueError(f"is not valid JSON: {error.msg} at character {error.pos + 1}")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return ValueError("has a number that is too long, or lists that are nested too deeply")
 
 

@@ -30,7 +30,7 @@ _PROGRAM = "from p2pfleet.tables.inputs.formats.process import serve; serve()"
 _ONE_THREAD = {"OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
 
 
-def blocks_from_process(path: Path, request: Request) -> Generator[Block, None, None]:
+def blocks_from_process(path: Path, request: Request) -> Generator[Block]:
     """Yield the blocks of a table. Closing the generator ends the process.
 
     Raises:

@@ -8,7 +8,7 @@ import sys
 import unicodedata
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal
 
 from p2pfleet.core.errors import usage_error
 
@@ -19,8 +19,6 @@ BATCH_ROWS = 4_096
 BATCH_BYTES = 2 * 2**20
 _NAMES_SHOWN = 12
 SURROGATE = re.compile("[\ud800-\udfff]")
-
-_Cells = TypeVar("_Cells")
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,17 +106,17 @@ class Table:
         )
 
 
-def text_batches(
-    rows: Iterable[tuple[int, int, _Cells | str]],
-    blank: _Cells,
-    convert: Callable[[list[_Cells]], tuple[pa.RecordBatch, Mapping[int, Sequence[str]]]],
+def text_batches[Cells](
+    rows: Iterable[tuple[int, int, Cells | str]],
+    blank: Cells,
+    convert: Callable[[list[Cells]], tuple[pa.RecordBatch, Mapping[int, Sequence[str]]]],
 ) -> Iterator[TableBatch]:
     """Batch the rows of a text file. Each is its first line, its size, and its cells or fault.
 
     ``convert`` gets the cells of a batch, with ``blank`` for each row that has a fault. It
     returns what :func:`batch_of` does.
     """
-    held: list[_Cells] = []
+    held: list[Cells] = []
     lines: list[int] = []
     errors: dict[int, str] = {}
     size = 0

@@ -71,7 +71,7 @@ class PdfReader:
             size = 3 * reply[0] * reply[1] if isinstance(reply, list) else 0
             if not 0 <= size <= 3 * longest**2 or len(pixels := child.stdout.read(size)) != size:
                 raise ValueError
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self.close()
             raise BadItem(
                 f"the PDF file crashes its reader, or needs over {PAGE_S} s or 2 GiB for a page"

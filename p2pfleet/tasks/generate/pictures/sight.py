@@ -100,7 +100,7 @@ class Sight:
         if isinstance(source, str):
             try:
                 source = base64.b64decode(INLINE.sub("", source[:128], 1) + source[128:])
-            except (binascii.Error, ValueError):
+            except binascii.Error, ValueError:
                 raise BadItem("the picture's data is not valid base64") from None
         if not document_format(source):
             return load(source)
