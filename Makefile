@@ -317,5 +317,5 @@ clean:
 	rm -rf $(VENV) dist build .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache \
 	    .cache/interop-* .cache/debian .cache/peers .cache/hivemind .cache/turbo-seti .cache/torch .cache/p2pfleet \
 	    .cache/aarch64 .cache/wheels .cache/bench .cache/generation .cache/embedders .cache/wine \
-	    .cache/python .cache/old-python .cache/rehearsal
+	    .cache/python .cache/rehearsal
 	find $(wildcard p2pfleet tests testnet protocol) -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -12,7 +12,7 @@ from tests import debian
 from tests.adapters.browser import real_tab, typecheck
 from tests.interop import guest
 from tests.native_gpu import environment as pytorch
-from tests.packaging import newest_python, wheels
+from tests.packaging import wheels
 from tests.windows import wine
 
 PROGRAMS = ("mosquitto", "nft", "miniupnpd", "nginx")
@@ -21,7 +21,6 @@ FETCHERS = {name: partial(debian.fetch, name) for name in PROGRAMS} | {
     "typescript": partial(guest.fetch, typecheck.PROJECT),
     "onnxruntime-web": real_tab.fetch,
     "wheels": wheels.fetch,
-    "python3.14": newest_python.fetch,
     "pytorch": pytorch.fetch,
     "wine": wine.fetch,
 }

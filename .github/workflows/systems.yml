@@ -27,11 +27,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        include:
-          - { os: ubuntu-24.04, python: "3.11" }
-          - { os: ubuntu-24.04-arm, python: "3.14" }
-          - { os: windows-2025, python: "3.12" }
-          - { os: macos-15, python: "3.13" } # Apple silicon
+        os: [ubuntu-24.04, ubuntu-24.04-arm, windows-2025, macos-15] # the last is Apple silicon
     runs-on: ${{ matrix.os }}
     timeout-minutes: 30
     steps:
@@ -40,7 +36,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
 
       # Steps read no start-up file, so the installer's own change to PATH does not reach them.
       - name: Install
@@ -97,7 +93,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - name: Allow user namespaces
         if: runner.os == 'Linux'
         run: sudo sysctl --ignore kernel.apparmor_restrict_unprivileged_userns=0

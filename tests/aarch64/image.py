@@ -15,14 +15,15 @@ import sys
 import tempfile
 from pathlib import Path
 
+from p2pfleet.installation.pythons import VERSION
 from tests.archives import extract
 
 CHECKOUT = Path(__file__).parents[2]
 CACHE = CHECKOUT / ".cache" / "aarch64"
 REQUIREMENTS = CHECKOUT / "requirements" / "release.txt"
 QEMU = "qemu-system-aarch64"
-PACKAGES = ("python3", "busybox-static", "libstdc++6", "libgmp10")
-SITE = "usr/lib/python3/dist-packages"
+PACKAGES = ("busybox-static", "libstdc++6", "libgmp10")
+SITE = f"usr/local/lib/python{VERSION}/site-packages"
 
 INIT = """#!/bin/busybox sh
 /bin/busybox mkdir -p /tools /new /proc /sys /dev /tmp /out /home/pi
@@ -97,17 +98,17 @@ def _system() -> Path:
         root, built = work / "root", work / "built"
         built.mkdir()
         _unpack_debian(work, root, built / "kernel")
+        _unpack_python(work, root)
         _run(
             Path(sys.executable).with_name("uv"), "pip", "install", "--quiet", "--no-deps",
             "--python", sys.executable, "--target", root / SITE, "--link-mode", "copy",
-            "--python-platform", "aarch64-manylinux_2_36", "--python-version", _python(root),
+            "--python-platform", "aarch64-manylinux_2_36", "--python-version", VERSION,
             "--only-binary", ":all:", "--no-binary", "varint", "--no-binary", "python-baseconv",
             "--no-build-isolation", "--require-hashes", "-r", REQUIREMENTS,
         )  # fmt: skip
         for unused in (root / "usr/share", *root.glob(f"{SITE}/*/**/tests")):
             shutil.rmtree(unused, ignore_errors=True)
-        if _python(root) == "{}.{}".format(*sys.version_info):
-            _compile(root, root / "usr/lib")
+        _compile(root, root / "usr/local/lib")
         _append_cpio(root, built / "initrd")
         built.rename(system)
     return system
@@ -139,8 +140,16 @@ def _unpack_debian(work: Path, root: Path, kernel: Path) -> None:
             (root / name).symlink_to(f"usr/{name}")
 
 
-def _python(root: Path) -> str:
-    return (root / "usr/bin/python3").readlink().name.removeprefix("python")
+def _unpack_python(work: Path, root: Path) -> None:
+    """Take conda-forge's build, because Debian's is too old."""
+    _run(
+        "micromamba", "create", "-qy", "--override-channels", "-c", "conda-forge",
+        "--platform", "linux-aarch64", "-p", work / "python", f"python={VERSION}.*=*_cp*[0-9]",
+    )  # fmt: skip
+    for name in ("bin", "lib"):
+        shutil.copytree(work / "python" / name, root / "usr/local" / name, symlinks=True)
+    (root / "usr/bin").mkdir(exist_ok=True)
+    (root / "usr/bin/python3").symlink_to("../local/bin/python3")
 
 
 def _compile(root: Path, folder: Path) -> None:

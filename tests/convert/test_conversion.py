@@ -146,14 +146,16 @@ def test_a_cached_conversion_whose_weights_were_not_rounded_is_warned_of(model):
     assert "larger than int8 implies: 100%" in warnings[0]
 
 
-def publish_wheel(index, name):
+def publish_wheel(index, name, version="1"):
     """Put a package into a folder that pip can read as an index, and return its hash."""
     (index / name).mkdir(parents=True)
-    wheel = index / name / f"{name}-1-py3-none-any.whl"
+    wheel = index / name / f"{name}-{version}-py3-none-any.whl"
     with zipfile.ZipFile(wheel, "w") as archive:
         archive.writestr(f"{name}.py", "")
-        info = f"{name}-1.dist-info"
-        archive.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: {name}\nVersion: 1\n")
+        info = f"{name}-{version}.dist-info"
+        archive.writestr(
+            f"{info}/METADATA", f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}\n"
+        )
         archive.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\n")
         archive.writestr(f"{info}/RECORD", "")
     (index / name / "index.html").write_text(f'<a href="{wheel.name}">{wheel.name}</a>')
@@ -161,21 +163,21 @@ def publish_wheel(index, name):
 
 
 @pytest.mark.parametrize(
-    ("build", "packages"), [("+cpu", ["old"]), ("", ["torch", "vision"])], ids=["Linux", "others"]
+    ("build", "index", "published"),
+    [("+cpu", "pytorch", "1+cpu"), ("", "pypi", "1"), ("+cpu", "pypi", "1")],
+    ids=["Linux", "others", "Linux without PyTorch's index"],
 )
 def test_the_environment_is_installed_once_after_asking_and_only_as_pinned(
-    tmp_path, cache, monkeypatch, build, packages
+    tmp_path, cache, monkeypatch, build, index, published
 ):
-    for name in packages:
-        publish_wheel(tmp_path / "pytorch", name)
+    publish_wheel(tmp_path / index, "torch", published)
     digest = publish_wheel(tmp_path / "pypi", "exporter")
     for name in [name for name in os.environ if name.startswith("PIP_")]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("PIP_CONFIG_FILE", os.devnull)
     monkeypatch.setenv("PIP_INDEX_URL", (tmp_path / "pypi").as_uri())
     monkeypatch.setattr(environment, "CPU_BUILD", build)
-    for name, pin in {"TORCH": "torch", "TORCHVISION": "vision", "TORCH_2_13": "old"}.items():
-        monkeypatch.setattr(environment, name, f"{pin}==1")
+    monkeypatch.setattr(environment, "TORCH", ("torch==1",))
     monkeypatch.setattr(environment, "TORCH_INDEX", (tmp_path / "pytorch").as_uri())
     monkeypatch.setattr(environment, "REQUIREMENTS", tmp_path / "pins.txt")
     environment.REQUIREMENTS.write_text(f"exporter==1 --hash=sha256:{'0' * 64}")
@@ -189,8 +191,12 @@ def test_the_environment_is_installed_once_after_asking_and_only_as_pinned(
     assert [one for one in cache.iterdir() if one.is_dir()] == []
 
     environment.REQUIREMENTS.write_text(f"exporter==1 --hash=sha256:{digest}")
+    if not published.endswith(build):
+        with pytest.raises(P2pfleetError, match=r"small build.* 3 GB.*add --yes"):
+            agreeing.python("m")
+        agreeing = Converter(lambda question: True)
     python = agreeing.python("m")
-    subprocess.run([python, "-I", "-c", f"import exporter, {', '.join(packages)}"], check=True)
+    subprocess.run([python, "-I", "-c", "import exporter, torch"], check=True)
     assert Converter().python("m") == python
 
 

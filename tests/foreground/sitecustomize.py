@@ -45,6 +45,13 @@ def _move_records(guard):
     guard.cache_folder = lambda: Path(os.environ.get("P2PFLEET_TEST_RECORDS") or real())
 
 
+def _replace_missing_libraries():
+    """Releases up to 0.5.0 let libp2p import two packages that have no wheels for this Python."""
+    for name, classes in {"coincurve": "PrivateKey PublicKey", "miniupnpc": "UPnP"}.items():
+        module = sys.modules[name] = type(sys)(name)
+        vars(module).update(dict.fromkeys(classes.split(), type(name, (), {})))
+
+
 def _plug_in(telemetry):
     if "P2PFLEET_TEST_WIRED" in os.environ:
         wired = telemetry.readings.Connection("cable", None)
@@ -86,3 +93,5 @@ class _Finder:
 
 
 sys.meta_path.insert(0, _Finder)
+if Path(__file__).with_name("p2pfleet").is_dir():  # tests/compat copies this file into a release
+    _replace_missing_libraries()

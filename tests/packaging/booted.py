@@ -34,8 +34,9 @@ _PAM = list(Path("/lib").glob("*/security/pam_systemd.so"))
 wants_systemd = pytest.mark.skipif(
     not (all(map(shutil.which, _PROGRAMS)) and _PAM and CGROUPS and wheels.folder().is_dir())
     or os.geteuid() != 0
-    or not sys.base_prefix.startswith("/usr"),
-    reason="wants root, cgroup2, a Python in /usr, `make fetch`, libpam-systemd and libglib2.0-bin",
+    or not sys.base_prefix.startswith(("/usr", "/opt")),
+    reason="wants root, cgroup2, a Python in /usr or /opt, `make fetch`, libpam-systemd and "
+    "libglib2.0-bin",
 )
 
 # 'systemctl exit 0' shuts the machine down, and it boots again with the same disk.

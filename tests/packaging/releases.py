@@ -75,8 +75,8 @@ class User:
         assert code in (None, process.returncode)
         return subprocess.CompletedProcess(command, process.returncode, output, errors)
 
-    def install(self, tree: Path, *options, code: int = 0):
-        return self.run(Path(sys.executable).resolve(), tree / "install.py", *options, code=code)
+    def install(self, tree: Path, *options, code: int = 0, python=sys.executable):
+        return self.run(Path(python).resolve(), tree / "install.py", *options, code=code)
 
     def fleet(self, *arguments, code: int | None = 0):
         return self.run(self.ours.command, *arguments, code=code)

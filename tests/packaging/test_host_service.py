@@ -23,10 +23,10 @@ pytestmark = [
 
 # All of this changes only the copy-on-write disk. A service sees neither /tmp nor a home folder.
 SCRIPT = """set -ex; exec >/out/script 2>&1; cd /out; export HOME=/root
-mkdir /opt/clone /opt/python
-mount --bind {checkout} /opt/clone; mount --bind {base} /opt/python
-python3=/opt/python/bin/python{version}
-echo /opt/python/lib >/etc/ld.so.conf.d/python.conf; ldconfig
+mkdir /opt/clone /opt/base
+mount --bind {checkout} /opt/clone; mount --bind {base} /opt/base
+python3=/opt/base/bin/python{version}
+echo /opt/base/lib >/etc/ld.so.conf.d/python.conf; ldconfig
 $python3 -m venv --without-pip /opt/venv
 printf '%s\\n' /opt/clone /opt/clone/{packages} >/opt/venv/lib/python{version}/site-packages/a.pth
 fleet="/opt/venv/bin/python -P -m p2pfleet.cli.main"

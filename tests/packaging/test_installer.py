@@ -22,8 +22,8 @@ from p2pfleet.installation.pythons import Python
 from p2pfleet.installation.tools import Failure
 
 CHECKOUT = Path(__file__).parents[2]
-MAC = Python("3.13", "darwin", "arm64", macos="14.0")
-PC = Python("3.11", "win32", "win-amd64")
+MAC = Python("3.14", "darwin", "arm64", macos="14.0")
+PC = Python("3.14", "win32", "win-amd64")
 JAMMY = Python("3.10", "linux", "x86_64", venv=False, family="ubuntu debian")
 
 
@@ -46,9 +46,9 @@ def test_supported_systems_are_accepted(python: Python) -> None:
         (MAC._replace(machine="x86_64"), "Intel Macs"),
         (MAC._replace(macos="13.6.1"), "macOS 13.6.1"),
         (MAC._replace(version="3.9"), "Python 3.9"),
-        (PC._replace(version="3.15"), "py install 3.13"),
-        (Python("3.10", "linux", "x86_64"), "Install Python 3.11 to 3.14"),
-        (Python("3.9", "linux", "x86_64", family="rocky rhel fedora"), "dnf install python3.12"),
+        (PC._replace(version="3.15"), "py install 3.14"),
+        (Python("3.13", "linux", "x86_64"), "Install Python 3.14"),
+        (Python("3.9", "linux", "x86_64", family="rocky rhel fedora"), "dnf install python3.14"),
         (JAMMY, "apt install python3.10-venv"),
         (JAMMY._replace(version="3.12"), "apt install python3.12-venv"),
         (JAMMY._replace(family="nixos"), "lacks the module ensurepip"),
@@ -96,6 +96,10 @@ def test_a_python_is_fetched_only_where_that_helps(
 
     assert ("no network" in str(raised.value)) == fetches
     assert str(raised.value).endswith(python.problem())
+
+
+def test_the_installer_wants_the_python_of_the_project() -> None:
+    assert (CHECKOUT / ".python-version").read_text() == f"{pythons.VERSION}\n"
 
 
 def test_the_distribution_is_read_from_the_system() -> None:

@@ -31,9 +31,9 @@ def lowest_pins() -> list[str]:
 
 @pytest.fixture(scope="module")
 def oldest(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The scripts of an environment with the lowest Python and the lowest dependencies."""
+    """The scripts of an environment with the lowest dependencies."""
     venv, uv = tmp_path_factory.mktemp("lowest"), (sys.executable, "-m", "uv")
-    run(*uv, "venv", "--python", "3.11", venv)
+    run(*uv, "venv", "--python", sys.executable, venv)
     wheels = "--only-binary=:all:", "--no-binary=varint", "--no-binary=python-baseconv"
     run(*uv, "pip", "install", "--python", venv, *wheels, wheel, *lowest_pins(), *TEST_TOOLS)
     return venv / "bin"

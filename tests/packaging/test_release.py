@@ -24,7 +24,7 @@ import pytest
 
 import p2pfleet
 from tests.compat.conftest import old  # noqa: F401
-from tests.packaging import newest_python, wheels
+from tests.packaging import old_python, wheels
 from tests.packaging.conftest import CHECKOUT
 from tests.support.installation import _copy_checkout
 from tests.support.sandbox import REPORTING
@@ -138,15 +138,16 @@ def test_only_the_known_conflict_is_left(installed: Installed) -> None:
         timeout=60,
         check=False,
     )
-    (line,) = done.stdout.splitlines()
+    *left_out, conflict = sorted(done.stdout.splitlines(), reverse=True)
 
-    assert re.fullmatch(KNOWN_CONFLICT, line)
+    assert [line.split()[3] for line in left_out] == ["miniupnpc,", "coincurve,"]
+    assert re.fullmatch(KNOWN_CONFLICT, conflict)
 
 
 @pytest.mark.long
 def test_libp2p_makes_a_host_with_the_other_fastecdsa(installed: Installed) -> None:
     printed = installed.python(
-        "import p2pfleet, importlib.metadata as m\n"
+        "import p2pfleet.adapters.network, importlib.metadata as m\n"
         "from libp2p import new_host\n"
         "from libp2p.crypto.ed25519 import create_new_key_pair\n"
         "keys = create_new_key_pair(bytes(32))\n"
@@ -183,18 +184,11 @@ def test_the_command_answers(installed: Installed) -> None:
     assert "Usage: p2pfleet" in installed.run("p2pfleet", "--help")
 
 
-@pytest.mark.parametrize("version", ["3.14", pytest.param("this", marks=pytest.mark.long)])
 def test_make_install_runs_the_demo_without_the_checkout_and_uninstalls(
-    version: str, environment: dict[str, str], tmp_path: Path
+    environment: dict[str, str], tmp_path: Path
 ) -> None:
     """The path has one Python and nothing else."""
     python = Path(sys.executable).resolve()
-    if version == "3.14":
-        if not newest_python.wheels().is_dir():
-            pytest.skip("Python 3.14 is missing: run `make fetch`")
-        python = newest_python.PYTHON
-        links = dict.fromkeys(("PIP_FIND_LINKS", "UV_FIND_LINKS"), str(newest_python.wheels()))
-        environment = environment | links
     (tmp_path / "path").mkdir()
     (tmp_path / "path" / "python3").symlink_to(python)
     environment = environment | {"PATH": str(tmp_path / "path")}
@@ -268,11 +262,11 @@ TOO_NEW = (
 def mirror(tmp_path: Path) -> Iterator[Path]:
     """Give uv's list of downloads, with one on loopback: a script that starts this Python."""
     files = {
-        "python/bin/python3.13": f'#!/bin/sh\nexec "{sys.executable}" "$@"\n',
-        "python/lib/python3.13/_sysconfigdata__linux_x.py": "# system configuration generated "
+        "python/bin/python3.14": f'#!/bin/sh\nexec "{sys.executable}" "$@"\n',
+        "python/lib/python3.14/_sysconfigdata__linux_x.py": "# system configuration generated "
         "and used by the sysconfig module\nbuild_time_vars = {}\n",
     }
-    files["python/bin/python3"] = files["python/bin/python3.13"]
+    files["python/bin/python3"] = files["python/bin/python3.14"]
     with tarfile.open(tmp_path / "python.tar.gz", "w:gz") as archive:
         for name, text in files.items():
             entry = tarfile.TarInfo(name)
@@ -282,12 +276,12 @@ def mirror(tmp_path: Path) -> Iterator[Path]:
     with http.server.HTTPServer(("127.0.0.1", 0), handler) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
         download = {
-            "name": "cpython", "major": 3, "minor": 13, "patch": 1, "prerelease": "",
+            "name": "cpython", "major": 3, "minor": 14, "patch": 1, "prerelease": "",
             "os": "linux", "libc": "gnu", "arch": {"family": platform.machine(), "variant": None},
             "url": f"http://127.0.0.1:{server.server_port}/python.tar.gz", "variant": None,
             "sha256": hashlib.sha256((tmp_path / "python.tar.gz").read_bytes()).hexdigest(),
         }  # fmt: skip
-        key = f"cpython-3.13.1-linux-{platform.machine()}-gnu"
+        key = f"cpython-3.14.1-linux-{platform.machine()}-gnu"
         (tmp_path / "downloads.json").write_text(json.dumps({key: download}))
         yield tmp_path / "downloads.json"
         server.shutdown()
@@ -308,7 +302,7 @@ def test_a_python_that_does_not_fit_fetches_one_that_does(
     changed = subprocess.run(command, env=settings, cwd=CHECKOUT, capture_output=True, check=False)
     assert (changed.returncode, changed.stdout) == (1, b"")
     assert b"Hash mismatch" in changed.stderr
-    assert b"Install Python 3.11 to 3.14" in changed.stderr.splitlines()[-1]
+    assert b"Install Python 3.14" in changed.stderr.splitlines()[-1]
 
     archive.write_bytes(whole)
     assert _run(command, settings, CHECKOUT, 300).stdout == f"{sys.executable}\n"
@@ -319,6 +313,7 @@ def test_a_python_that_does_not_fit_fetches_one_that_does(
 
 
 @pytest.mark.long
+@old_python.wanted
 @pytest.mark.parametrize("old", ["0.2.0"], indirect=True)
 def test_an_installation_by_an_earlier_release_is_upgraded_and_removed(
     old: Path,  # noqa: F811
@@ -327,9 +322,12 @@ def test_an_installation_by_an_earlier_release_is_upgraded_and_removed(
 ) -> None:
     home = online | {"HOME": str(tmp_path), "SHELL": "/bin/bash"}
     version = ["bash", "-c", ". ~/.bashrc && p2pfleet --version"]
-    _run(["make", f"PYTHON={sys.executable}", "install"], home, old, 600)
+    _run(["make", f"PYTHON={old_python.PYTHON}", "install"], home, old, 600)
     before = _run([tmp_path / ".local/bin/p2pfleet", "--version"], home, tmp_path, 60).stdout
     assert p2pfleet.__version__ not in before
+    removal = [sys.executable, CHECKOUT / "install.py", "--uninstall"]
+    refused = subprocess.run(removal, env=home, capture_output=True, text=True, check=False)
+    assert (refused.returncode, "Upgrade it" in refused.stderr) == (1, True)
 
     _run([sys.executable, CHECKOUT / "install.py"], home, tmp_path, 600)
     assert p2pfleet.__version__ in _run(version, home, tmp_path, 60).stdout

@@ -22,7 +22,7 @@ from p2pfleet.extras import PACKAGES
 CHECKOUT = Path(__file__).parents[2]
 PYPROJECT: dict[str, Any] = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())
 FILES = ("release", "build", "dev", "peers", "converter", "peft")
-PYTHONS = ("3.11", "3.12", "3.13", "3.14")
+PYTHONS = ((CHECKOUT / ".python-version").read_text().strip(),)
 
 
 @dataclass(frozen=True)

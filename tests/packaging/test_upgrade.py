@@ -21,7 +21,7 @@ from p2pfleet.node.data_dir import set_up
 from p2pfleet.testnet.netns import Internet
 from tests.compat.conftest import old  # noqa: F401
 from tests.e2e.hosts import Tag, wants_hosts
-from tests.packaging import newest_python
+from tests.packaging import old_python
 from tests.packaging.releases import User, release
 from tests.packaging.stranger import Project, terminal
 from tests.support.installation import DESTROYS, at_start
@@ -160,6 +160,15 @@ login_service(None, autostart=True).install(Output(), config, False, True)
 """
 
 
+SET_UP = """
+import pathlib, sys
+from p2pfleet.node.data_dir import set_up
+from p2pfleet.core.model.network import NetworkFile, NetworkParameters
+network = NetworkFile(NetworkParameters("own"))
+set_up(pathlib.Path(sys.argv[1]), "publisher", network, {"offline": True})
+"""
+
+
 @pytest.fixture
 def networked(tmp_path):
     with Internet() as internet, ExitStack() as stack:
@@ -285,10 +294,11 @@ def test_real_environments_that_are_killed_or_fill_the_disk(small_disk, networke
 
 @pytest.mark.long
 @wants_hosts
+@old_python.wanted
 @pytest.mark.parametrize("old", ["0.5.0"], indirect=True)
 def test_a_running_installation_of_the_earlier_layout(old, networked, tmp_path):  # noqa: F811
     user = networked[0]
-    user.install(old)
+    user.install(old, python=old_python.PYTHON)
     volunteer = Volunteer(*networked, "terminal")
     tree = release(tmp_path / "next", "1.0.0", quick=False)
 
@@ -301,26 +311,59 @@ def test_a_running_installation_of_the_earlier_layout(old, networked, tmp_path):
     volunteer.check("1.0.0")
     volunteer.compute()
 
-    user.install(old, code=1)  # as from another project's old page
+    user.install(old, code=1, python=old_python.PYTHON)  # as from another project's old page
     volunteer.upgrade(release(tmp_path / "next", "1.1.0"), code=0)
     volunteer.check("1.1.0")
     assert user.ours.package("") is None
 
 
 @pytest.mark.long
+@old_python.wanted
+@pytest.mark.parametrize("old", ["0.6.0"], indirect=True)
+def test_upgrade_moves_a_running_node_to_the_newer_python_or_back(old, user, tmp_path):  # noqa: F811
+    def pythons():
+        node, outer = psutil.Process(user.status()["pid"]).exe(), user.ours.python
+        return [os.path.samefile(one, old_python.PYTHON) for one in (node, outer)]
+
+    user.install(old, python=old_python.PYTHON)
+    user.run(user.ours.python, "-c", SET_UP, user.folder)
+    node, peer = user.start_node(), user.status()["peer"]
+    (user.home / "python3.14").symlink_to(Path(sys.executable).resolve())
+    user.variables["PATH"] += f":{user.home}"
+    upgrade = ("upgrade", "--yes", "--source", tmp_path / "next" / "p2pfleet")
+
+    release(tmp_path / "next", "1.0.0", **DESTROYS)
+    assert "ended while it was starting" in user.fleet(*upgrade, code=1).stderr
+    assert (user.status()["version"], user.version()) == ("0.6.0", "0.6.0")
+    assert pythons() == [True, True]
+
+    release(tmp_path / "next", "1.0.0")
+    user.fleet(*upgrade)
+    assert (user.status()["version"], user.version()) == ("1.0.0", "1.0.0")
+    assert (pythons(), user.status()["peer"], node.poll()) == ([False, False], peer, None)
+
+    release(tmp_path / "next", "1.1.0")
+    user.fleet(*upgrade)
+    assert user.status()["version"] == "1.1.0"
+    assert user.json("uninstall", "--yes")["removed"]
+    assert node.wait(60) == 0
+
+
+@pytest.mark.long
+@old_python.wanted
 @pytest.mark.parametrize("change", ["replaced", "removed"])
 def test_the_command_says_how_to_repair_a_changed_python(user, tmp_path, change):
     source = release(tmp_path / "source", "1.0.0", quick=change == "removed")
     user.install(source)
     shutil.rmtree(source)
-    python = Path(sys.executable).resolve() if change == "removed" else newest_python.PYTHON
+    python = Path(sys.executable).resolve() if change == "removed" else Path(old_python.PYTHON)
     for link in user.ours.environment.glob("bin/python*"):
         link.unlink()
         link.symlink_to("/nowhere" if change == "removed" else python)
     (user.ours.environment / "pyvenv.cfg").write_text(f"home = {python.parent}\n")
     (tmp_path / "python3").symlink_to(python)
-    links = dict.fromkeys(("PIP_FIND_LINKS", "UV_FIND_LINKS"), str(newest_python.wheels()))
-    user.variables |= links | {"PATH": f"{tmp_path}:/usr/bin:/bin"}
+    (tmp_path / "python3.14").symlink_to(Path(sys.executable).resolve())
+    user.variables |= {"PATH": f"{tmp_path}:/usr/bin:/bin"}
 
     said = user.fleet("status", code=1).stderr
     assert "Traceback" not in said

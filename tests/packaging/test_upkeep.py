@@ -19,6 +19,7 @@ from tests.compat.conftest import old  # noqa: F401
 from tests.compat.releases import PREVIOUS
 from tests.e2e.dashboard.conftest import press
 from tests.e2e.hosted import NAME, TO_PEBBLE, Machine, hosted_internet, wants_pebble
+from tests.packaging import old_python
 from tests.packaging.booted import HOME, Booted, wants_systemd
 from tests.packaging.releases import release
 from tests.packaging.stranger import PATIENCE_S
@@ -160,13 +161,14 @@ def test_a_volunteer_stays_and_a_security_fix_reaches_it(tmp_path: Path) -> None
             assert uninstall(ana, page, "keep") == [DATA]
 
 
+@old_python.wanted
 @pytest.mark.parametrize("old", [PREVIOUS], indirect=True)
 def test_the_installer_upgrades_a_running_host_of_the_last_release(old, tmp_path):  # noqa: F811
     with hosted_internet(tmp_path) as net:
         laptop, server = net.machine("laptop"), Booted(net, net.server(), "root")
         printed, _ = net.new_project(laptop, "--no-visitors")
         shutil.copytree(old, server.out / "old")
-        server.shell("python3 /out/old/install.py --prefix /usr/local")
+        server.shell(f"{old_python.PYTHON} /out/old/install.py --prefix /usr/local")
         server.shell(f"echo {printed.key} | {printed.command} {TO_PEBBLE}")
         before, certificate = server.fleet(HOSTS), laptop.certificate()
 

@@ -1,6 +1,6 @@
 """A folder of the pinned packages, from which the tests of the release install without an index.
 
-It also has those of the releases that the tests install and then upgrade.
+It also has those of the releases that the tests install with an older Python and then upgrade.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from pathlib import Path
 
 from tests.compat.releases import PREVIOUS, RELEASES
 from tests.debian import NoProgram
+from tests.packaging import old_python
 
 CHECKOUT = Path(__file__).parents[2]
 CACHE = CHECKOUT / ".cache" / "wheels"
@@ -27,18 +28,22 @@ UPGRADED = ("0.5.0", PREVIOUS)
 def folder() -> Path:
     """Return the folder for these pins and this Python."""
     pins = b"".join(path.read_bytes() for path in (RELEASE, BUILD, DEV, Path(__file__)))
-    return CACHE / hashlib.sha256(pins + (PREVIOUS + sys.version).encode()).hexdigest()[:16]
+    return (
+        CACHE
+        / hashlib.sha256(pins + (PREVIOUS + sys.version + old_python.PYTHON).encode()).hexdigest()[
+            :16
+        ]
+    )
 
 
-def _replaced_pins(release: str) -> str:
-    """Return a release's pins that have changed since; none in a shallow clone."""
+def _wheel_pins(release: str) -> str:
+    """Return a release's pins but for the two source packages; none in a shallow clone."""
     files = (f"{RELEASES[release]}:requirements/{path.name}" for path in (RELEASE, BUILD))
     shown = subprocess.run(
         ["git", "show", *files], cwd=CHECKOUT, capture_output=True, text=True, check=False
     )
-    current = RELEASE.read_text() + BUILD.read_text()
     pins = re.findall(r"(?m)^\w.*\n(?: +--hash.*\n)+", shown.stdout)
-    return "".join(pin for pin in pins if pin.splitlines()[0] not in current.splitlines())
+    return "".join(pin for pin in pins if not pin.startswith(("varint=", "python-baseconv=")))
 
 
 def fetch() -> None:
@@ -51,16 +56,18 @@ def fetch() -> None:
     # A hash in a constraint would make pip demand one for each requirement.
     versions = CACHE / "versions.txt"
     versions.write_text("\n".join(re.findall(r"(?m)^\w[^\\\n]*", DEV.read_text())))
-    for release in UPGRADED:
-        (CACHE / f"{release}.txt").write_text(_replaced_pins(release))
+    earlier = [CACHE / f"{release}.txt" for release in UPGRADED if old_python.PYTHON]
+    for file in earlier:
+        file.write_text(_wheel_pins(file.stem))
     exactly = ["--no-deps", "--require-hashes", "--no-build-isolation"]
-    for wanted in (
-        [*exactly, "-r", RELEASE, "-r", BUILD],
-        *([*exactly, "-r", CACHE / f"{release}.txt"] for release in UPGRADED),
+    for python, *wanted in (
+        [sys.executable, *exactly, "-r", RELEASE, "-r", BUILD],
+        *([old_python.PYTHON, *exactly, "-r", file] for file in earlier),
         # pip builds the two source packages with setuptools and wheel.
-        ["-c", versions, "scikit-learn", "skl2onnx", "wheel"],
+        [sys.executable, "-c", versions, "scikit-learn", "skl2onnx", "wheel"],
     ):
-        command = [sys.executable, "-m", "pip", "download", "--quiet", "--dest", partial, *wanted]
+        pip = [sys.executable, "-m", "pip", "--python", python]
+        command = [*pip, "download", "--quiet", "--dest", partial, *wanted]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode != 0:
             raise NoProgram(f"pip download failed:\n{done.stderr[-2000:]}")
