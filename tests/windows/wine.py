@@ -43,7 +43,7 @@ CHECKOUT = Path(__file__).resolve().parents[2]
 CACHE = (CHECKOUT / ".cache" / "wine").resolve()
 WINE, SERVER = Path("/usr/lib/wine/wine64"), Path("/usr/lib/wine/wineserver64")
 DEBIAN = ("wine", "wine64", "binutils")
-PYTHON = "3.14.7"
+PYTHON = "3.14.6"
 # Development tools that no test needs on Windows.
 LEFT_OUT = ("ast-serialize", "grimp", "import-linter", "mypy", "playwright", "ruff", "uv")
 # Raise this when a change here must rebuild the cached Python and prefix.
