@@ -14,6 +14,7 @@ REFUSED: dict[str, str] = {
     "Dropout": "deterministic operators",
     # The others are refused before it shows that onnxruntime has no code for them either.
     "Bernoulli": "deterministic operators",
+    "CausalConvWithState": "sound attributes",
     "RandomUniformLike": "deterministic operators",
     "ai.onnx.preview:FlexAttention": "standard operators",
     "ai.onnx.preview.training:Adagrad": "standard operators",

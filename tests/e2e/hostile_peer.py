@@ -31,6 +31,8 @@ from typing import Any
 
 import trio
 
+import p2pfleet.adapters.network  # noqa: F401 - without it, libp2p cannot be imported
+
 PACE = {"manifest": 100.0, "record": 100.0, "garbage": 200.0, "stream": 40.0}
 """What one attacker sends to one victim a second, at most."""
 RECORDS = 10_000

@@ -20,6 +20,8 @@ from typing import Any
 import msgpack
 import psutil
 
+import p2pfleet.adapters.network  # noqa: F401 - without it, libp2p cannot be imported
+
 _CLONE_NEWUTS = 0x04000000
 
 

@@ -31,7 +31,12 @@ def not_linux():
            "TCP_QUICKACK", "MSG_CMSG_CLOEXEC", "MSG_MORE", "SOCK_CLOEXEC")
 """
 MACOS = """
-import fcntl, libp2p, sysconfig, zeroconf
+import fcntl, sysconfig, zeroconf
+from p2pfleet.adapters.network.lazy_imports import replace_missing_libraries
+replace_missing_libraries()
+import libp2p
+for name in [name for name in sys.modules if name.startswith("p2pfleet")]:
+    del sys.modules[name]
 sysconfig.get_config_vars()
 not_linux()
 sys.platform = "darwin"
