@@ -28,6 +28,7 @@ PACKAGES = {
     "torch": {"torch": "torch", "onnx": "onnx", "onnxscript": "onnxscript"},
 }
 """For each extra, the modules that it provides and their package names."""
+_LIMITED = {"scikit-learn": '"scikit-learn<1.10"'}  # as in pyproject.toml, which says why
 
 
 def need(extra: str) -> None:
@@ -53,5 +54,5 @@ def require(module: str, purpose: str) -> None:
 
 def _missing(message: str, extra: str) -> P2pfleetError:
     # By name: pip, asked for p2pfleet[extra], would resolve libp2p again and compile fastecdsa.
-    names = " ".join(PACKAGES[extra].values())
+    names = " ".join(_LIMITED.get(name, name) for name in PACKAGES[extra].values())
     return usage_error(message, f"Install it with: pip install {names}")

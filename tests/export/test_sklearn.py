@@ -108,4 +108,4 @@ def test_a_missing_package_is_named_with_the_command_that_installs_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(sys.modules, "skl2onnx", None)
-    assert "pip install scikit-learn skl2onnx" in refusal(StandardScaler())
+    assert 'pip install "scikit-learn<1.10" skl2onnx' in refusal(StandardScaler())

@@ -194,7 +194,7 @@ def test_ci_runs_make_test_and_forbids_skips(tmp_path: Path) -> None:
     desk = _run(tmp_path / "bin", "bash", script, CI="", PATH=path)
 
     assert os.access(CHECKOUT / ".ci" / "run", os.X_OK)
-    assert f"make in {tmp_path}: test test-rest ARGS=--forbid-skips PYTHON=/usr/bin/" in ci.stdout
+    assert f"make in {tmp_path}: test test-rest ARGS=--forbid-skips\n" in ci.stdout
     assert desk.stdout == f"make in {tmp_path}: test test-rest\n"
     assert (ci.returncode, desk.returncode) == (7, 7)
 
@@ -202,7 +202,8 @@ def test_ci_runs_make_test_and_forbids_skips(tmp_path: Path) -> None:
 def test_a_machine_without_a_python_is_told_what_to_install(tmp_path: Path) -> None:
     if shutil.which("make") is None:
         pytest.skip("make is not installed")
-    shutil.copy(CHECKOUT / "Makefile", tmp_path)
+    for name in ("Makefile", ".python-version"):
+        shutil.copy(CHECKOUT / name, tmp_path)
     (tmp_path / "requirements").mkdir()
     shutil.copy(CHECKOUT / "requirements" / "build.txt", tmp_path / "requirements")
 

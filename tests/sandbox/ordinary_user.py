@@ -34,7 +34,8 @@ def command(*arguments: str) -> list[str]:
 def needed() -> list[Path]:
     """The folders that the interpreter, its libraries and this checkout lie in."""
     folders = [sys.base_prefix, sys.prefix, str(Path(__file__).parents[2])]
-    return [Path(folder).resolve() for folder in dict.fromkeys(folders)]
+    # The interpreter may be reached through a link that lies in a closed folder.
+    return list(dict.fromkeys(one for path in map(Path, folders) for one in (path, path.resolve())))
 
 
 def closed_part(path: Path) -> Path | None:

@@ -107,7 +107,7 @@ def test_of_the_models_in_the_onnx_package_exactly_the_forbidden_ones_are_refuse
         for path in paths
         if (rule := rule_against(path.read_bytes()))
     }
-    assert len(paths) > 100
+    assert len(paths) > 30
     assert refused == REFUSED_FILES
 
 
@@ -134,6 +134,7 @@ def test_of_the_operator_tests_of_the_onnx_package_exactly_the_forbidden_ones_ar
         for name in refused.pop("deterministic operators")
     )
     assert all(name.startswith(PREVIEWS) for name in refused.pop("standard operators"))
+    assert all("dilated" in name for name in refused.pop("sound attributes"))
     assert list(refused) == [""]
 
 

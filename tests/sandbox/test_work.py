@@ -199,6 +199,8 @@ UNTOLD = {
     "MelWeightMatrix", "NegativeLogLikelihoodLoss", "OptionalHasElement", "STFT",
     "SoftmaxCrossEntropyLoss", "StringNormalizer", "StringSplit", "TfIdfVectorizer",
     "TreeEnsemble",
+    # Of opset 29, which onnxruntime does not load.
+    "DequantizePacked", "GeGLU", "GroupedMatMul", "Pack", "Unpack",
     # Training; a loop's rounds are not counted; floats of eight bits look like none to NumPy.
     "Adagrad", "Adam", "Momentum", "Loop", "Scan", "QuantizeLinear", "DequantizeLinear",
 }  # fmt: skip
@@ -208,7 +210,8 @@ def test_shapes_are_what_the_tests_of_onnx_say() -> None:
     right: Counter[str] = Counter()
     wrong: dict[str, Any] = {}
     for case in all_cases():
-        if case.name.endswith("_expanded"):
+        # Gemm takes more than two axes only in opset 29.
+        if case.name.endswith("_expanded") or case.name.startswith("test_gemm_high_rank"):
             continue
         if any(isinstance(given, list | None) for given in case.feeds.values()):
             continue

@@ -37,7 +37,8 @@ def _copy_checkout(target: Path) -> Path:
     for name in ("p2pfleet", "nodes", "testnet", "requirements", "docs"):
         ignore = shutil.ignore_patterns("__pycache__")
         shutil.copytree(CHECKOUT / name, target / name, ignore=ignore)
-    for name in ("Makefile", "install.py", "pyproject.toml", "README.md", "LICENSE", "SECURITY.md"):
+    texts = ("README.md", "LICENSE", "SECURITY.md")
+    for name in ("Makefile", ".python-version", "install.py", "pyproject.toml", *texts):
         shutil.copy(CHECKOUT / name, target)
     return target
 
