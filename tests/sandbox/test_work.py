@@ -206,12 +206,14 @@ UNTOLD = {
 }  # fmt: skip
 
 
+HIGH_RANK = ("test_gemm_high_rank", "test_gemm_linear")  # also of opset 29
+
+
 def test_shapes_are_what_the_tests_of_onnx_say() -> None:
     right: Counter[str] = Counter()
     wrong: dict[str, Any] = {}
     for case in all_cases():
-        # Gemm takes more than two axes only in opset 29.
-        if case.name.endswith("_expanded") or case.name.startswith("test_gemm_high_rank"):
+        if case.name.endswith(("_expanded", "_expanded_ver29")) or case.name.startswith(HIGH_RANK):
             continue
         if any(isinstance(given, list | None) for given in case.feeds.values()):
             continue
