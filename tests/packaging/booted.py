@@ -34,7 +34,7 @@ _PAM = list(Path("/lib").glob("*/security/pam_systemd.so"))
 wants_systemd = pytest.mark.skipif(
     not (all(map(shutil.which, _PROGRAMS)) and _PAM and CGROUPS and wheels.folder().is_dir())
     or os.geteuid() != 0
-    or not sys.base_prefix.startswith(("/usr", "/opt")),
+    or not os.path.realpath(sys.base_prefix).startswith(("/usr", "/opt")),
     reason="wants root, cgroup2, a Python in /usr or /opt, `make fetch`, libpam-systemd and "
     "libglib2.0-bin",
 )
