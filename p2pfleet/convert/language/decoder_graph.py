@@ -88,6 +88,7 @@ def build(library: mapped_model.MappedModel, source: Path) -> tuple[Any, dict[st
     details = {"extra_kwargs": {}, "hf_name": str(source), "hf_config": config}
     methods: dict[str, Any] = {"make_initializer": initializer, "save_model": save}
     methods |= dict.fromkeys(("make_genai_config", "save_processing"), nothing)
+    methods["make_mlp_proj_fused"] = nothing  # joining two matrices would copy them
     # The builder takes any layer with as many outputs as there are tokens for the output layer.
     methods["has_lm_head"] = lambda _, layer: layer is library.model.get_output_embeddings()
     # The builder's YaRN does not round the ends of its ramp as transformers does.
