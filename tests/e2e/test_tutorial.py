@@ -4,6 +4,7 @@ The laptop and the friend share a router, and the server is outside it. These th
 what a reader does:
 
 - The installer and ``convert`` download, so they run outside the namespaces.
+- Each machine has the Python that p2pfleet needs, so the installer fetches none.
 - Keys have an easy puzzle, and the friend's node neither pauses nor yields for other programs.
 - ``scp`` is a local copy, and the server's ``/usr/local`` is a folder in its home.
 - The host gets its certificate from pebble, and runs without systemd.
@@ -21,6 +22,7 @@ import re
 import shlex
 import shutil
 import subprocess
+import sys
 from collections import Counter
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -30,6 +32,7 @@ import click
 import pytest
 
 from p2pfleet.cli.main import cli
+from p2pfleet.installation.pythons import VERSION
 from tests.e2e.hosted import DIRECTORY, HostedInternet, Machine, hosted_internet, wants_pebble
 from tests.packaging.conftest import CHECKOUT
 from tests.packaging.stranger import PATIENCE_S, Terminal, terminal
@@ -100,6 +103,9 @@ class Reader:
             clone = _copy_checkout(self.machines[name].home / "p2pfleet")
             replace(clone / "p2pfleet/core/model/puzzle.py", "_BITS = 18", "_BITS = 8")
         self.folders = {name: machine.home for name, machine in self.machines.items()}
+        for home in self.folders.values():
+            (programs := home / "usr/local/bin").mkdir(parents=True)
+            (programs / f"python{VERSION}").symlink_to(Path(sys.executable).resolve())
         self.copied: dict[str, str] = {}
         self.nodes: dict[str, Terminal] = {}
         self.differences: list[str] = []
@@ -140,7 +146,7 @@ class Reader:
         variables = {key: value for key, value in inherited.items() if not key.startswith(dropped)}
         variables |= {
             "HOME": str(machine.home), "PATH": f"{machine.home}/usr/local/bin:/usr/bin:/bin",
-            "SHELL": "/bin/bash", "TERM": "dumb",
+            "SHELL": "/bin/bash", "TERM": "dumb", "UV_PYTHON_DOWNLOADS": "never",
         }  # fmt: skip
         shell = ["bash", "-c", f"[ -f ~/.bashrc ] && . ~/.bashrc; {line}"]
         command = shell if downloads else machine.command(*shell)
