@@ -47,6 +47,14 @@ def build(library: mapped_model.MappedModel, source: Path) -> tuple[Any, dict[st
             tensor = onnx_ir.ExternalTensor("later", None, None, kind, shape=shape, name=name)
         make_initializer(self, tensor, name, **options)
 
+    make_switch = builder.Model.make_rotary_embedding_multi_cache
+
+    def switch(self: Any, **options: Any) -> Any:
+        """Hide ``input_ids``, so that longrope goes by the mask and needs no further input."""
+        with patch.dict(self.input_names):
+            del self.input_names["input_ids"]
+            return make_switch(self, **options)
+
     def save(self: Any, _folder: str) -> None:
         self.model.graph.sort()
         models.append(onnx_ir.to_proto(self.model))
@@ -89,6 +97,7 @@ def build(library: mapped_model.MappedModel, source: Path) -> tuple[Any, dict[st
     methods: dict[str, Any] = {"make_initializer": initializer, "save_model": save}
     methods |= dict.fromkeys(("make_genai_config", "save_processing"), nothing)
     methods["make_mlp_proj_fused"] = nothing  # joining two matrices would copy them
+    methods["make_rotary_embedding_multi_cache"] = switch
     # The builder takes any layer with as many outputs as there are tokens for the output layer.
     methods["has_lm_head"] = lambda _, layer: layer is library.model.get_output_embeddings()
     # The builder's YaRN does not round the ends of its ramp as transformers does.
