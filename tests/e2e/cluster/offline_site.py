@@ -53,8 +53,8 @@ class Site:
         uid = 0 if user == "root" else NOBODY
         return [
             "nsenter", f"-t{self._first}", "-n", "-m", "-p", "-u", "-i", f"-S{uid}", f"-G{uid}",
-            "env", "-i", f"--chdir={ROOT}/{user}", f"HOME={ROOT}/{user}", "PATH=/usr/bin:/usr/sbin",
-            f"SLURM_CONF={ROOT}/slurm.conf", "sh", "-ec", line,
+            "env", "-i", f"--chdir={ROOT}/{user}", f"HOME={ROOT}/{user}",
+            f"PATH={ROOT}/bin:/usr/bin:/usr/sbin", f"SLURM_CONF={ROOT}/slurm.conf", "sh", "-ec", line,
         ]  # fmt: skip
 
     def run(self, user: str, line: str) -> str:

@@ -21,6 +21,7 @@ import pyarrow.parquet as pq
 import pytest
 from tokenizers import Tokenizer
 
+from p2pfleet.installation.pythons import VERSION
 from p2pfleet.system.processes import is_root
 from tests.e2e.cluster.offline_site import NOBODY, ROOT, Site, open_site
 from tests.masked_cpus import minilm
@@ -52,7 +53,9 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
         owner, cluster = site.home("owner"), site.home("cluster")
         clone = cluster / "clone"
         shutil.copytree(CHECKOUT, clone, ignore=shutil.ignore_patterns(".*", "__pycache__"))
-        online = os.environ | {"PATH": "/usr/bin"}
+        (programs := site.folder / "bin").mkdir()
+        (programs / f"python{VERSION}").symlink_to(Path(sys.executable).resolve())
+        online = os.environ | {"PATH": f"{programs}:/usr/bin", "UV_PYTHON_DOWNLOADS": "never"}
         subprocess.run(guide("python3 install.py --d").split(), cwd=clone, env=online, check=True)
         (owner / "about.md").write_text("Coding of interviews.\n")
         (owner / "one.csv").write_text("id,text\n1,This job downloads the model.\n")
