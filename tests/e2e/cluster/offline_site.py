@@ -54,7 +54,8 @@ class Site:
         return [
             "nsenter", f"-t{self._first}", "-n", "-m", "-p", "-u", "-i", f"-S{uid}", f"-G{uid}",
             "env", "-i", f"--chdir={ROOT}/{user}", f"HOME={ROOT}/{user}",
-            f"PATH={ROOT}/bin:/usr/bin:/usr/sbin", f"SLURM_CONF={ROOT}/slurm.conf", "sh", "-ec", line,
+            f"PATH={ROOT}/bin:/usr/bin:/usr/sbin", f"SLURM_CONF={ROOT}/slurm.conf",
+            "sh", "-ec", line,
         ]  # fmt: skip
 
     def run(self, user: str, line: str) -> str:
