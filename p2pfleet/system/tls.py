@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from p2pfleet.system.sockets import causes
 
-# For a Python whose OpenSSL was built for another distribution.
+# For an OpenSSL that was built for another distribution, or that has its own roots, as in conda.
 BUNDLES = (
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
@@ -58,9 +58,10 @@ def client_context(ca_file: str | None = None) -> ssl.SSLContext:
     else:
         # Not truststore, which on Linux loads the roots again for every connection.
         context = ssl.create_default_context()
-        if not named and not ssl.get_default_verify_paths().cafile:
-            for bundle in filter(os.path.isfile, BUNDLES):
-                context.load_verify_locations(bundle)
+        loaded = os.path.realpath(ssl.get_default_verify_paths().cafile or os.devnull)
+        bundles = {os.path.realpath(one) for one in BUNDLES if os.path.isfile(one)}
+        for bundle in () if named else sorted(bundles - {loaded}):
+            context.load_verify_locations(bundle)
     context.load_verify_locations(certifi.where())
     return context
 

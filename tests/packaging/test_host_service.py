@@ -26,7 +26,7 @@ SCRIPT = """set -ex; exec >/out/script 2>&1; cd /out; export HOME=/root
 mkdir /opt/clone /opt/base
 mount --bind {checkout} /opt/clone; mount --bind {base} /opt/base
 python3=/opt/base/bin/python{version}
-echo /opt/base/lib >/etc/ld.so.conf.d/python.conf; ldconfig
+find /opt/base/lib -maxdepth 1 -name 'libpython{version}.so*' -exec cp -t /usr/lib {{}} +; ldconfig
 $python3 -m venv --without-pip /opt/venv
 printf '%s\\n' /opt/clone /opt/clone/{packages} >/opt/venv/lib/python{version}/site-packages/a.pth
 fleet="/opt/venv/bin/python -P -m p2pfleet.cli.main"

@@ -104,10 +104,11 @@ def test_macos_and_windows_verify_for_themselves(
     assert context.verify_mode == ssl.CERT_REQUIRED
 
 
+@pytest.mark.parametrize("own_roots", [None, "/opt/conda/ssl/cert.pem"])
 def test_a_python_built_for_another_distribution_finds_the_roots(
-    tmp_path: Path, authority: str, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, authority: str, monkeypatch: pytest.MonkeyPatch, own_roots: str | None
 ) -> None:
-    nowhere = ssl.DefaultVerifyPaths(None, None, "", "", "", "")
+    nowhere = ssl.DefaultVerifyPaths(own_roots, None, "", "", "", "")
     monkeypatch.setattr(ssl, "get_default_verify_paths", lambda: nowhere)
     monkeypatch.setattr(tls, "BUNDLES", (str(tmp_path / "none"), authority))
     with serving(tmp_path) as port, monkeypatch.context() as patch:
