@@ -12,6 +12,7 @@ import pytest
 
 from p2pfleet.cli.installation import running
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
+from p2pfleet.installation.stubs import current
 from p2pfleet.node.data_dir import set_up
 from p2pfleet.testnet.netns import Internet
 from tests.e2e.hosts import wants_hosts
@@ -72,6 +73,27 @@ print(json.dumps([dll_advice(failed + one) for one in (text, "Not found.")] + [o
     assert "Visual C++" not in blocked
     assert "Visual C++" in missing
     assert other == ""
+
+
+@pytest.mark.long
+def test_the_outer_python_starts_a_version_that_has_another(tmp_path: Path) -> None:
+    python, outer = wine.stock_python(tmp_path / "Python") / "python.exe", tmp_path / "outer"
+    version, packages = outer / "versions" / "2", outer / "Lib" / "site-packages"
+    for folder in (outer, version):
+        made = wine.run("-m", "venv", "--without-pip", wine.path(folder), program=python)
+        assert made.returncode == 0, made.stderr
+    settings = version / "pyvenv.cfg"
+    settings.write_text(settings.read_text().replace("version = 3.", "version = 4."))
+    (version / "in-use").touch()
+    (outer / "current").write_text("2")
+    shutil.copy(current.__file__, packages)
+    (packages / "0.pth").write_text("import current; current.load()")
+    source = "import sys; print(ascii([sys.prefix, sys.argv[1]])); sys.exit(75)"
+
+    for options, prefix in ([], version), (["-X", current.STAY], outer):
+        done = wine.run(*options, "-c", source, 'a "b" ë', program=outer / "Scripts/python.exe")
+        said = ascii([wine.path(prefix), 'a "b" ë'])
+        assert (done.returncode, done.stdout.strip()) == (75, said), done.stderr
 
 
 def set_smart_app_control(state: int) -> None:
