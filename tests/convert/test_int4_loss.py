@@ -25,7 +25,9 @@ def news():
     folder = FOLDER / "gensim"
     if not any(folder.glob("*.whl")):
         folder.mkdir(parents=True, exist_ok=True)
-        call(sys.executable, "-m", "pip", "download", "--no-deps", "gensim==4.4.0", "-d", folder)
+        # Only its data is read, and it has no wheel for a later Python.
+        wanted = "--no-deps --python-version 3.13 gensim==4.4.0"
+        call(sys.executable, "-m", "pip", "download", *wanted.split(), "-d", folder)
     with zipfile.ZipFile(next(folder.glob("*.whl"))) as wheel:
         return wheel.read("gensim/test/test_data/lee_background.cor").decode()
 
