@@ -14,6 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from p2pfleet.installation.pythons import VERSION
 from tests.e2e.hosted import HostedInternet, Machine
 from tests.packaging import wheels
 from tests.packaging.stranger import PATIENCE_S, terminal
@@ -54,7 +55,7 @@ _SET_UP = f"""mkdir -p /root/.cache/uv; mount -t tmpfs tmpfs /root/.cache/uv
 cat /out/hosts >/etc/hosts; rm /etc/resolv.conf; cp /out/resolv.conf /etc
 cat /out/roots.pem >>/etc/ssl/certs/ca-certificates.crt
 cd /etc/ssl/certs; csplit -sz -b %d.pem -f test /out/roots.pem /BEGIN/ '{{*}}'; openssl rehash
-mkdir /out/bin; ln -s {Path(sys.executable).resolve()} /out/bin/python3
+mkdir /out/bin; ln -s {Path(sys.executable).resolve()} /out/bin/python{VERSION}
 printf '#!/bin/sh\\necho "$1" >>/out/opened\\n' >/out/bin/browser; chmod 755 /out/bin/browser
 chmod 1777 /out; : >/etc/environment; useradd --create-home --shell /bin/bash {USER}"""
 # Without Landlock and namespaces, a sandbox has grade C.
