@@ -147,10 +147,10 @@ def uninstall(ours: Installation) -> None:
             f"p2pfleet is not installed in {ours.prefix}. Give the PREFIX that you installed with."
         )
     if not ours.current() and _works(ours):
-        raise Failure(
-            "The installed release is from before 0.6.0, and this installer cannot stop its nodes. "
-            "Upgrade it by running install.py without --uninstall, and then run this again."
-        )
+        say("A release before 0.6.0 cannot stop its nodes, so it is upgraded and then removed.")
+        options = ("--prefix", ours.prefix, "--keep-path")
+        if hand_over(sys.executable, "-I", CLONE / "install.py", *options):
+            raise Failure("p2pfleet was not removed. Fix the error above and run this again.")
     with exclusive(ours):
         if succeeds(ours.python, "-I", "-B", "-c", f"import {STEPS}"):
             if hand_over(ours.python, "-I", "-B", "-m", STEPS, ours.prefix, "stop"):

@@ -7,29 +7,20 @@ The text is the start of the Lee background corpus, as gensim ships it.
 
 from __future__ import annotations
 
-import sys
-import zipfile
-
 import numpy as np
 import pytest
 from tokenizers import Tokenizer
 
 from p2pfleet.convert import Converter, find_model
 from p2pfleet.convert.loss import logits_of, measure_loss
-from tests.generation.exports import FOLDER, MODEL, call
+from tests.generation.exports import MODEL
+from tests.support.generation.reviews import gensim_data
 
 pytestmark = pytest.mark.long
 
 
 def news():
-    folder = FOLDER / "gensim"
-    if not any(folder.glob("*.whl")):
-        folder.mkdir(parents=True, exist_ok=True)
-        # Only its data is read, and it has no wheel for a later Python.
-        wanted = "--no-deps --python-version 3.13 gensim==4.4.0"
-        call(sys.executable, "-m", "pip", "download", *wanted.split(), "-d", folder)
-    with zipfile.ZipFile(next(folder.glob("*.whl"))) as wheel:
-        return wheel.read("gensim/test/test_data/lee_background.cor").decode()
+    return gensim_data("lee_background.cor").decode()
 
 
 def test_the_written_file_is_small_and_close_to_the_original(tmp_path, monkeypatch):

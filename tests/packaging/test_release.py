@@ -314,8 +314,10 @@ def test_a_python_that_does_not_fit_fetches_one_that_does(
 
 @pytest.mark.long
 @old_python.wanted
+@pytest.mark.parametrize("upgraded", [True, False])
 @pytest.mark.parametrize("old", ["0.2.0"], indirect=True)
 def test_an_installation_by_an_earlier_release_is_upgraded_and_removed(
+    upgraded: bool,
     old: Path,  # noqa: F811
     online: dict[str, str],
     tmp_path: Path,
@@ -325,16 +327,14 @@ def test_an_installation_by_an_earlier_release_is_upgraded_and_removed(
     _run(["make", f"PYTHON={old_python.PYTHON}", "install"], home, old, 600)
     before = _run([tmp_path / ".local/bin/p2pfleet", "--version"], home, tmp_path, 60).stdout
     assert p2pfleet.__version__ not in before
-    removal = [sys.executable, CHECKOUT / "install.py", "--uninstall"]
-    refused = subprocess.run(removal, env=home, capture_output=True, text=True, check=False)
-    assert (refused.returncode, "Upgrade it" in refused.stderr) == (1, True)
 
-    _run([sys.executable, CHECKOUT / "install.py"], home, tmp_path, 600)
-    assert p2pfleet.__version__ in _run(version, home, tmp_path, 60).stdout
+    if upgraded:
+        _run([sys.executable, CHECKOUT / "install.py"], home, tmp_path, 600)
+        assert p2pfleet.__version__ in _run(version, home, tmp_path, 60).stdout
 
     _run([sys.executable, CHECKOUT / "install.py", "--uninstall"], home, tmp_path, 400)
     assert sorted(path.name for path in (tmp_path / ".local").rglob("*")) == ["bin", "lib"]
-    assert (tmp_path / ".bashrc").read_text() == ""
+    assert not upgraded or (tmp_path / ".bashrc").read_text() == ""
 
 
 @pytest.mark.long

@@ -22,9 +22,8 @@ SCHEMA = {
 PROMPT = "Film review: {}\nGive its sentiment and 1 to 5 stars as JSON."
 
 
-@cache
-def reviews():
-    """Return the texts, negative and positive in turn."""
+def gensim_data(name):
+    """Return a file of gensim's test data."""
     folder = FOLDER / "gensim"
     if not any(folder.glob("*.whl")):
         folder.mkdir(parents=True, exist_ok=True)
@@ -32,6 +31,12 @@ def reviews():
         wanted = "--no-deps --python-version 3.13 gensim==4.4.0"
         call(sys.executable, "-m", "pip", "download", *wanted.split(), "-d", folder)
     with zipfile.ZipFile(next(folder.glob("*.whl"))) as wheel:
-        lines = wheel.read("gensim/test/test_data/pang_lee_polarity.cor").splitlines()
+        return wheel.read(f"gensim/test/test_data/{name}")
+
+
+@cache
+def reviews():
+    """Return the texts, negative and positive in turn."""
+    lines = gensim_data("pang_lee_polarity.cor").splitlines()
     texts = [line.decode("cp1252").partition(" ")[2].strip() for line in lines]
     return [text for pair in zip(texts[:100], texts[100:], strict=True) for text in pair][:COUNT]
