@@ -719,12 +719,14 @@ class JobOpened(_Event, frozen=True, tag="JobOpened"):
 class SlotsChanged(_Event, frozen=True, tag="SlotsChanged"):
     """The owner's tabs have come or gone: claim an open job's units for ``slots``, perhaps 0.
 
-    ``skipped`` says why there are none, if the node's own browser has declined the job.
+    ``skipped`` says why there are none, if the node's own browser has declined the job. Of the
+    slots, ``gpus`` are native GPUs.
     """
 
     job: JobId
     slots: int
     skipped: str = ""
+    gpus: int = 0
 
 
 class JobUnavailable(_Event, frozen=True, tag="JobUnavailable"):

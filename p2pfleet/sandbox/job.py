@@ -27,6 +27,7 @@ from p2pfleet.sandbox.inside.terms import (
     CALL_UNITS_MAX,
     EXIT_MEMORY,
     EXIT_UNLOCKED,
+    GROUP_ROWS_MAX,
     INLINE_BYTES,
     ChildLimits,
 )
@@ -101,7 +102,7 @@ class ChildJob(SandboxJob):
         self._group_ms: dict[int, float] = {}  # each unit's share of the wall time
         self._uncharged_us = 0
         self._request = 0
-        self._most_rows = CALL_UNITS_MAX
+        self._most_rows = GROUP_ROWS_MAX
         self._ran = False
         self._busy = False
         self._killed = False
@@ -236,10 +237,10 @@ class ChildJob(SandboxJob):
         return outputs, times_us
 
     async def _advance(self, inputs: Mapping[int, bytes]) -> dict[int, Execution | None]:
-        kept = [number for number, bundle in self._group.items() if inputs.get(number) == bundle]
+        kept = {number: None for number, one in self._group.items() if inputs.get(number) == one}
         new = [number for number in inputs if number not in kept]
         bundles = self._one_message([inputs[number] for number in new])
-        numbers = new[: len(bundles)] + kept
+        numbers = [*new[: len(bundles)], *kept]
         shares = dict.fromkeys(numbers, 0.0) | {number: self._group_ms[number] for number in kept}
         self._group, self._group_ms = {number: inputs[number] for number in numbers}, shares
         payload = await self._payload(bundles)

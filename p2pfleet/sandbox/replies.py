@@ -12,7 +12,12 @@ from p2pfleet.core.model.needs import NEEDS_MAX
 from p2pfleet.core.wire.tensors import MAX_RANK, MAX_TENSORS, DType
 from p2pfleet.ports.sandbox import ExecutionFault, ModelSignature, TensorSpec
 from p2pfleet.sandbox.inside.bundle import BadBundle, BundleReader, read_bundle
-from p2pfleet.sandbox.inside.terms import CALL_UNITS_MAX, INLINE_BYTES, MAX_REASON_CHARS
+from p2pfleet.sandbox.inside.terms import (
+    CALL_UNITS_MAX,
+    GROUP_ROWS_MAX,
+    INLINE_BYTES,
+    MAX_REASON_CHARS,
+)
 
 Microseconds = Annotated[int, Meta(ge=0, lt=2**50)]
 Payload = (
@@ -75,10 +80,10 @@ class Advanced(_Reply, frozen=True, tag="advanced"):
     ``halved_to`` is the most rows of a call since one has failed, or 0.
     """
 
-    units: Annotated[tuple[tuple[Payload, Microseconds], ...], Meta(max_length=CALL_UNITS_MAX)]
-    numbers: Annotated[tuple[int, ...], Meta(max_length=CALL_UNITS_MAX)]
-    aside: Annotated[tuple[int, ...], Meta(max_length=CALL_UNITS_MAX)]
-    halved_to: Annotated[int, Meta(ge=0, le=CALL_UNITS_MAX)] = 0
+    units: Annotated[tuple[tuple[Payload, Microseconds], ...], Meta(max_length=GROUP_ROWS_MAX)]
+    numbers: Annotated[tuple[int, ...], Meta(max_length=GROUP_ROWS_MAX)]
+    aside: Annotated[tuple[int, ...], Meta(max_length=GROUP_ROWS_MAX)]
+    halved_to: Annotated[int, Meta(ge=0, le=GROUP_ROWS_MAX)] = 0
 
 
 class Counted(_Reply, frozen=True, tag="counted"):

@@ -212,7 +212,7 @@ def _answer(
 
 
 def _reader(run: Any, layout: Layout) -> Reader:
-    engine: Any = SimpleNamespace(run=run, layout=layout)
+    engine: Any = SimpleNamespace(run=run, layout=layout, wide_tokens=0)
     return Reader(engine)
 
 

@@ -4,8 +4,8 @@ import json
 import sys
 from pathlib import Path
 
-from p2pfleet.sandbox.inside.device.engine import load
 from p2pfleet.sandbox.inside.device.hardware import Device
+from p2pfleet.sandbox.inside.device.loading import load
 from p2pfleet.sandbox.inside.terms import ChildLimits
 
 folder = Path(sys.argv[1])

@@ -15,8 +15,8 @@ import numpy as np
 import torch
 from torch._subclasses.fake_tensor import FakeTensorMode
 
-from p2pfleet.sandbox.inside.device.engine import load
 from p2pfleet.sandbox.inside.device.hardware import Device
+from p2pfleet.sandbox.inside.device.loading import load
 from p2pfleet.sandbox.inside.generation.caches import new_cache
 from p2pfleet.sandbox.inside.generation.loop import Reader
 from p2pfleet.sandbox.inside.generation.names import PIXELS, SEEN
@@ -43,6 +43,9 @@ mode = Counting(allow_non_fake_inputs=True)
 
 
 class FakeDevice(Device):
+    def __init__(self, name):
+        self._device, self.has_graphs, self.has_tensor_cores = torch.device(name), False, False
+
     def upload(self, array):
         counts["uploads"] += 1
         dtype = torch.from_numpy(np.empty(0, array.dtype)).dtype
@@ -53,8 +56,8 @@ class FakeDevice(Device):
         counts["downloads"] += 1
         return np.zeros(tuple(tensor.shape), np.float32)
 
-    def zeros(self, shape):
-        return self.empty(shape, torch.float32)
+    def zeros(self, shape, dtype=torch.float32):
+        return self.empty(shape, dtype)
 
     def empty(self, shape, dtype):
         with mode:
@@ -73,7 +76,7 @@ torch.cuda.get_device_properties = lambda device: SimpleNamespace(is_integrated=
 folder, device = Path(sys.argv[1]), FakeDevice("cuda:0")
 found = {"device": KIND}
 for shares_memory in (True, False):
-    found[f"cache_gib_{shares_memory}"] = device.cache_bytes(2**30) / 2**30
+    found[f"free_gib_{shares_memory}"] = device.free_bytes(2**30) / 2**30
 graph, weights = (memoryview(bytearray((folder / n).read_bytes())) for n in ("graph", "weights"))
 decoder = load(
     graph, ChildLimits(*json.loads((folder / "terms.json").read_bytes())), weights, device

@@ -8,6 +8,7 @@ import runpy
 import signal
 import sys
 import time
+import traceback
 from pathlib import Path
 
 fault, after, folder, _, *sys.argv = sys.argv[1:]
@@ -47,7 +48,11 @@ def faulty_softmax(scores, axis):
 
 
 def counting(tensor):
+    """A call of the model ends with the download of its checksums' error."""
     global calls
+    callers = {frame.f_code.co_name for frame, _ in traceback.walk_stack(sys._getframe())}
+    if "_check" not in callers or "_trial" in callers:
+        return cpu(tensor)
     calls += 1
     with Path(folder, "calls").open("a") as file:
         print(os.getpid(), os.environ.get("CUDA_VISIBLE_DEVICES"), file=file)

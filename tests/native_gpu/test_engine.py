@@ -106,7 +106,7 @@ def test_no_call_mixes_devices_and_each_waits_once(tmp_path):
     published = Published.of(folder, Decoding(9, (END,)), masks())
     found = json.loads(in_pytorch("fake_cuda.py", published.save(tmp_path)))
     assert found["refuses_mixed_devices"]
-    assert (found["cache_gib_False"], found["cache_gib_True"]) == (6, 1)
+    assert (found["free_gib_False"], found["free_gib_True"]) == (10, 1)
     for call in ("prompt", "step", "tree", "picture"):
         assert found[call]["downloads"] == 1
         assert 0 < found[call]["uploads"] < 25 < found[call]["operations"]

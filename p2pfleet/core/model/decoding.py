@@ -21,6 +21,8 @@ BATCH_DRAFT_BYTES = 19 * 1024
 """The draft of a batch, before a private job's padding and encryption."""
 GROUP_UNITS = 64
 """The most prompts that one child decodes together. Larger groups gain under a tenth."""
+GPU_GROUP_UNITS = 1_024
+"""The most that a native GPU gets. It decodes as many together as its memory holds."""
 PROMPT_BATCH_MAX = 64
 
 TokenId = Annotated[int, Meta(ge=0, lt=2**31)]

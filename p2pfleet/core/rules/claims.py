@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from functools import lru_cache, partial
 from itertools import groupby
 
-from p2pfleet.core.model.decoding import GROUP_UNITS
+from p2pfleet.core.model.decoding import GPU_GROUP_UNITS, GROUP_UNITS
 from p2pfleet.core.model.ids import Millis, PeerId
 
 LEASE_TARGET_MS = 4_000
@@ -98,15 +98,17 @@ def lease_units(mean_ms: float | None, slots: int, remaining: int, volunteers: i
     return max(min(CLAIM_UNITS_MAX, slots), min(lease_units_most(mean_ms, slots), share))
 
 
-def group_units(slots: int, open_units: int, volunteers: int, batch: int = 0) -> int:
+def group_units(slots: int, open_units: int, volunteers: int, batch: int = 0, gpus: int = 0) -> int:
     """Return how many units to execute at once in a job that decodes them in groups.
 
     The cap is a whole fair share, since a group takes much less time than its units in turn.
     Where a unit is a ``batch`` of prompts, a spare one refills the group while the others end.
+    Of the slots, ``gpus`` end a group in seconds, so a second one covers the time of claiming.
     """
     share = -(-open_units // max(1, volunteers))
     each = -(-GROUP_UNITS // batch) + 1 if batch else GROUP_UNITS
-    return min(CLAIM_UNITS_MAX, max(slots, min(each * slots, share)))
+    most = each * (slots - gpus) + 2 * gpus * -(-GPU_GROUP_UNITS // (batch or 1))
+    return min(CLAIM_UNITS_MAX, max(slots, min(most, share)))
 
 
 def group_claims(mean_ms: float | None, slots: int, lease_ms: int, extra_threads: int = 0) -> int:

@@ -81,8 +81,8 @@ def _work_remotely(channel: _PipeChannel, limits: _Limits) -> None:
 
 
 def _work_on_device(channel: _PipeChannel, limits: _Limits, name: str) -> None:
-    from .device.engine import load
     from .device.hardware import VERSION, Device, find_devices
+    from .device.loading import load
     from .serving import serve
 
     request, weights = channel.receive(), []

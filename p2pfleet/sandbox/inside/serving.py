@@ -35,6 +35,8 @@ from .work import count_for
 
 REARM_US = 1_000
 """Short units share a CPU timer for so long. It is less than a kernel tick, the timer's error."""
+FEW_UNITS, FINISHED_PART = 64, 16
+"""A larger group returns when a sixteenth has finished, since its GPU idles between the calls."""
 
 
 class Channel(Protocol):
@@ -164,13 +166,14 @@ def _run(
 def _advance(
     model: Decoder, bundles: list[Any], numbers: list[int], terms: ChildLimits, budget: CpuTimer
 ) -> None:
-    """Update the group's units, and run it until one has finished or the reply is overdue."""
+    """Update the group's units, and run it until some have finished or the reply is overdue."""
     group, until_ns = model.group, model.clock_ns() + 1000 * GROUP_CALL_US
-    group.keep(numbers[len(bundles) :])
+    group.keep(set(numbers[len(bundles) :]))
     for number, bundle in zip(numbers, bundles, strict=False):
         model.join(number, memoryview(bundle))
     try:
-        while group.busy and not group.finished and model.clock_ns() < until_ns:
+        enough = 1 + max(0, len(numbers) - FEW_UNITS) // FINISHED_PART
+        while group.busy and len(group.finished) < enough and model.clock_ns() < until_ns:
             budget.start(terms.cpu_ms)
             group.advance()
     finally:

@@ -17,6 +17,9 @@ CALL_UNITS_MAX = 256
 CALL_US = 50_000
 """One call holds so many units at most, and none is begun after so much CPU time."""
 
+GROUP_ROWS_MAX = 1_024
+"""The most units in a decoder's group. Only a GPU gets so many."""
+
 GROUP_CALL_US = 250_000
 """A group returns after this much CPU time at the latest, so that units can join and leave it."""
 

@@ -52,6 +52,7 @@ class Volunteer(msgspec.Struct):
         caught_up: Whether the others have been asked what they claimed before this node joined.
         starts_early: Whether assigned units may start before the allowance lets it claim them.
         extra_threads: The threads of its slots, besides one for each.
+        gpus: How many of its slots are native GPUs.
         batch: The items in a unit of the job; 0 if units are not batches.
         unannounced: The outputs of such units, as (digest, length), until they are claimed.
     """
@@ -76,6 +77,7 @@ class Volunteer(msgspec.Struct):
     caught_up: bool = False
     starts_early: bool = False
     extra_threads: int = 0
+    gpus: int = 0
     batch: int = 0
     unannounced: dict[int, tuple[Digest, int]] = {}
 
@@ -219,7 +221,9 @@ class Volunteer(msgspec.Struct):
         each_ms = None if self.mean_ms is None else self.mean_ms / share
         if settlement.drafting:
             undecided = self.selector.undecided(settlement) - len(self.unannounced)
-            target = rule.group_units(self.slots, undecided, context.volunteers(), self.batch)
+            target = rule.group_units(
+                self.slots, undecided, context.volunteers(), self.batch, self.gpus
+            )
             room = target - len(held)
             if room <= 0:
                 return [], []

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.events import SlotsChanged
-from p2pfleet.core.model.decoding import GROUP_UNITS
+from p2pfleet.core.model.decoding import GPU_GROUP_UNITS
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
 from p2pfleet.ports.tabs import Unsuited
@@ -41,6 +41,8 @@ TURN_S, TURN_LOADS = 5.0, 10
 """While another job waits, a turn lasts for the longer of so many seconds and so many loads."""
 IDLE_S: Final = 1.0
 """A job without ready units keeps its turn for so long, since its next claims are on their way."""
+ALONE_SPEED: Final = 10
+"""GPUs that are so many times as fast as all native slots together get the whole job."""
 
 
 class _ProcessorFault(Exception):
@@ -80,6 +82,7 @@ class GpuRunner:
             self._gpus.refuse(why)
             return
         self._queue.consumers.append(self)
+        self._native.reserved = self._reserved_slots()
         self._job.start(self._run, lambda _: [SlotsChanged(self._job.id, self._native.slots)])
 
     def advance(self) -> None:
@@ -96,16 +99,26 @@ class GpuRunner:
             while True:
                 self._changed = trio.Event()
                 self._note_why_unused()
-                self.advance()
+                self._native.reserved = self._reserved_slots()
+                self._queue.advance()
                 if told != self.width:
-                    told = self.width
+                    told = self._pipeline.gpus = self.width
                     await self._pipeline.tell_slots(self, told)
                 await self._changed.wait()
         finally:
+            self._native.reserved = 0
             self._gpus.watchers.remove(self._wake)
             if self._job.ciphers is not None:  # a private job's inputs must not stay in memory
                 for gpu in self._gpus.present:
                     self._unload(gpu)
+
+    def _reserved_slots(self) -> int:
+        """Keep a native slot for checks. If all would add little, they only delay the job's end."""
+        usable, slots = self._usable(), self._native.slots
+        is_awaited = self._gpus.found is None and self._gpus.trusts(self._manifest.publisher)
+        if sum(one.speed or 0 for one in usable) >= ALONE_SPEED * max(1, slots):
+            return slots
+        return int(bool(usable) or is_awaited)
 
     def _wake(self) -> None:
         usable = [] if self._gpus.paused else self._usable()
@@ -205,6 +218,7 @@ class GpuRunner:
             raise Unsuited(why)
         log.info("the GPU %s computes job %s", gpu.name, job.id.hex()[:8])
         loaded.load_s, self._records[gpu] = trio.current_time() - began, CheckRecord()
+        self._gpus.notify()
         return loaded
 
     async def _check_draft(self, prompt: bytes, draft: bytes) -> Execution:
@@ -216,7 +230,7 @@ class GpuRunner:
     async def _group(self, gpu: Gpu, child: SandboxJob, is_over: Callable[[], bool]) -> None:
         job, queue, step = self._job, self._queue, Step(group=True, native=False)
         rest = job.context.children.governor.rest
-        control = GroupControl(GROUP_UNITS, is_over, partial(self._accept, gpu), rest)
+        control = GroupControl(GPU_GROUP_UNITS, is_over, partial(self._accept, gpu), rest)
         try:
             await run_group(job, queue, step, child, 0, trio.Lock(), control)
         finally:

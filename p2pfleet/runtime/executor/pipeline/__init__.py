@@ -29,12 +29,13 @@ class JobPipeline:
         self.calls = NativeCalls(job, self.queue, native, sharing, workload)
         self.queue.consumers.append(self.calls)
         self._more_slots: dict[Consumer, int] = {}
+        self.gpus = 0
 
     async def tell_slots(self, consumer: Consumer, slots: int, why_none: str = "") -> None:
         """Tell the core that a further consumer can now use the claims of so many slots."""
         self._more_slots[consumer] = slots
         total = self.calls.slots + sum(self._more_slots.values())
-        await self.job.context.submit(SlotsChanged(self.job.id, total, why_none))
+        await self.job.context.submit(SlotsChanged(self.job.id, total, why_none, self.gpus))
 
     def add(self, order: Execute) -> None:
         """Queue a unit that the core asks for."""

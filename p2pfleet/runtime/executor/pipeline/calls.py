@@ -17,7 +17,7 @@ from p2pfleet.core.model.memory import UNSHARED, Sharing
 from p2pfleet.core.wire.batches import Item
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
 from p2pfleet.runtime.executor.batches import duration_ms, run_items, run_units
-from p2pfleet.runtime.executor.pipeline.groups import run_group
+from p2pfleet.runtime.executor.pipeline.groups import native_control, run_group
 from p2pfleet.runtime.executor.pipeline.job import OpenedJob
 from p2pfleet.runtime.executor.pipeline.queue import AHEAD_BYTES, Step, UnitQueue
 from p2pfleet.runtime.executor.pipeline.workload import ONE_THREAD, Workload
@@ -48,6 +48,7 @@ class NativeCalls:
         slots: How many calls run at once.
         threads: The threads of the child of each.
         unit_ms: The time of a unit in the last call.
+        reserved: How many slots run no group, so that they are free to check a GPU.
     """
 
     def __init__(
@@ -67,7 +68,7 @@ class NativeCalls:
         self._divide(self._pool.slots, workload._replace(prompts=0) if own else workload)
         self.unit_ms: float | None = None
         self._ramp = Ramp(self._fitting) if own else None
-        self._calls = 0
+        self._calls = self.reserved = 0
         self._own_cores = self._cores = self._background_calls = 0
         self._turns: dict[trio.Lock, SandboxJob] = {}  # of the running groups
 
@@ -125,6 +126,7 @@ class NativeCalls:
         queue, drafts = self._queue, self._job.drafts is not None
         # A group that waited for a slot would hold its first unit until another group ends.
         calls = self.usable + (0 if self._groups or not self.slots else 1)
+        calls -= 0 if queue.suspects else self.reserved
         # Where a publisher's groups hold every slot, its audits join them.
         joins = drafts and self._background_calls >= self.slots and not queue.suspects
         while self._calls < calls and not joins and queue.offers(queue.background):
@@ -237,12 +239,17 @@ class NativeCalls:
         async with self.child(cores=cores) as child:
             self._turns[turn := trio.Lock()] = child
             try:
-                await run_group(self._job, self._queue, step, child, cores or self.usable, turn)
+                control = native_control(self._job, self._queue, self._is_displaced)
+                slots = cores or self.usable
+                await run_group(self._job, self._queue, step, child, slots, turn, control)
             finally:
                 del self._turns[turn]
                 with trio.CancelScope(shield=True):
                     async with turn:  # a check may still be using the child
                         pass
+
+    def _is_displaced(self) -> bool:
+        return self.reserved > 0 and len(self._turns) > self.usable - self.reserved
 
     async def _execute(self, step: Step, cores: int) -> None:
         job, queue, metering = self._job, self._queue, self._job.context.metering

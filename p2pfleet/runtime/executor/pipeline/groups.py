@@ -28,12 +28,20 @@ class GroupControl(NamedTuple):
         contended: Whether others wait for the slot, so that no more units may join.
         finish: Takes a unit's output, as :meth:`UnitQueue.finish`.
         rest: Waits after a call that took so many seconds.
+        displaced: Whether the group must end at once, and leave its units to others.
     """
 
     prompts: int
     contended: Callable[[], bool]
     finish: Callable[[Step, int, Execution], Awaitable[None]]
     rest: Callable[[float], Awaitable[None]] | None = None
+    displaced: Callable[[], bool] = lambda: False
+
+
+def native_control(job: OpenedJob, queue: UnitQueue, displaced: Callable[[], bool]) -> GroupControl:
+    """Return the decisions of a group in a native child."""
+    pool = job.context.children
+    return GroupControl(GROUP_UNITS, lambda: pool.contended, queue.finish, displaced=displaced)
 
 
 async def run_group(
@@ -43,19 +51,16 @@ async def run_group(
     child: SandboxJob,
     slots: int,
     turn: trio.Lock,
-    control: GroupControl | None = None,
+    control: GroupControl,
 ) -> None:
     """Run ``step`` until it is empty. Ready units join until others need the slot.
 
     Whoever holds ``turn`` may execute other prompts in ``child``; the group's cache stays.
     """
-    control = control or GroupControl(
-        GROUP_UNITS, lambda: job.context.children.contended, queue.finish
-    )
     metering, group = job.context.metering, _Group(job, queue, step, control)
     step.executing = True
     group.join(slots)
-    while step.units:
+    while step.units and not control.displaced():
         ended, began = {}, trio.current_time()
         if bundles := await group.prompts():
             async with turn:

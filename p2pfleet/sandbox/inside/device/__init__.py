@@ -2,7 +2,7 @@
 
 The same code serves every kind of device, so the tests execute all of it on ``cpu``. A value is a
 numpy array while it is on the host, and a tensor once it is on the device. Shapes, indices and
-embeddings stay on the host, so a call of the model waits for the device only once, at its end.
+embeddings stay on the host, so a call of the model waits for the device only at its end.
 
 The owner's Python may run this package, and may be as old as 3.10.
 """

@@ -29,8 +29,8 @@ def group_query_attention(
     )
     if do_rotary:
         at = slots if positions is None else positions
-        cosines, sines = (put(put.once(_rows_of, one, at)) for one in (cos, sin))
-        turned = _rotated(turned, cosines, sines, rotary_interleaved)
+        rows_at = (put.once(_rows_of, one, at) for one in (cos, sin))
+        turned = _rotated(put, turned, *rows_at, interleaved=rotary_interleaved)
     q, k = turned.split((num_heads, kv_num_heads), 2)
     places = put(slots)[:, None, :, None].expand(rows, kv_num_heads, new, size)
     keys.scatter_(2, places, k.transpose(1, 2))
@@ -54,8 +54,8 @@ def rotary_embedding(
 ) -> Tensor:  # fmt: skip
     """Rotate each head by its token's position. The tables tell how much of a head rotates."""
     heads = x.unflatten(-1, (num_heads, -1) if num_heads else (-1, 2 * cos.shape[1]))
-    cosines, sines = (put(put.once(_rows_of, one, positions)) for one in (cos, sin))
-    return _rotated(heads, cosines, sines, interleaved).flatten(2)
+    tables = (put.once(_rows_of, one, positions) for one in (cos, sin))
+    return _rotated(put, heads, *tables, interleaved=interleaved).flatten(2)
 
 
 def multimodal_rotary_embedding(
@@ -65,8 +65,8 @@ def multimodal_rotary_embedding(
     """Rotate as Qwen3.5 does, whose frequencies take turns among time, height and width."""
     if mrope_layout != 1:
         raise NotImplementedError("only the processor computes this layout of positions")
-    tables = (put(put.once(_mixed_rows, one, positions, mrope_section)) for one in (cos, sin))
-    return _rotated(x.unflatten(-1, (num_heads, -1)), *tables).flatten(2)
+    tables = (put.once(_mixed_rows, one, positions, mrope_section) for one in (cos, sin))
+    return _rotated(put, x.unflatten(-1, (num_heads, -1)), *tables).flatten(2)
 
 
 def _slots(last: Array, new: int) -> Array:
@@ -94,13 +94,19 @@ def _mask(slots: Array, length: int, window: int, bias: Array | None) -> Array:
     return added[:, None, None]
 
 
-def _rotated(x: Tensor, cos: Tensor, sin: Tensor, interleaved: int = 0) -> Tensor:
+def _rotated(put: Placement, x: Tensor, cos: Array, sin: Array, interleaved: int = 0) -> Tensor:
     """Rotate the first elements of each head in ``[rows, tokens, heads, size]``."""
-    turned, rest = x[..., : 2 * cos.shape[-1]], x[..., 2 * cos.shape[-1] :]
-    a, b = (turned[..., ::2], turned[..., 1::2]) if interleaved else turned.chunk(2, -1)
-    pair = a * cos - b * sin, b * cos + a * sin
-    parts = (torch.stack(pair, -1).flatten(-2),) if interleaved else pair
-    return torch.cat((*parts, rest), -1)
+    size = 2 * cos.shape[-1]
+    turned, pairs = x[..., :size], ((-1, 2) if interleaved else (2, -1))
+    swapped = turned.unflatten(-1, pairs).flip(-1 if interleaved else -2).flatten(-2)
+    own, other = (put(put.once(_factors, *one, interleaved)) for one in ((cos, 1), (sin, -1)))
+    found = (turned * own).addcmul_(swapped, other)
+    return found if size == x.shape[-1] else torch.cat((found, x[..., size:]), -1)
+
+
+def _factors(table: Array, sign: int, interleaved: int) -> Array:
+    """Return a factor for each element of a pair. The first one's has ``sign``."""
+    return np.stack((sign * table, table), -1 if interleaved else -2).reshape(*table.shape[:-1], -1)
 
 
 def _attended(
@@ -118,4 +124,4 @@ def _attended(
             scores += mask[:, :, :, at : at + step]
         mixed = scores.softmax(-1).flatten(2, 3) @ values
         parts.append(mixed.reshape(rows, heads, some.shape[3], -1).transpose(1, 2))
-    return torch.cat(parts, 1).flatten(2)
+    return (torch.cat(parts, 1) if parts[1:] else parts[0]).flatten(2)

@@ -1,4 +1,4 @@
-"""Load a decoder onto a device, and implement ``Engine`` with a cache that stays there."""
+"""Implement ``Engine`` on a device, where the cache and the logits stay."""
 
 from __future__ import annotations
 
@@ -11,68 +11,26 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ..generation.decoder import Decoder
+from ..generation.caches import width_for
 from ..generation.engine import Place, Step
 from ..generation.layout import Array, Layout
-from ..generation.names import SEEN, SHARED
-from ..generation.remote import describe
-from ..terms import ChildLimits
+from ..generation.loop import CHUNK_TOKENS
+from ..generation.names import SEEN
 from ..units import EngineFault
-from .graph import Graph, read_graph, unsupported
+from .graph import Graph
 from .hardware import Device, Placement, reporting_faults
-from .products import CHECKSUM_LIMIT
+from .logits import Logits, on_device
+from .products import CHECKSUM_LIMIT, largest_error
 from .program import Program
+from .replay import Replays
+from .stacks import Buffer, Stacks
 
-
-def load(
-    model: memoryview, terms: ChildLimits, weights: memoryview | None, device: Device
-) -> Decoder:
-    """Admit a model and upload it. Raises ``ModelError`` or ``EngineFault``."""
-    torch.set_float32_matmul_precision("highest")
-    layout, described = describe(model, terms)
-    if layout.grouping != SHARED or described.quantised:
-        raise unsupported("a graph that is not from the converter's builder")
-    if any(one.empty.dtype != np.float32 for one in layout.caches):
-        raise unsupported("a cache that is not in float32")
-    graph = read_graph(model, weights)
-    with reporting_faults():
-        engine = DeviceEngine(graph, layout, device)
-        memory_bytes = device.cache_bytes(terms.memory_bytes - 3 * len(model)) + 3 * len(model)
-    return Decoder(engine, described, terms._replace(memory_bytes=memory_bytes))
-
-
-class Buffer:
-    """A tensor of the cache, with the few methods of numpy's arrays that the loop uses."""
-
-    dtype = np.dtype(np.float32)
-
-    def __init__(self, device: Device, data: Tensor) -> None:
-        self._device, self.data, self.shape = device, data, tuple(data.shape)
-
-    def __len__(self) -> int:
-        return int(self.shape[0])
-
-    def __getitem__(self, rows: Sequence[int]) -> Buffer:
-        return self.take(rows, 0)
-
-    @reporting_faults()
-    def __setitem__(self, rows: slice, value: Buffer | int) -> None:
-        self.data[rows] = value.data if isinstance(value, Buffer) else value
-
-    @reporting_faults()
-    def take(self, positions: Sequence[int] | Array, axis: int) -> Buffer:
-        """Return a copy of some ``positions``."""
-        at = self._device.upload(np.array(positions, np.int64))
-        return Buffer(self._device, self.data.index_select(axis, at))
-
-    @reporting_faults()
-    def copy(self) -> Buffer:
-        """Return a copy."""
-        return Buffer(self._device, self.data.clone())
+SIZES_AN_OCTAVE = 8
+"""A replayed step has one of so many sizes between two powers of two."""
 
 
 class DeviceEngine:
-    """Runs a decoder whose attention writes into its cache.
+    """Runs a decoder whose attention writes into its cache. Its ``products`` must be placed first.
 
     Attributes:
         largest_error: Of all checksums so far.
@@ -81,11 +39,21 @@ class DeviceEngine:
     spare_slots = 0
 
     def __init__(self, graph: Graph, layout: Layout, device: Device) -> None:
-        self.layout, self._device, self.largest_error = layout, device, 0.0
+        self._stacks, self._names = Stacks(layout), [one.name for one in layout.caches]
+        self.layout, self._device, self.largest_error = self._stacks.layout, device, 0.0
         self._decoder = Program(graph, layout.outputs, device)
         self._encoder = Program(graph, [SEEN] if layout.sees else [], device)
-        constants = *self._decoder.all_constants(), *self._encoder.all_constants()
+        programs = *self._decoder.with_branches(), *self._encoder.with_branches()
+        self.products = [product for one in programs for product in one.products]
+        constants = (array for one in programs for array in one.constants.values())
         self._uploaded: dict[int, Tensor | None] = dict.fromkeys(map(id, constants))
+        self.wide_tokens, self._replays = CHUNK_TOKENS, Replays(device)
+
+    def padded(self, count: int) -> int:
+        if not self._device.has_graphs:
+            return count
+        step = max(1, 2 ** (count.bit_length() - 1) // SIZES_AN_OCTAVE)
+        return width_for(-(-count // step) * step)
 
     def call_limits(self, tokens: int, rows: int) -> tuple[int, int]:
         return tokens, rows
@@ -97,7 +65,9 @@ class DeviceEngine:
     def run(self, names: list[str], feeds: dict[str, Any]) -> list[Any]:
         assert names == [SEEN], "the decoder runs in place"
         put = Placement(self._device.upload, self._uploaded)
-        return [self._checked(put, *self._encoder.launch(put, feeds))]
+        (rows,) = self._encoder.launch(put, feeds)
+        self._check(largest_error(put))
+        return [self._device.download(put(rows))]
 
     def in_place(self, buffers: Sequence[Any], rows: int) -> Step:
         return partial(self._step, [one.data[:rows] for one in buffers])
@@ -120,20 +90,27 @@ class DeviceEngine:
         return Buffer(self._device, torch.nn.functional.pad(tensor.take(kept, 2).data, room))
 
     @reporting_faults()
-    def _step(self, past: list[Tensor], feeds: dict[str, Array]) -> Array:
-        put = Placement(self._device.upload, self._uploaded)
-        cache = {one.name: tensor for one, tensor in zip(self.layout.caches, past, strict=True)}
-        logits, *present = self._decoder.launch(put, feeds | cache)
-        for old, new in zip(past, present, strict=True):
-            if new is not old:  # a state
-                old.copy_(new)
-        return self._checked(put, logits)
+    def _step(self, stacks: list[Tensor], feeds: dict[str, Array]) -> Logits:
+        put, launch = Placement(self._device.upload, self._uploaded), partial(self._launch, stacks)
+        if self._device.has_graphs and feeds["input_ids"].shape[1] == 1:
+            logits, error = self._replays.run(put, partial(launch, feeds), feeds, stacks)
+        else:
+            logits, error = launch(feeds, put)
+        self._check(error)
+        return on_device(self._device, logits)
 
-    def _checked(self, put: Placement, result: Tensor) -> Array:
-        """Download a result together with its checksums, and return it only if they hold."""
-        largest = torch.cat(put.errors).abs().max()
-        found = self._device.download(torch.cat((result.flatten(), largest[None])))
-        if not (error := float(found[-1])) <= CHECKSUM_LIMIT:  # also if it is not a number
+    def _launch(
+        self, stacks: list[Tensor], feeds: dict[str, Array], put: Placement
+    ) -> list[Tensor]:
+        cache = self._stacks.by_name(stacks)
+        logits, *present = self._decoder.launch(put, feeds | cache)
+        for name, new in zip(self._names, present, strict=True):
+            if new is not cache[name]:  # a state
+                cache[name].copy_(new)
+        return [logits, largest_error(put)]
+
+    def _check(self, largest: Tensor) -> None:
+        """Wait for a call, and end the child unless its checksums hold."""
+        if not (error := float(self._device.download(largest))) <= CHECKSUM_LIMIT:  # or is NaN
             raise EngineFault("model", f"it computes wrongly: a checksum is off by {error:.2g}")
         self.largest_error = max(self.largest_error, error)
-        return found[:-1].reshape(tuple(result.shape))

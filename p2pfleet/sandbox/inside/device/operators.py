@@ -19,7 +19,7 @@ from torch.nn import functional
 from ..generation.layout import Array
 from . import attention, states
 from .hardware import Placement
-from .products import expand_blocks
+from .matrices import expand_blocks
 
 Value: TypeAlias = Array | Tensor
 
@@ -39,7 +39,11 @@ def _divide(a: Tensor, b: Tensor) -> Tensor:
     return torch.div(a, b, rounding_mode=None if a.is_floating_point() else "trunc")
 
 
-def _indices(at: Array, count: int) -> Array:
+def _integers(values: int | tuple[int, ...]) -> Array:
+    return np.array(values, np.int64)
+
+
+def checked_indices(at: Array, count: int) -> Array:
     """Check indices on the host: on a GPU, a wrong one would end all further work."""
     if at.size and not -count <= at.min() <= at.max() < count:
         raise IndexError("an index is out of range")
@@ -48,13 +52,13 @@ def _indices(at: Array, count: int) -> Array:
 
 def _gather(put: Placement, x: Value, at: Array, *, axis: int = 0) -> Tensor:
     axis %= x.ndim
-    taken = put(x).index_select(axis, put(put.once(_indices, at, x.shape[axis])))
+    taken = put(x).index_select(axis, put(put.once(checked_indices, at, x.shape[axis])))
     return taken.reshape((*x.shape[:axis], *at.shape, *x.shape[axis + 1 :]))
 
 
 def _gather_in_rows(put: Placement, x: Value, at: Array, *, batch_dims: int) -> Tensor:
     _require(batch_dims == 1 and x.ndim == at.ndim == 3 and at.shape[2] == 1, "GatherND")
-    places = put(_indices(at, x.shape[1])).reshape(at.shape)
+    places = put(put.once(checked_indices, at, x.shape[1])).reshape(at.shape)
     return put(x).gather(1, places.expand(-1, -1, x.shape[2]))
 
 
@@ -153,11 +157,10 @@ OPERATORS: dict[str, Callable[..., Any]] = {
     "Identity": lambda put, x: x,
     "Range": lambda put, start, stop, step: np.arange(start, stop, step),
     "ReduceSum": lambda put, x, axes, *, keepdims=1: put(x).sum(axes.tolist(), bool(keepdims)),
-    "Shape": lambda put, x, *, start=0: np.array(x.shape[start:], np.int64),
-    "Size": lambda put, x: np.array(prod(x.shape), np.int64),
+    "Shape": lambda put, x, *, start=0: put.once(_integers, tuple(x.shape[start:])),
+    "Size": lambda put, x: put.once(_integers, prod(x.shape)),
     "Squeeze": lambda put, x, axes: put(x).squeeze(axes.tolist()),
     "Transpose": lambda put, x, *, perm: put(x).permute(perm),
-    "Unique": lambda put, x: np.unique(x, return_index=True, return_inverse=True),
     "Gather": _gather,
     "GatherBlockQuantized": _gather_blocks,
     "GatherND": _gather_in_rows,

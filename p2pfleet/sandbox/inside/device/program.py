@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from functools import cache, partial, reduce
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -13,10 +13,11 @@ from torch import Tensor
 
 from ..generation.layout import Array
 from ..generation.names import OPTIONAL
-from . import products
+from . import matrices
 from .graph import Graph, Node, unsupported
 from .hardware import Device, Placement
-from .operators import OPERATORS, USUAL, Value
+from .operators import OPERATORS, USUAL, Value, checked_indices
+from .products import Product
 
 _signature = cache(inspect.signature)
 
@@ -31,10 +32,11 @@ class Call(NamedTuple):
 
 
 class Program:
-    """Computes some ``outputs`` of a graph. Creating it uploads the matrices that they need.
+    """Computes some ``outputs`` of a graph.
 
     Attributes:
         constants: Copies of the other constants that it reads, so that the weights can be freed.
+        products: Those of its calls.
         inputs: The names of the values that it neither has nor computes.
 
     Raises:
@@ -42,28 +44,27 @@ class Program:
     """
 
     def __init__(self, graph: Graph, outputs: Sequence[str], device: Device) -> None:
-        self._outputs, self._branches = outputs, list[Program]()
-        self._calls = _Planner(graph, device, self._branches.append).plan(outputs)
+        planner = _Planner(graph, device)
+        self._outputs, self._calls = outputs, planner.plan(outputs)
+        self._branches, self.products = planner.branches, planner.products
         self._last_use = {name: at for at, call in enumerate(self._calls) for name in call.inputs}
         read = {*self._last_use, *outputs} - {"", *graph.makers}
         self.constants = {name: graph.constants[name].copy() for name in read & {*graph.constants}}
         self.inputs = sorted(read - {*self.constants})
 
-    def all_constants(self) -> list[Array]:
-        """Return ``constants``, and those of all branches."""
-        nested = (array for one in self._branches for array in one.all_constants())
-        return [*self.constants.values(), *nested]
+    def with_branches(self) -> list[Program]:
+        """Return itself, and the programs of all its branches."""
+        return [self, *(each for one in self._branches for each in one.with_branches())]
 
     def launch(self, put: Placement, feeds: Mapping[str, Value]) -> list[Value]:
         """Queue all calls on the device, without waiting for it."""
         values: dict[str, Any] = {**self.constants, **feeds}
-        on_host = Placement(torch.from_numpy, {})
         for at, (function, inputs, outputs, placed) in enumerate(self._calls):
             given = [values[name] if name else None for name in inputs]
             if placed or any(isinstance(one, Tensor) for one in given):
-                made = _as_list(function(put, *given))
+                made = _as_list(put.run(function, *given))
             else:
-                made = list(map(_as_array, _as_list(function(on_host, *given))))
+                made = put.once(_on_host, function, *given)
             values.update(zip(outputs, made, strict=False))
             for name in inputs:
                 if self._last_use[name] == at and name not in self._outputs:
@@ -75,16 +76,17 @@ def _as_list(made: Any) -> list[Any]:
     return list(made) if isinstance(made, tuple | list) else [made]
 
 
-def _as_array(value: Value | None) -> Any:
-    return value.numpy() if isinstance(value, Tensor) else value
+def _on_host(function: Callable[..., Any], *given: Array | None) -> list[Any]:
+    made = _as_list(function(Placement(torch.from_numpy, {}), *given))
+    return [one.numpy() if isinstance(one, Tensor) else one for one in made]
 
 
 class _Planner:
     """Chooses a call for each node, or for several that form one product."""
 
-    def __init__(self, graph: Graph, device: Device, note: Callable[[Program], None]) -> None:
-        self._makers, self._constants = graph.makers, graph.constants
-        self._device, self._note = device, note
+    def __init__(self, graph: Graph, device: Device) -> None:
+        self._graph, self._makers, self._constants = graph, graph.makers, graph.constants
+        self._device, self.branches, self.products = device, list[Program](), list[Product]()
 
     def plan(self, outputs: Sequence[str]) -> list[Call]:
         """Order the calls depth first, since the nodes of a prepared graph are not sorted."""
@@ -102,10 +104,12 @@ class _Planner:
     def _call(self, node: Node) -> Call:
         if node.op == "If":
             return self._choice(node)
-        if node.op in ("MatMul", "MatMulNBits", "Conv"):
-            return Call(self._product(node), node.inputs[:1], node.outputs, placed=True)
-        if node.op == "Concat" and (tiled := self._tiled_product(node)):
-            return tiled
+        if found := matrices.product_at(self._graph, node):
+            return Call(self._product(found.matrix), [found.input], node.outputs, placed=True)
+        if node.op == "Conv":
+            return self._convolution(node)
+        if table := matrices.table_at(self._graph, node):
+            return Call(partial(_look_up, table), [table.tokens], node.outputs, placed=True)
         if node.op not in OPERATORS:
             raise unsupported(f"the operator {node.op:.40}")
         given = {key: one for key, one in node.attributes.items() if USUAL.get(key) != one}
@@ -121,7 +125,7 @@ class _Planner:
         for graph in node.attributes["else_branch"], node.attributes["then_branch"]:
             inner = graph._replace(constants=self._constants | graph.constants)
             branches.append(Program(inner, graph.outputs, self._device))
-            self._note(branches[-1])
+        self.branches += branches
         # An input with a default is among the constants of a branch, and must reach it too.
         outer = {name for one in branches for name in one.inputs}
         names = sorted(outer.union(n for one in branches for n in one.constants if n in OPTIONAL))
@@ -132,53 +136,29 @@ class _Planner:
 
         return Call(choose, [*node.inputs, *names], node.outputs, placed=True)
 
-    def _product(self, node: Node) -> Callable[..., Tensor]:
-        if not self._constants.keys() >= {*node.inputs[1:]}:
-            raise unsupported("a product with another operand than a matrix of weights")
-        weights, *rest = (self._constants[name] for name in node.inputs[1:])
-        if node.op == "MatMul":
-            return products.of_floats(self._device, weights.T)
-        if node.op == "MatMulNBits":
-            return products.of_blocks(self._device, node.attributes, weights, *rest)
+    def _product(self, matrix: matrices.Matrix) -> Product:
+        self.products.append(Product(self._device, matrix))
+        return self.products[-1]
+
+    def _convolution(self, node: Node) -> Call:
+        weights, *rest = matrices.weights_of(self._graph, node)
         if node.attributes != {"strides": weights.shape[2:]} or weights.ndim != 4:
             raise unsupported("a convolution of overlapping patches")
-        product = products.of_floats(self._device, weights.reshape(len(weights), -1))
+        product = self._product(matrices.of_floats(weights.reshape(len(weights), -1)))
         bias = self._device.upload(rest[0] if rest else np.zeros(1, np.float32))
-        return partial(_patches, product, bias, weights.shape[2:])
-
-    def _tiled_product(self, concat: Node) -> Call | None:
-        """Recognise an int8 product: each group of columns sums a tile for each span of inputs."""
-        columns = list(map(self._tile_products, concat.inputs))
-        if concat.attributes["axis"] != -1 or not all(columns):
-            return None
-        inputs, spans = list[str](), []
-        for span in zip(*columns, strict=True):
-            shared = {(x, *tile.inputs[1:]) for x, tile in span}
-            if len(shared) != 1:
-                raise unsupported("int8 tiles with different scales")
-            ((x, scale, zero),) = shared
-            tiles = [self._constants[tile.inputs[0]] for _, tile in span]
-            spans.append(products.of_tiles(self._device, tiles, self._constants[zero]))
-            inputs += x, scale
-        return Call(partial(_sum_of_spans, spans), inputs, concat.outputs, placed=True)
-
-    def _tile_products(self, name: str) -> list[tuple[str, Node]]:
-        """Return the input and the tile of each term, if a value is a sum of such products."""
-        node = self._makers.get(name)
-        if node is not None and node.op == "Add":
-            terms = list(map(self._tile_products, node.inputs))
-            return [one for term in terms for one in term] if all(terms) else []
-        tile = self._makers.get(node.inputs[1]) if node and node.op == "MatMul" else None
-        return [(node.inputs[0], tile)] if node and tile and tile.op == "DequantizeLinear" else []
+        function = partial(_patches, product, bias, weights.shape[2:])
+        return Call(function, node.inputs[:1], node.outputs, placed=True)
 
 
-def _sum_of_spans(spans: Sequence[products.Product], put: Placement, *values: Any) -> Tensor:
-    given = zip(spans, values[::2], values[1::2], strict=True)
-    return reduce(torch.add, (product(put, x) * float(scale) for product, x, scale in given))
+def _look_up(table: matrices.Table, put: Placement, tokens: Array) -> Tensor:
+    """Upload only the bytes of the tokens' embeddings."""
+    at = put.once(checked_indices, tokens, len(table.codes))
+    codes, scales = (put(put.once(np.take, one, at, 0)) for one in (table.codes, table.scales))
+    return ((codes - table.zero) * scales[:, None]).view(*tokens.shape, -1)
 
 
 def _patches(
-    product: products.Product, bias: Tensor, size: tuple[int, ...], put: Placement, picture: Value
+    product: Product, bias: Tensor, size: tuple[int, ...], put: Placement, picture: Value
 ) -> Tensor:
     """Convolve as a product, which has a checksum. cuDNN would round to TF32 by default."""
     patches = put(picture).unfold(2, size[0], size[0]).unfold(3, size[1], size[1])

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import reduce
 
 import numpy as np
 
-from ..units import ModelError
 from .choices import ChoiceTree, Tokens
 from .masks import Mask
 from .pictures import loop_period
+from .queries import Draw, Query, Row, ask, whole
 from .sampling import SKETCH_COLUMNS, Array, Sampling, sketch
 from .whole_choices import ChoiceScores
 
@@ -79,22 +80,32 @@ class Answer:
         done = len(self.tokens)
         return self.draft[done : self.limit] if self.draft[:done] == self.tokens else []
 
-    def extend(self, logits: Array, proposed: int | None = None) -> bool:
+    def query(self, path: Tokens = ()) -> Query:
+        """Return what will be asked of the logits after the continuation ``path``."""
+        if isinstance(self._tree, ChoiceScores):
+            return self._tree.query(path)
+        return self._draw(path)
+
+    def _draw(self, path: Tokens = ()) -> Draw:
+        state = self._state if self.mask is None else reduce(self.mask.after, path, self._state)
+        return Draw(self.sampling, len(self.tokens) + len(path), self.mask, state)
+
+    def extend(self, logits: Row, proposed: int | None = None) -> bool:
         """Append ``proposed`` if the gap rule accepts it, else the chosen token; then forced ones.
 
         Returns:
             Whether all these tokens are those of the draft.
         """
-        logits = logits.astype(np.float32, copy=False)
-        if not np.isfinite(logits.max()):
-            raise ModelError("model", "its logits are not finite")
         if self._tree is not None:
             self._tree.see((), logits)
             return False
-        mask, done = self.mask, len(self.tokens) + 1
-        token = self._pick(logits if mask is None else mask.apply(self._state, logits), proposed)
-        # Masked logits would leave a sketch that can be guessed without the model.
-        self._append(token, sketch(logits, token))
+        draw, done = self._draw(), len(self.tokens) + 1
+        token, row = ask(logits, draw)
+        if proposed is not None and proposed != token:
+            values = whole(logits)
+            if self.sampling.accepts(draw.allowed(values), draw.position, proposed, self.gap):
+                token, row = proposed, sketch(values, proposed)
+        self._append(token, row)
         self.unforced += 1
         self._follow_mask()
         return token == proposed and self.tokens[done:] == self.draft[done : len(self.tokens)]
@@ -139,11 +150,11 @@ class Answer:
         """Return the continuations of ``tokens`` that were read, and that later ones may extend."""
         return self._tree.stems() if isinstance(self._tree, ChoiceScores) else []
 
-    def see(self, rows: Iterable[tuple[Tokens, Array]]) -> None:
+    def see(self, rows: Iterable[tuple[Tokens, Row]]) -> None:
         """Take the logits of the first :meth:`wanted` continuations."""
         if isinstance(self._tree, ChoiceScores):
             for node, logits in rows:
-                self._tree.see(node, logits.astype(np.float32, copy=False))
+                self._tree.see(node, logits)
             self._tree.weights()  # raises now what would otherwise fail a later call
             return
         draft = self.rest_of_draft()
@@ -201,10 +212,10 @@ class Answer:
 class _Probe(Answer):
     """Follows its draft, a path in the trie of choices, and records the logits on the way."""
 
-    record: Callable[[Tokens, Array], None]
+    record: Callable[[Tokens, Row], None]
 
-    def extend(self, logits: Array, proposed: int | None = None) -> bool:
+    def extend(self, logits: Row, proposed: int | None = None) -> bool:
         assert proposed is not None
-        self.record(tuple(self.tokens), logits.astype(np.float32, copy=False))
+        self.record(tuple(self.tokens), logits)
         self.tokens.append(proposed)
         return True

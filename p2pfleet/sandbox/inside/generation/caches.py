@@ -58,6 +58,8 @@ class _Rows:
         return len(self._lengths) > max(1, self._most_rows(self._next_width()))
 
     def fits(self, used: int, length: int) -> bool:
+        if len(self._lengths) < self._most_rows(width_for(max(length, *self._limits, 0))):
+            return True
         texts = zip([used, *self._lengths], [length, *self._limits], strict=True)
         soon = max(
             min(limit, now + max(HEADROOM_TOKENS, int(now * HEADROOM_SHARE)))
@@ -117,10 +119,23 @@ class SharedCache(_Rows):
     def step(self, tokens: Sequence[int], shifts: Sequence[int] = ()) -> Array:
         """Run the model on the buffers in place."""
         self._make_room(self._lengths)
-        if (rows := len(tokens)) not in self._bound:
+        mask = self._padded(self._grown())
+        if (rows := len(mask)) not in self._bound:
             self._bound = {rows: self._engine.in_place(self._buffers, rows)}
-        feeds = self._layout.feeds([[token] for token in tokens], (), self._grown(), shifts=shifts)
-        return self._bound[rows](feeds)
+        spare = [0] * (rows - len(tokens))
+        given, shifts = [[token] for token in (*tokens, *spare)], shifts and [*shifts, *spare]
+        logits: Array = self._bound[rows](self._layout.feeds(given, (), mask, shifts=shifts))
+        return logits[: len(tokens)]
+
+    def _padded(self, mask: Array) -> Array:
+        """Bring a step to one of the engine's sizes. Each spare row has a text of one token."""
+        (count, length), (rows, _, width, _) = mask.shape, self._buffers[0].shape
+        if length <= self._layout.short_tokens:  # the mask's width selects the rotary factors
+            width = min(width, self._layout.short_tokens)
+        shape = min(rows, self._engine.padded(count)), min(width, self._engine.padded(length))
+        padded = np.zeros(shape, bool)
+        padded[:count, :length], padded[count:, 0] = mask, True
+        return padded
 
     def _make_room(self, filled: Sequence[int]) -> None:
         """Let the buffers hold the next step of all rows. ``filled`` has the positions to keep.

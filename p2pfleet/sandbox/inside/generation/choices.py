@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterator, Sequence
 import numpy as np
 
 from ..units import ModelError
+from .queries import Row, whole
 from .sampling import Array, sketch
 
 Tokens = tuple[int, ...]
@@ -29,11 +30,13 @@ class ChoiceTree:
         self._log_shares: dict[Tokens, float] = {}
         self._sketches: dict[Tokens, Array] = {}
 
-    def see(self, node: Tokens, logits: Array) -> None:
+    def see(self, node: Tokens, row: Row) -> None:
         """Record the logits that follow ``node``, unless earlier ones were recorded."""
         children = sorted(self._children[node])
         if self.knows((*node, children[0])):
             return
+        if not np.isfinite((logits := whole(row)).max()):
+            raise ModelError("model", "its logits are not finite")
         if children[-1] >= len(logits):
             raise ModelError("model", "a choice has a token that it does not know")
         # The model may end its answer with any end token.

@@ -9,8 +9,8 @@ import numpy as np
 
 from .layout import Array, Layout
 
-Step = Callable[[dict[str, Array]], Array]
-"""Takes the inputs other than the cache, and returns the logits."""
+Step = Callable[[dict[str, Array]], Any]
+"""Takes the inputs other than the cache, and returns the logits, whose rows suit ``queries``."""
 
 
 class Place(NamedTuple):
@@ -27,10 +27,16 @@ class Engine(Protocol):
     Attributes:
         spare_slots: The room that a tree's cache gets beyond its need. If there is any, evicted
             slots stay in place until the cache is full, since :meth:`compact` is expensive.
+        wide_tokens: If not 0, launching a call takes so long that it should hold this many tokens
+            of a text or of a tree, or as many rows of a group.
     """
 
     layout: Layout
     spare_slots: int
+    wide_tokens: int
+
+    def padded(self, count: int) -> int:
+        """Round the rows or the positions of a group's step up, if few sizes are faster."""
 
     def call_limits(self, tokens: int, rows: int) -> tuple[int, int]:
         """Lower the new tokens and the rows of logits of a call to what the engine can take."""

@@ -12,13 +12,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection
 
-from ..terms import CALL_UNITS_MAX
+from ..terms import GROUP_ROWS_MAX
 from ..units import ModelError
 from .answer import Answer
 from .caches import GroupCache, fill_gap, new_cache
 from .engine import Engine
 from .loop import Reader
 from .packer import Packer
+from .queries import announce
 
 STEPS_SHARE = 1 / 4
 """While prompts keep coming, the rows get this much time for each second of reading them."""
@@ -53,7 +54,7 @@ class Group:
         self._rows: list[tuple[int, Answer]] = []
         self._cache: GroupCache | None = None
         self._long = False
-        self._most = CALL_UNITS_MAX if layout.grouping else 1
+        self._most = (engine.wide_tokens or GROUP_ROWS_MAX) if layout.grouping else 1
 
     @property
     def busy(self) -> bool:
@@ -97,7 +98,7 @@ class Group:
             if self.used_us[number] > 1000 * self._cpu_ms and number in self._waiting:
                 del self._waiting[number]
                 self.finished[number] = None
-        for row in reversed(range(len(self._rows))):
+        for row in reversed([row for row, one in enumerate(self._rows) if one[0] in shares]):
             number, answer = self._rows[row]
             done = answer.complete and number not in self.finished and not answer.wanted(1)
             if done or self.used_us[number] > 1000 * self._cpu_ms:
@@ -178,7 +179,9 @@ class Group:
 
     def _joins_unread(self, answer: Answer, new: int) -> bool:
         """Whether the group's calls should read the last ``new`` tokens of a prompt."""
-        if self._cache is None or answer.tokens or answer.draft or answer.mask is not None:
+        if self._cache is None or answer.tokens or answer.mask is not None:
+            return False
+        if answer.draft and not self._engine.wide_tokens:  # there, one pass is far cheaper
             return False
         fitting = self._cache_tokens // (len(answer.prompt) + answer.limit)
         rows = min(self._most, fitting, len(self._rows) + 1 + len(self._waiting))
@@ -238,11 +241,17 @@ class Group:
         except Exception:
             self._restart()
             return
-        for number, answer, row in pairs:
+        for number, _ in self._rows:
             self._fed[number] += 1
+        # In the other rows, a given token follows.
+        due = {number for number, answer in self._rows if self._fed[number] == len(answer.tokens)}
+        for number, answer, row in pairs:
+            if number in due:
+                announce(row, answer.query)
+        for number, answer, row in pairs:
             try:
-                if self._fed[number] == len(answer.tokens):  # otherwise a given token follows
-                    answer.extend(row)
+                if number in due:
+                    answer.extend(row, *answer.rest_of_draft()[:1])
                 if answer.complete and not self._packer.takes(answer):
                     answer.conclude(self._reader.read)
             except Exception:

@@ -195,9 +195,10 @@ class Reader:
     def feed(self, tokens: Sequence[int], wanted: int, fast: bool = True) -> Iterator[Array]:
         """Append ``tokens`` to the cache, and yield the logits after the last ``wanted``."""
         end, first, width = 0, len(tokens) - wanted, width_for(self.length + len(tokens))
-        rows = FEW_LOGITS_ROWS if self._few_logits else CHUNK_TOKENS
+        most = self._engine.wide_tokens or CHUNK_TOKENS
+        rows = FEW_LOGITS_ROWS if self._few_logits and not self._engine.wide_tokens else most
         while (start := end) < len(tokens):
-            end = min(len(tokens), start + CHUNK_TOKENS, max(start, first) + rows)
+            end = min(len(tokens), start + most, max(start, first) + rows)
             chunk, count = tokens[start:end], end - max(start, first)
             mask = np.ones((1, len(self._text) + len(chunk)), np.int64)
             last = max(1, count) if fast or self._few_logits else 0

@@ -10,7 +10,7 @@ import struct
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from itertools import groupby, pairwise
 
 import numpy as np
@@ -49,6 +49,11 @@ class Mask:
     choices: Sequence[tuple[int, ...]] = ()
     forced: Array | None = None
     spellings: Mapping[tuple[int, ...], int] = field(default_factory=dict)
+
+    @cached_property
+    def terminators(self) -> Array:
+        """The tokens that may follow the spelling of a choice."""
+        return np.flatnonzero(self.moves[-1][self.classes] >= 0)
 
     def forces(self, state: int) -> int:
         """Return the token that ``state`` forces, or a negative number."""

@@ -58,12 +58,16 @@ class NativeEngine:
     """Implements ``Engine`` with a cache of numpy arrays."""
 
     spare_slots = 0
+    wide_tokens = 0
 
     def __init__(self, model: Model, layout: Layout) -> None:
         self.layout, self._model = layout, model
 
     def call_limits(self, tokens: int, rows: int) -> tuple[int, int]:
         return tokens, rows
+
+    def padded(self, count: int) -> int:
+        return count
 
     def clock_ns(self) -> int:
         return self._model.clock_ns()

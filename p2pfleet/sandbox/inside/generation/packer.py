@@ -13,6 +13,7 @@ from ..units import ModelError
 from .answer import Answer
 from .engine import Engine
 from .loop import FEW_LOGITS_ROWS, SAVED_STATES, common_length
+from .queries import announce
 from .state_tree import LEAST_STATES, StateTree
 from .tree_cache import Request, TreeCache
 
@@ -43,7 +44,8 @@ class Packer:
         self._layout, self._cpu_ms, self.cache = engine.layout, cpu_ms, TreeCache(engine)
         tokens, state = free_bytes // max(1, self._layout.token_bytes), self._layout.state_tokens
         self.slots = min(self._layout.tree_tokens, tokens // 2)
-        self._most = LARGE_CALL_TOKENS if model_bytes > LARGE_BYTES else CALL_TOKENS
+        usual = LARGE_CALL_TOKENS if model_bytes > LARGE_BYTES else CALL_TOKENS
+        self._most = engine.wide_tokens or usual
         self._in_time = 0
         self._spare = tokens - max(0, min(self.slots, (CALLS_CACHED + 1) * self._most))
         if state and self.slots > 0:
@@ -117,9 +119,16 @@ class Packer:
         token_ms = max(1, clock_ns() - began_ns) / 1e6 / sum(one.tokens for one in replies)
         self._in_time = max(1, self._in_time, int(self._cpu_ms / token_ms / TIME_MARGIN))
         counts: list[int | None] = []
-        for answer, request, reply in zip(answers, requests, replies, strict=False):
+        served_rows = [
+            list(zip(request.wanted, reply.logits, strict=False))
+            for request, reply in zip(requests, replies, strict=True)
+        ]
+        for answer, pairs in zip(answers, served_rows, strict=False):
+            for path, row in pairs:
+                announce(row, answer.query, path)
+        for answer, pairs, reply in zip(answers, served_rows, replies, strict=False):
             try:
-                answer.see(zip(request.wanted, reply.logits, strict=False))
+                answer.see(pairs)
                 counts.append(reply.tokens)
             except (ModelError, IndexError):
                 counts.append(None)

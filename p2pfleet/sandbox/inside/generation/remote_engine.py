@@ -65,6 +65,7 @@ class RemoteEngine:
     """
 
     spare_slots = 2 * CHUNK_TOKENS
+    wide_tokens = 0
 
     def __init__(
         self, call: Callable[[Result], memoryview], layout: Layout, defaults: Mapping[str, Array]
@@ -81,6 +82,9 @@ class RemoteEngine:
     def call_limits(self, tokens: int, rows: int) -> tuple[int, int]:
         most = max(FEW_LOGITS_ROWS, LOGITS_BYTES // (self.vocabulary * _FLOAT.itemsize))
         return min(tokens, CHUNK_TOKENS), min(rows, most)
+
+    def padded(self, count: int) -> int:
+        return count
 
     def clock_ns(self) -> int:
         return time.perf_counter_ns()

@@ -7,6 +7,8 @@ One gap rule therefore covers both, and any position can be checked on its own.
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -17,7 +19,13 @@ SKETCH_COLUMNS = 4
 SKETCH_MAX = 64.0
 """Masked logits would otherwise widen the tolerance, which is relative to the largest element."""
 
-_GOLDEN = 0x9E3779B97F4A7C15
+GOLDEN = 0x9E3779B97F4A7C15
+MIXERS = (30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, 1)
+"""SplitMix64: its increment, and the shift and the multiplier of each round."""
+_RARE_BITS, _USUAL_NOISE = np.uint64(2**64 - 2**54), 7
+"""One token in 1,024 has random bits of at least the first. The noise of all others is below 7."""
+_EDGE_SHARE = 1e-4
+"""Sums in float32 decide whether a token is in the nucleus, unless it is so close to the edge."""
 
 
 class Sampling(NamedTuple):
@@ -32,9 +40,39 @@ class Sampling(NamedTuple):
         """Return the token at ``position`` of the answer; of equal scores, the lowest."""
         if not self.temperature:
             return int(logits.argmax())
-        values = logits.astype(np.float64)
-        tokens = _Nucleus(values, self).tokens()
-        return int(tokens[self._scores(values, tokens, position).argmax()])
+        bits = _mixed(noise_keys([self], [position]) + _increments(len(logits)))
+        token = self._winner(logits, bits)
+        return token if self.top_p >= 1 else self._winner_in_nucleus(logits, bits, token)
+
+    def _winner(self, logits: Array, bits: Array) -> int:
+        """Return the token with the highest score, from the logarithms of about a thousand."""
+
+        def scores(tokens: Array) -> Array:
+            found: Array = logits[tokens] + self.temperature * _gumbel(bits[tokens])
+            return found
+
+        is_rare = bits >= _RARE_BITS
+        reached = scores(np.append(np.flatnonzero(is_rare), logits.argmax())).max()
+        is_near = logits >= float(reached - _USUAL_NOISE * self.temperature)
+        tokens = np.flatnonzero(is_rare | is_near)
+        return int(tokens[scores(tokens).argmax()])
+
+    def _winner_in_nucleus(self, logits: Array, bits: Array, token: int) -> int:
+        """Reject winners from ``token`` on until one is in the nucleus. That needs no sorting."""
+        if logits[token] == (top := logits.max()):
+            return token
+        with np.errstate(over="ignore"):
+            weights = np.exp((logits - top) / self.temperature)
+        total = weights.sum()
+        while True:
+            is_above = logits > logits[token]
+            excess = (weights * is_above).sum() / total - self.top_p
+            if excess < -_EDGE_SHARE:
+                return token
+            if excess < _EDGE_SHARE:
+                tokens = _Nucleus(logits.astype(np.float64), self).tokens()
+                return int(tokens[self._winner(logits[tokens], bits[tokens])])
+            token = self._winner(np.where(is_above, logits, -np.inf), bits)
 
     def accepts(self, logits: Array, position: int, token: int, gap: float) -> bool:
         """Return whether logits whose differences are off by up to ``gap`` could give ``token``."""
@@ -108,22 +146,38 @@ class _Nucleus:
 
 def noise(sampling: Sampling, position: int, tokens: Array) -> Array:
     """Return the standard Gumbel noise of ``tokens`` at ``position``."""
-    key = np.array([sampling.seed], np.uint64)
-    for counter in (sampling.stream % 2**64, position):
-        key = _splitmix(key, np.array([counter], np.uint64))
-    uniform = ((_splitmix(key, tokens.astype(np.uint64)) >> 12) + 0.5) * 2.0**-52
-    gumbel: Array = -np.log(-np.log(uniform))
+    return _gumbel(_splitmix(noise_keys([sampling], [position]), tokens.astype(np.uint64)))
+
+
+def noise_keys(samplings: Sequence[Sampling], positions: Sequence[int]) -> Array:
+    """Return the seed of the noise of each answer at its position."""
+    keys = np.array([one.seed for one in samplings], np.uint64)
+    for counters in ([one.stream % 2**64 for one in samplings], positions):
+        keys = _splitmix(keys, np.array(counters, np.uint64))
+    return keys
+
+
+def _gumbel(bits: Array) -> Array:
+    gumbel: Array = -np.log(-np.log(((bits >> 12) + 0.5) * 2.0**-52))
     return gumbel
 
 
 def _splitmix(key: Array, counters: Array) -> Array:
     """Return the outputs number ``counters`` (from 0) of SplitMix64 with the seed ``key``."""
-    mixed: Array = key + (counters + 1) * np.uint64(_GOLDEN)
-    for shift, multiplier in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
-        mixed ^= mixed >> shift
-        mixed *= np.uint64(multiplier)
-    mixed ^= mixed >> 31
-    return mixed
+    return _mixed(key + (counters + 1) * np.uint64(GOLDEN))
+
+
+@lru_cache(2)
+def _increments(count: int) -> Array:
+    return np.arange(1, count + 1, dtype=np.uint64) * np.uint64(GOLDEN)
+
+
+def _mixed(states: Array) -> Array:
+    for shift, multiplier in MIXERS:
+        states ^= states >> shift
+        if multiplier > 1:
+            states *= np.uint64(multiplier)
+    return states
 
 
 def sketch(logits: Array, token: int) -> Array:
@@ -131,6 +185,21 @@ def sketch(logits: Array, token: int) -> Array:
 
     Maxima need every logit, so a checker cannot save the output layer either.
     """
-    starts = np.arange(SKETCH_COLUMNS) * len(logits) // SKETCH_COLUMNS
-    found: Array = np.maximum.reduceat(logits, starts) - logits[token]
-    return found.clip(-SKETCH_MAX, SKETCH_MAX)
+    return sketch_of(maxima(logits), logits[token])
+
+
+def sketch_of(largest: Array, own: Array) -> Array:
+    """Return the sketch from a row's ``largest`` logits and the token's ``own``."""
+    found: Array = (largest - own).clip(-SKETCH_MAX, SKETCH_MAX)
+    return found
+
+
+def maxima(logits: Array) -> Array:
+    """Return the largest logit in each quarter of the vocabulary."""
+    found: Array = np.maximum.reduceat(logits, quarters(len(logits))[:-1])
+    return found
+
+
+def quarters(vocabulary: int) -> list[int]:
+    """Return where each quarter begins, and where the last one ends."""
+    return [at * vocabulary // SKETCH_COLUMNS for at in range(SKETCH_COLUMNS + 1)]

@@ -10,7 +10,8 @@ import numpy as np
 from ..units import ModelError
 from .choices import Tokens
 from .masks import Mask
-from .sampling import Array, sketch
+from .queries import Branch, Row, Weights, ask
+from .sampling import Array, sketch_of
 
 NEGLIGIBLE = 1e-4
 """Greedy decoding skips nodes that together have this share of the best choice's probability."""
@@ -30,7 +31,6 @@ class _Trie:
                 below[spelling[:length]].add(number)
         self.children = {node: sorted(some) for node, some in children.items()}
         self.below = {node: sorted(some) for node, some in below.items()}
-        self.terminators = np.flatnonzero(mask.moves[-1][mask.classes] >= 0)
 
 
 _trie = lru_cache(4)(_Trie)
@@ -54,25 +54,24 @@ class ChoiceScores:
         self._found = np.full(len(mask.choices), -np.inf)
         self.first_sketch: dict[int, Array] = {}
 
-    def see(self, node: Tokens, logits: Array) -> None:
+    def query(self, node: Tokens) -> Branch:
+        """Return what :meth:`see` asks of the logits after ``node``."""
+        return Branch(self._mask, self._trie.children[node], node in self._mask.spellings)
+
+    def see(self, node: Tokens, logits: Row) -> None:
         """Record the logits after ``node``, if its parent's were recorded and its own were not."""
         if node not in self._frontier:
             return
-        children, top = self._trie.children[node], float(logits.max())
-        if max(children, default=0) >= len(logits):
-            raise ModelError("model", "a choice has a token that it does not know")
-        if not np.isfinite(top):
-            raise ModelError("model", "its logits are not finite")
-        # In float32, the last digits would depend on numpy's version, which exact jobs would show.
-        base = self._frontier.pop(node) - top - np.log(np.exp(logits.astype(float) - top).sum())
-        self._frontier.update({(*node, one): base + float(logits[one]) for one in children})
+        query = self.query(node)
+        found: Weights = ask(logits, query)
+        own = dict(zip(query.children, found.children, strict=True))
+        base = self._frontier.pop(node) - float(found.maxima.max()) - found.spread
+        self._frontier.update({(*node, one): base + float(value) for one, value in own.items()})
         if (number := self._mask.spellings.get(node)) is not None:
-            ends = self._trie.terminators
-            ends = ends[(ends < len(logits)) & ~np.isin(ends, children)]
-            weight = base + np.logaddexp.reduce(logits[ends].astype(np.float64))
-            self._found[number] = np.logaddexp(self._found[number], weight)
+            self._found[number] = np.logaddexp(self._found[number], base + found.ending)
         if not node:
-            self.first_sketch = {one[0]: sketch(logits, one[0]) for one in self._mask.choices}
+            firsts = (one[0] for one in self._mask.choices)
+            self.first_sketch = {one: sketch_of(found.maxima, own[one]) for one in firsts}
 
     def unread(self) -> list[list[Tokens]]:
         """Return the chains of nodes to read next, the most probable first.
