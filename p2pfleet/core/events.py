@@ -636,6 +636,12 @@ class OwnCoresSet(_Event, frozen=True, tag="OwnCoresSet"):
     unit_ms: int = 1_000
 
 
+class OwnGpuKnown(_Event, frozen=True, tag="OwnGpuKnown"):
+    """The volunteer with the key ``peer`` runs this machine's GPU for this node."""
+
+    peer: PeerId
+
+
 class CostsKnown(_Event, frozen=True, tag="CostsKnown"):
     """By the trial, a unit of an own job takes ``unit_ms`` here, and gives ``output_bytes``."""
 
@@ -985,6 +991,7 @@ Event = (
     | RowsKnown
     | TaskStarted
     | OwnCoresSet
+    | OwnGpuKnown
     | CostsKnown
     | SeriesContinued
     | HaltRequested

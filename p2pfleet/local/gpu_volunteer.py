@@ -2,7 +2,7 @@
 
 A publisher's own results count as certain, and judge those of volunteers. A GPU's must do neither,
 so it gets a node and a key of its own, and the publisher samples its rows like anybody's. The key
-stays in the publisher's data folder, and so keeps the reputation that it has earned.
+stays in the publisher's data folder, by which the publisher knows to trust it.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.node import STATUS, Status
 from p2pfleet.ports.replies.sandbox import NativeGpusView
+from p2pfleet.publisher.own_gpu import GPU_FOLDER
 from p2pfleet.runtime.crypto import membership
 from p2pfleet.system import usable_memory
 from p2pfleet.system.processes import DETACHED
@@ -44,7 +45,6 @@ from p2pfleet.system.processes import DETACHED
 if TYPE_CHECKING:
     from p2pfleet.convert import Converter
 
-FOLDER: Final = "gpu"
 CONNECT_S, LOOK_S, STOP_S = 60.0, 1.0, 10.0
 STARTS_MAX: Final = 3
 _INVITATION_MS: Final = 24 * 3_600_000
@@ -93,7 +93,7 @@ class GpuVolunteer:
     """
 
     def __init__(self, data_dir: Path, devices: DevicesConfig, warn: Callable[[str], None]) -> None:
-        self._data_dir, self._folder, self._devices = data_dir, data_dir / FOLDER, devices
+        self._data_dir, self._folder, self._devices = data_dir, data_dir / GPU_FOLDER, devices
         self._warn, self.warnings = warn, list[str]()
         self._addresses: Sequence[str] = ()
         self._process: subprocess.Popen[bytes] | None = None

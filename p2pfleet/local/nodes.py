@@ -75,7 +75,7 @@ def local_terms(request: SubmitRequest) -> SubmitRequest:
     """Adapt a request to the nodes that suit it."""
     if wants_volunteers(request):
         return replace(request, own_cores=request.own_cores or 0, resume_completed=True)
-    if request.gpu:  # its one volunteer earns trust, as on any network
+    if request.gpu:  # its volunteer is trusted by the rule that weighs votes
         cores = 0 if request.own_cores == 0 else size_here(request)[1]
         return replace(request, own_cores=cores, resume_completed=True)
     # Nobody votes, and the weighted rule would only make the batches smaller.

@@ -492,7 +492,8 @@ async def _load(
     packs, warm = job.node.packs, job.node.warm
     storing = cleanup.enter_context(ThreadPoolExecutor(1)).submit(model.store, packs, job.pin)
     own_class = job.node.sandbox.report.capability.numeric_class
-    short = warm is not None and stored is None and not job.publisher.estimates
+    is_local = warm is not None or (request.gpu and request.resume_completed)
+    short = is_local and stored is None and not job.publisher.estimates
     short = short and generation.may_be_short(request)
     try:
         earlier = None if warm is None else await warm.resume(bench, model, request, cleanup)

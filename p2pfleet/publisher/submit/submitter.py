@@ -42,6 +42,7 @@ from p2pfleet.jobs.input_files import input_files
 from p2pfleet.jobs.job_note import SUBMITTED, VERSION, JobNote
 from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.ports.replies.jobs import Findings, SubmitReply
+from p2pfleet.publisher.own_gpu import own_gpu
 from p2pfleet.publisher.project_terms import check_listed, project_warnings
 from p2pfleet.publisher.submit import legacy
 from p2pfleet.publisher.submit.batching import LARGE_JOB, Audience, first_replicas
@@ -151,6 +152,8 @@ class Submitter:
             started_ms = started_ms or await trio.to_thread.run_sync(self._start, request, draft)
             note = partial(self._note, sealed_id, request, draft, retried, started_ms)
             await trio.to_thread.run_sync(note)
+            for known in await trio.to_thread.run_sync(own_gpu, self._data_dir):
+                await self._driver.submit(known)
             await self._driver.publish(draft.manifest)
             if not node.book.knows(sealed_id):
                 await trio.Path(self._rows_of(sealed_id)).unlink(missing_ok=True)

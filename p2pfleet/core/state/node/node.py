@@ -382,6 +382,7 @@ _HANDLERS: dict[type, Callable[[Node, Any, Millis], list[Effect]]] = {
     ev.TaskStarted: audits.on_task_started,
     ev.CostsKnown: audits.on_costs_known,
     ev.OwnCoresSet: audits.on_own_cores_set,
+    ev.OwnGpuKnown: audits.on_own_gpu_known,
     ev.SeriesContinued: audits.on_series_continued,
     ev.ChallengeAnswered: blobs.on_challenge_answered,
     ev.BlobFailed: blobs.on_blob_failed,

@@ -157,7 +157,7 @@ def _context(job: Job, around: RoundContext, now: Millis) -> Context:
     sources, crowd = around.sources, len(around.willing)
     return Context(
         me, now, counting, present, class_of, sources, checks, keeper_away, overdue, late, crowd,
-        earned, job.publisher.lost_units if job.halted else None,
+        earned, job.publisher.lost_units if job.halted else None, around.standing.own_gpu,
     )  # fmt: skip
 
 

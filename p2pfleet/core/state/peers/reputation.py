@@ -21,6 +21,8 @@ from p2pfleet.core.wire.verified import VerifiedSnapshot
 
 Key = tuple[str, PeerId]
 SNAPSHOT_PAGES_MAX = 64
+OWN_MACHINE_CHECKS = 1_000_000
+"""What a snapshot lists for the owner's machines: its maximum, which no record reaches."""
 
 
 class ReputationTable(msgspec.Struct):
@@ -31,6 +33,7 @@ class ReputationTable(msgspec.Struct):
         catches: How often, by family of classes.
         issued: When each open job was published; ``latest_ms`` is the latest of any job.
         visitors: Keys of browser tabs, which a snapshot lists with too few checks for trust.
+        own_gpu: The key of this machine's GPU, which is trusted until it is caught.
         version: Grows whenever a gate may have changed.
         signed: By class, the pages of the latest trust snapshot.
     """
@@ -45,6 +48,7 @@ class ReputationTable(msgspec.Struct):
     issued: dict[JobId, int] = {}
     latest_ms: int = 0
     visitors: dict[PeerId, bool] = {}
+    own_gpu: PeerId | None = None
     version: int = 0
     signed: dict[str, list[VerifiedSnapshot]] = {}
 
@@ -93,9 +97,13 @@ class ReputationTable(msgspec.Struct):
         probation = frozenset(peer for peer, one in records if rule.on_probation(one))
         if checks is None:
             return rule.Gate(probation)
-        return rule.Gate(
-            probation, frozenset(p for p, one in records if rule.is_trusted(one, checks))
-        )
+        earned = (peer for peer, one in records if rule.is_trusted(one, checks))
+        return rule.Gate(probation, self.own_machines().union(earned))
+
+    def own_machines(self) -> frozenset[PeerId]:
+        """Return the owner's keys that are trusted without checks."""
+        keys = [] if self.own_gpu is None else [self.own_gpu]
+        return frozenset(key for key in keys if key not in self.caught and key not in self.proved)
 
     def note_visitors(self, peers: Iterable[PeerId], model_class: str) -> None:
         """Keep these visitors from trust in snapshots, so that volunteers second their votes."""
@@ -223,11 +231,12 @@ class ReputationTable(msgspec.Struct):
         """Return the records of a trust snapshot: by page, the most checks first, then by key."""
         most, doubtful = rule.OWN_CHECKS - 1, self.gate(model_class, None).probation
         doubtful = doubtful.union(self.visitors)
-        known = [
-            PeerChecks(peer, min(record.checks, most if peer in doubtful else 1_000_000))
+        checks = {
+            peer: min(record.checks, most if peer in doubtful else OWN_MACHINE_CHECKS)
             for (name, peer), record in self.current.items()
             if name == model_class and record.checks and peer not in self.proved
-        ]
+        } | dict.fromkeys(self.own_machines(), OWN_MACHINE_CHECKS)
+        known = [PeerChecks(*one) for one in checks.items()]
         known.sort(key=lambda one: (-one.checks, one.peer))
         pages = pages_of(known)[:SNAPSHOT_PAGES_MAX]
         return tuple(one for page in pages for one in sorted(page, key=lambda each: each.peer))

@@ -23,6 +23,7 @@ class Context(msgspec.Struct, frozen=True):
         volunteers: How many volunteers are connected.
         earned: The publisher's own checks of a peer, halved for each time that it was caught.
         lost: Only in a halted job: returns the certified units whose output nobody delivers.
+        own_gpu: The key of this machine's GPU.
     """
 
     me: PeerId
@@ -38,6 +39,7 @@ class Context(msgspec.Struct, frozen=True):
     volunteers: int = 0
     earned: Callable[[PeerId], int] = lambda peer: 0
     lost: Callable[[], Sized] | None = None
+    own_gpu: PeerId | None = None
 
     def is_foreign(self, peer: PeerId) -> bool:
         """Whether a peer declares another numeric class than this node's."""

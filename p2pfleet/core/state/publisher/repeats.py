@@ -69,6 +69,8 @@ class Repeats(msgspec.Struct):
         certificate = settlement.units[number].certificate
         if certificate is None or len(certificate.votes) > 1 or not settlement.vets_voters:
             return False
+        if context.own_gpu in settlement.units[number].voters_for:  # its node has spot checks
+            return False
         ticket = sha256(b"repeat" + secret + settlement.job + number.to_bytes(8, "big"))
         checks = min(map(context.earned, settlement.units[number].voters_for), default=0)
         return int.from_bytes(ticket, "big") % plan.MILLION < plan.repeated_ppm(checks, self.behind)

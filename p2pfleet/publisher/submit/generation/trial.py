@@ -3,8 +3,8 @@
 It makes one pass over the longest text that the job can reach, generates a few tokens alone and in
 a group, and checks them. It never generates a whole answer, which may take minutes.
 
-An offline node makes a *short* trial if it can: it reads only a few tokens, and computes the memory
-for the longest text. No volunteer depends on that limit, and a row that exceeds it gets more.
+A local job makes a *short* trial if it can: it reads only a few tokens, and computes the memory
+for the longest text. No stranger depends on that limit, and a row that exceeds it gets more.
 """
 
 from __future__ import annotations

@@ -56,6 +56,12 @@ def on_own_cores_set(node: NodeState, event: ev.OwnCoresSet, now: Millis) -> lis
     return advance(node, job, now)
 
 
+def on_own_gpu_known(node: NodeState, event: ev.OwnGpuKnown, now: Millis) -> list[Effect]:
+    node.standing.own_gpu = event.peer
+    node.standing.version += 1
+    return []
+
+
 def on_series_continued(node: NodeState, event: ev.SeriesContinued, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None or job.publisher is None:
