@@ -1,8 +1,9 @@
 """Compare a native GPU with onnxruntime on a real model, and count the transfers of its calls.
 
-    python -m tests.bench.native_gpu FOLDER
+    python -m tests.bench.native_gpu FOLDER [OPTION=VALUE...]
 
 FOLDER is a converted language model. The device and the Python are those of ``make test-gpu``.
+The options are those of ``tests/native_gpu/answers.py``.
 """
 
 from __future__ import annotations
@@ -14,8 +15,8 @@ from tempfile import TemporaryDirectory
 from p2pfleet.tables.inputs.bundle_file import read_bundles
 from p2pfleet.tasks.generate import Generate
 from p2pfleet.tasks.task import prepare_task
-from tests.native_gpu.environment import DEVICE, in_pytorch
-from tests.native_gpu.models import Published, distance
+from tests.native_gpu.environment import in_pytorch
+from tests.native_gpu.models import Published, answered, distance
 
 PROMPTS = [
     "What is the capital of Australia?", "Translate into French: the train is late.",
@@ -26,21 +27,19 @@ PROMPTS = [
 SCHEMA = {"type": "object", "properties": {"easy": {"type": "boolean"}}, "required": ["easy"]}
 TASKS = {
     "free text": Generate(max_tokens=12, think=False),
+    "sampled": Generate(max_tokens=12, think=False, temperature=0.7, top_p=0.9),
     "a schema": Generate(schema=SCHEMA, think=False),
     "choices": Generate(choices=["science", "language", "other"], think=False),
 }
 
 
-def compare(model: Path, name: str, folder: Path) -> None:
+def compare(model: Path, name: str, folder: Path, options: dict[str, str]) -> None:
     task = prepare_task(TASKS[name], model, PROMPTS, folder)
     units = [one for _, one in read_bundles(task.inputs)]
     published = Published.of(model, task.decoding, task.masks and task.masks.read_text())
-    for number, unit in enumerate(units):
-        (folder / f"{number}.unit").write_bytes(unit)
-    checksum = float(in_pytorch("checksums.py", published.save(folder), DEVICE))
-    outputs = [(folder / f"{number}.out").read_bytes() for number in range(len(units))]
+    found, outputs = answered(published, units, folder, **options)
     error = distance(published, units, outputs)
-    print(f"{name}: {len(units)} equal answers, sketches {error:.1e}, checksums {checksum:.1e}")
+    print(f"{name}: {len(units)} equal answers, sketches {error:.1e}, {found}")
     if name == "choices":
         print(in_pytorch("fake_cuda.py", folder))
 
@@ -48,4 +47,6 @@ def compare(model: Path, name: str, folder: Path) -> None:
 if __name__ == "__main__":
     for name in TASKS:
         with TemporaryDirectory() as scratch:
-            compare(Path(sys.argv[1]), name, Path(scratch))
+            compare(
+                Path(sys.argv[1]), name, Path(scratch), dict(o.split("=") for o in sys.argv[2:])
+            )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
-from p2pfleet.sandbox.inside.generation.sampling import Sampling, _splitmix, sketch
+from p2pfleet.sandbox.inside.generation.sampling import Sampling, _Nucleus, _splitmix, noise, sketch
 
 GAP = 2e-3
 SAMPLINGS = [(0, 1), (1, 1), (0.7, 0.9), (1, 0.5), (1.5, 0.05), (1e-6, 0.3)]
@@ -56,6 +56,18 @@ def test_away_from_ties_only_the_chosen_token_is_accepted(temperature, top_p):
         assert sampling.choose(logits, position) in accepted
         alone += len(accepted) == 1
     assert alone >= 98
+
+
+@pytest.mark.parametrize(("temperature", "top_p"), [*SAMPLINGS[1:], (10, 0.999), (0.2, 0.95)])
+def test_skipping_hopeless_tokens_draws_what_scoring_all_would(temperature, top_p):
+    random, sampling = np.random.default_rng(3), Sampling(temperature, top_p, 2**63 - 1, -4)
+    for position in range(240):
+        logits = random.normal(0, (0, 0.3, 2, 6)[position % 4], 20_000).astype(np.float32)
+        logits = logits.round(1) if position % 3 == 0 else logits
+        logits[random.random(len(logits)) < (0, 0, 0, 0.5, 0.999)[position % 5]] = -np.inf
+        tokens = _Nucleus(logits.astype(np.float64), sampling).tokens()
+        scores = logits[tokens] + temperature * noise(sampling, position, tokens)
+        assert sampling.choose(logits, position) == tokens[scores.argmax()]
 
 
 def test_a_tie_for_the_lead_does_not_admit_other_tokens():

@@ -51,8 +51,8 @@ class _Graph:
         self.nodes.append(helper.make_node(kind, inputs, outputs, **attributes))
         return outputs[0]
 
-    def linear(self, x, columns=WIDTH, gain=1.0, dynamic=False):
-        weights = self.weights(WIDTH, columns, gain / WIDTH**0.5)
+    def linear(self, x, columns=WIDTH, gain=1.0, dynamic=False, rows=WIDTH):
+        weights = self.weights(rows, columns, gain / rows**0.5)
         if dynamic:  # one scale for all tokens of a pass, as dynamic quantisation has
             parts = [f"q{len(self.nodes)}.{part}" for part in range(3)]
             self.op("DynamicQuantizeLinear", x, to_names=parts)
@@ -155,7 +155,7 @@ def _longrope(g, layout, short_tokens, factors):
 
 def decoder(
     layout="optimum", *, seed=0, bits=0, dynamic=False, vocabulary=VOCABULARY, twins=0.0,
-    longrope=None, window=None, states=None,
+    longrope=None, window=None, states=None, hidden=WIDTH, tied=False,
 ):  # fmt: skip
     """Return the ONNX file.
 
@@ -166,6 +166,8 @@ def decoder(
         longrope: The longest short text, and the short and the long rotary factors.
         window: Further attributes of GroupQueryAttention.
         states: One of ``STATES``: each layer also has states, in that exporter's form.
+        hidden: The width of the feed-forward layers.
+        tied: The output layer has the weights of the embeddings.
     """
     g = _Graph(seed, bits)
     angles = np.outer(np.arange(POSITIONS), 100.0 ** -np.linspace(0, 1, HEAD // 2))
@@ -181,7 +183,7 @@ def decoder(
     if layout == "optimum":
         inputs.append(tensor("position_ids", TensorProto.INT64, ["batch", "new"]))
     outputs = [tensor("logits", TensorProto.FLOAT, ["batch", "new", vocabulary])]
-    x = g.op("Gather", g.weights(vocabulary, WIDTH, 1), "input_ids")
+    x = g.op("Gather", table := g.weights(vocabulary, WIDTH, 1), "input_ids")
     for layer in range(LAYERS):
         if states:
             past = [name.format(layer) for name in STATES[states]]
@@ -198,12 +200,15 @@ def decoder(
         q, k, v = (g.linear(normed, gain=1.5, dynamic=dynamic) for _ in range(3))
         attended = attention(g, q, k, v, past, present, *tables)
         x = g.op("Add", x, g.linear(attended))
-        x = g.op("Add", x, g.linear(g.op("Tanh", g.linear(g.norm(x)))))
+        x = g.op("Add", x, g.linear(g.op("Tanh", g.linear(g.norm(x), hidden)), rows=hidden))
     if states == "transformers.js":
         inputs.append(tensor("num_logits_to_keep", TensorProto.INT64, []))
         start = g.op("Unsqueeze", g.op("Neg", "num_logits_to_keep"), g.constant([0]))
         x = g.op("Slice", x, start, g.constant([2**62]), g.constant([1]))
-    logits = g.linear(g.norm(x), vocabulary, gain=3)
+    if tied:
+        logits = g.op("MatMul", g.norm(x), g.op("Transpose", table))
+    else:
+        logits = g.linear(g.norm(x), vocabulary, gain=3)
     if twins:
         tokens = np.arange(vocabulary)
         logits = g.op("Gather", logits, g.constant(tokens & ~1), axis=2)

@@ -20,6 +20,8 @@ from p2pfleet.sandbox.inside.device.loading import load
 from p2pfleet.sandbox.inside.generation.caches import new_cache
 from p2pfleet.sandbox.inside.generation.loop import Reader
 from p2pfleet.sandbox.inside.generation.names import PIXELS, SEEN
+from p2pfleet.sandbox.inside.generation.queries import Branch, Draw, ask
+from p2pfleet.sandbox.inside.generation.sampling import Sampling
 from p2pfleet.sandbox.inside.generation.tree_cache import Request
 from p2pfleet.sandbox.inside.terms import ChildLimits
 
@@ -54,7 +56,7 @@ class FakeDevice(Device):
     def download(self, tensor):
         assert tensor.device.type == KIND
         counts["downloads"] += 1
-        return np.zeros(tuple(tensor.shape), np.float32)
+        return np.ones(tuple(tensor.shape), np.float32) * bool(tensor.ndim)
 
     def zeros(self, shape, dtype=torch.float32):
         return self.empty(shape, dtype)
@@ -88,6 +90,18 @@ for _ in range(3):
     cache.add(reader.past, reader.length, 300)
 cache.remove(0)
 found["step"] = counted(lambda: cache.step([1, 2]))
+mask = next(iter(decoder._masks), None)
+for name, query in (
+    {
+        "greedy": Draw(Sampling(0, 1, 0, 0), 0, None, 0),
+        "sampled": Draw(Sampling(1, 0.9, 0, 0), 0, mask, 0),
+        "choices": Branch(mask, [1, 2], True),
+    }.items()
+    if decoder._masks
+    else ()
+):
+    rows = [cache.step([1, 2])[0, 0] for _ in range(2)]
+    found[name] = counted(lambda rows=rows, query=query: ask(rows.pop(), query))
 if engine.layout.tree_tokens:
     texts, tree = iter(range(9)), decoder.group._packer.cache
     found["tree"] = counted(

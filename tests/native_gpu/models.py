@@ -23,7 +23,7 @@ from tests.generation import masked
 from tests.generation.seeing import seeing
 from tests.generation.tiny import decoder
 from tests.generation.tiny_model import END, write_model
-from tests.native_gpu.environment import DEVICE, PYTHON
+from tests.native_gpu.environment import DEVICE, PYTHON, in_pytorch
 from tests.support.generation.masks import arrays
 
 CONFIG = SandboxConfig(memory_bytes=2**35, nice=0, idle=False)
@@ -98,6 +98,18 @@ async def on_gpu(published, units, python=PYTHON, limits=LIMITS):
                 found[number] = done and done.outputs
                 del running[number]
     return [found[number] for number in range(len(units))]
+
+
+def answered(published, units, folder, **options):
+    """Return the figures of ``answers.py`` with these options, and the outputs."""
+    for old in folder.glob("*.unit"):
+        old.unlink()
+    paths = [folder / f"{number:05}.unit" for number in range(len(units))]
+    for path, unit in zip(paths, units, strict=True):
+        path.write_bytes(unit)
+    given = (f"{name}={value}" for name, value in options.items())
+    found = json.loads(in_pytorch("answers.py", published.save(folder), DEVICE, *given))
+    return found, [path.with_suffix(".out").read_bytes() for path in paths]
 
 
 def distance(published, units, outputs):

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.e2e
 
 PROMPTS = [f"Prompt {number}" for number in range(60)]
 GENERATE = "generate", "tiny", "prompts.txt", "--max-tokens", "8"
-WAITING = (sys.executable, "-m", "tests.native_gpu.volunteer", "waiting")
+VOLUNTEER = (sys.executable, "-m", "tests.native_gpu.volunteer", "ordinary")
 
 
 @pytest.fixture(autouse=True)
@@ -38,7 +38,7 @@ def _folder(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setenv("P2PFLEET_GPU_DEVICE", DEVICE)
     monkeypatch.setenv("P2PFLEET_GPU_PYTHON", str(PYTHON))
-    monkeypatch.setattr(gpu_volunteer, "PROGRAM", WAITING)
+    monkeypatch.setattr(gpu_volunteer, "PROGRAM", VOLUNTEER)
     write_built(tmp_path / "tiny", "int4")
     Path("prompts.txt").write_text("\n".join(PROMPTS))
 
@@ -49,9 +49,9 @@ def on_processor():
 
 
 def command_with_gpu(*options):
-    """Return the command with the volunteer that leaves the rows to its GPU."""
+    """Return the command with a volunteer whose GPU need not be faster."""
     start = (
-        f"from p2pfleet.local import gpu_volunteer; gpu_volunteer.PROGRAM = {WAITING!r}; "
+        f"from p2pfleet.local import gpu_volunteer; gpu_volunteer.PROGRAM = {VOLUNTEER!r}; "
         "from p2pfleet.cli.main import main; main()"
     )
     return [sys.executable, "-c", start, *GENERATE, "--gpu", "--output", "out.jsonl", *options]

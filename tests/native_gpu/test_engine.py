@@ -110,3 +110,4 @@ def test_no_call_mixes_devices_and_each_waits_once(tmp_path):
     for call in ("prompt", "step", "tree", "picture"):
         assert found[call]["downloads"] == 1
         assert 0 < found[call]["uploads"] < 25 < found[call]["operations"]
+    assert [found[query]["downloads"] for query in ("greedy", "sampled", "choices")] == [1] * 3

@@ -49,10 +49,10 @@ def started_as(process, *role):
 
 @pytest.fixture
 def with_gpu(net, monkeypatch):
-    """Return a function that starts a volunteer whose processor waits while a GPU takes the job."""
+    """Return a function that starts a volunteer with a GPU, whose one slot only checks it."""
     ordinary, started = small._node, []
 
-    def start(python=PYTHON, role="waiting", **keys):
+    def start(python=PYTHON, role="ordinary", **keys):
         monkeypatch.setattr(small, "_node", lambda *a, **k: started_as(ordinary(*a, **k), role))
         monkeypatch.setattr(net, "volunteers", [*net.volunteers[:1]])
         usual = {
@@ -182,7 +182,7 @@ def test_a_private_job_of_a_released_publisher_completes_on_a_workers_gpu(
     Path("prompts.txt").write_text("".join(f"Prompt {number}\n" for number in range(12)))
     with ExitStack() as stack:
         lab = Lab(tmp_path, stack, code=old)
-        worker = lab.worker("--gpu", "--trust", program=[*PROGRAM, "waiting"])
+        worker = lab.worker("--gpu", "--trust", program=[*PROGRAM, "ordinary"])
         assert lab.owner.client.call("status")["version"] == version
         terms = "--private", "--quorum", "1", "--max-tokens", "8", *lab.as_owner
         run(old, "generate", "tiny", "prompts.txt", *terms, "--output", "out.jsonl")

@@ -29,6 +29,14 @@ UNTRUSTED: Final = "its publisher is not trusted"
 
 
 @dataclass
+class CheckRecord:
+    """The ``calls`` of one tab or GPU, and whether a check was put off and is ``due``."""
+
+    calls: int = 0
+    due: bool = False
+
+
+@dataclass
 class LoadedModel:
     """A GPU's child. ``terms`` are equal for the jobs that may use it."""
 
@@ -37,6 +45,7 @@ class LoadedModel:
     terms: Hashable
     job: JobId
     load_s: float = 0.0
+    checks: CheckRecord = field(default_factory=CheckRecord)
 
 
 @dataclass(eq=False)

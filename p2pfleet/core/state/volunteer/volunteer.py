@@ -52,7 +52,7 @@ class Volunteer(msgspec.Struct):
         caught_up: Whether the others have been asked what they claimed before this node joined.
         starts_early: Whether assigned units may start before the allowance lets it claim them.
         extra_threads: The threads of its slots, besides one for each.
-        gpus: How many of its slots are native GPUs.
+        gpus: How many of its slots are native GPUs; ``lost_gpu`` if they have just become fewer.
         batch: The items in a unit of the job; 0 if units are not batches.
         unannounced: The outputs of such units, as (digest, length), until they are claimed.
     """
@@ -78,6 +78,7 @@ class Volunteer(msgspec.Struct):
     starts_early: bool = False
     extra_threads: int = 0
     gpus: int = 0
+    lost_gpu: bool = False
     batch: int = 0
     unannounced: dict[int, tuple[Digest, int]] = {}
 
@@ -157,6 +158,9 @@ class Volunteer(msgspec.Struct):
                 beyond = budget.beyond(settlement, self.me, now)
                 given, withdrawn = leases.give_back(settlement, leases.held.keys() & beyond)
                 entries, effects = entries + given, effects + withdrawn
+        if self.lost_gpu:
+            given, withdrawn = self._give_back_surplus(settlement)
+            entries, effects = entries + given, effects + withdrawn
         if self.answers.batches:
             patient = not context.paused and self._commits_soon()
             entries.extend(self.answers.reveal(settlement, now, context.counts, patient))
@@ -183,6 +187,17 @@ class Volunteer(msgspec.Struct):
             entries += claim
             effects += executions
         return entries, effects
+
+    def set_slots(self, slots: int, gpus: int) -> None:
+        """Claim for so many ``slots`` from now on, of which ``gpus`` are native GPUs."""
+        self.lost_gpu |= gpus < self.gpus
+        self.slots, self.gpus = slots, min(slots, gpus)
+
+    def _give_back_surplus(self, settlement: Settlement) -> tuple[list[Entry], list[Effect]]:
+        """Release what was claimed for a GPU that has left. The processor would take hours."""
+        self.lost_gpu = False
+        kept = rule.group_units(self.slots, len(self.held), 1, self.batch, self.gpus)
+        return self.leases.give_back(settlement, list(self.held)[kept:])
 
     def _execute_stolen(self, settlement: Settlement, context: ClaimContext) -> list[Effect]:
         """Execute the stolen units that are still held when their sync ends."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Awaitable, Callable, Mapping
-from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -20,20 +19,13 @@ from p2pfleet.ports.sandbox import Execution, ExecutionFault
 from p2pfleet.ports.tabs import Unsuited
 from p2pfleet.runtime.executor.comparison import same_but_for_ties
 from p2pfleet.runtime.executor.drafts import PUBLISHER_GAPS
+from p2pfleet.runtime.executor.gpu_slots import CheckRecord
 from p2pfleet.runtime.executor.pipeline.calls import NativeCalls
 from p2pfleet.runtime.executor.pipeline.job import OpenedJob
 
 CHECK_EVERY: Final = 64
 AWAITED_CHECKS: Final = 3
 DIFFERS: Final = "its result differs from that of this machine's processor"
-
-
-@dataclass
-class CheckRecord:
-    """The ``calls`` of one tab or GPU, and whether a check was put off and is ``due``."""
-
-    calls: int = 0
-    due: bool = False
 
 
 class SpotChecks:

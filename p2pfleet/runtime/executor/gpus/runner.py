@@ -19,7 +19,7 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.events import SlotsChanged
 from p2pfleet.core.model.decoding import GPU_GROUP_UNITS
 from p2pfleet.core.model.ids import PeerId
-from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
+from p2pfleet.ports.sandbox import Execution, ExecutionFault
 from p2pfleet.ports.tabs import Unsuited
 from p2pfleet.runtime.executor.drafts import PUBLISHER_GAPS
 from p2pfleet.runtime.executor.gpu_slots import (
@@ -29,7 +29,7 @@ from p2pfleet.runtime.executor.gpu_slots import (
     NativeGpus,
     unfit_for_gpu,
 )
-from p2pfleet.runtime.executor.gpus.checks import CheckRecord, SpotChecks
+from p2pfleet.runtime.executor.gpus.checks import SpotChecks
 from p2pfleet.runtime.executor.gpus.trial import fault_text, measure, too_slow
 from p2pfleet.runtime.executor.pipeline import JobPipeline
 from p2pfleet.runtime.executor.pipeline.groups import GroupControl, run_group
@@ -66,7 +66,6 @@ class GpuRunner:
         self._job, self._queue, self._native = pipeline.job, pipeline.queue, pipeline.calls
         self._pipeline, self._gpus, self._manifest = pipeline, gpus, pipeline.job.manifest
         self._checks = SpotChecks(self._job, self._native, postpones=True)
-        self._records: dict[Gpu, CheckRecord] = {}
         self._turns: dict[Gpu, trio.CancelScope] = {}
         self._declined: set[Gpu] = set()
         self._changed = trio.Event()
@@ -178,7 +177,7 @@ class GpuRunner:
                 return gpu.turns.contended and trio.current_time() > until
 
             while self._offers() and not is_over():
-                await self._group(gpu, loaded.child, is_over)
+                await self._group(gpu, loaded, is_over)
                 self._queue.outputs.advance(0)  # the core claims more once it has the outputs
                 if gpu.turns.contended and not self._offers():
                     await trio.sleep(IDLE_S)
@@ -217,7 +216,7 @@ class GpuRunner:
         if why := too_slow(gpu.name, gpu.speed):
             raise Unsuited(why)
         log.info("the GPU %s computes job %s", gpu.name, job.id.hex()[:8])
-        loaded.load_s, self._records[gpu] = trio.current_time() - began, CheckRecord()
+        loaded.load_s = trio.current_time() - began
         self._gpus.notify()
         return loaded
 
@@ -227,20 +226,22 @@ class GpuRunner:
             async with self._native.child_for_check() as child:
                 return await child.execute(self._job.drafts.prompt(prompt, draft, PUBLISHER_GAPS))
 
-    async def _group(self, gpu: Gpu, child: SandboxJob, is_over: Callable[[], bool]) -> None:
+    async def _group(self, gpu: Gpu, loaded: LoadedModel, is_over: Callable[[], bool]) -> None:
         job, queue, step = self._job, self._queue, Step(group=True, native=False)
         rest = job.context.children.governor.rest
-        control = GroupControl(GPU_GROUP_UNITS, is_over, partial(self._accept, gpu), rest)
+        control = GroupControl(GPU_GROUP_UNITS, is_over, partial(self._accept, gpu, loaded), rest)
         try:
-            await run_group(job, queue, step, child, 0, trio.Lock(), control)
+            await run_group(job, queue, step, loaded.child, 0, trio.Lock(), control)
         finally:
             queue.put_back(step)
 
-    async def _accept(self, gpu: Gpu, step: Step, unit: int, execution: Execution) -> None:
+    async def _accept(
+        self, gpu: Gpu, loaded: LoadedModel, step: Step, unit: int, execution: Execution
+    ) -> None:
         """Pass an output on, after checking it if it is one of the first."""
         if unit not in step.units:
             return
-        record, inputs = self._records.setdefault(gpu, CheckRecord()), self._queue.ahead[unit]
+        record, inputs = loaded.checks, self._queue.ahead[unit]
         with _on_processor():
             on_wrong = partial(self._drop, gpu)
             await self._checks.sample(record, {unit: inputs}, {unit: execution}, on_wrong)

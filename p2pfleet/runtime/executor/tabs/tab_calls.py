@@ -18,7 +18,8 @@ from p2pfleet.core.model.job import Exact
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
 from p2pfleet.ports.tabs import TabWork, Unsuited
 from p2pfleet.runtime.executor.batches import run_units
-from p2pfleet.runtime.executor.gpus.checks import CheckRecord, SpotChecks
+from p2pfleet.runtime.executor.gpu_slots import CheckRecord
+from p2pfleet.runtime.executor.gpus.checks import SpotChecks
 from p2pfleet.runtime.executor.pipeline import JobPipeline
 from p2pfleet.runtime.executor.pipeline.groups import GroupControl, run_group
 from p2pfleet.runtime.executor.pipeline.queue import Pace, Step

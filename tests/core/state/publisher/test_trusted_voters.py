@@ -305,3 +305,16 @@ def test_the_publisher_computes_a_later_part_if_only_a_caught_tab_is_there(visit
     attend(bench, bench.wait(2 * STALLED_MS), answer, check=agrees)
     bench.wait(5_000)
     assert later.count("settled") == (3 if visiting else 0)
+
+
+def test_the_own_gpu_decides_alone_from_its_first_batch_until_it_is_caught():
+    bench = publisher()
+    bench.tell(ev.OwnGpuKnown(ALICE))
+    settlement, poll = task(bench)
+    bench.wait(2_500)
+    assert executed_units(alone(bench, poll, range(100))) == [], "no batch is repeated"
+    assert settlement.count("certified") == 100
+    assert [one.peer for one in bench.node.standing.listed("any")] == [ALICE]
+    bench.node.standing.catch(settlement.job, [ALICE], WALL_MS)
+    assert not bench.node.standing.gate("any", 10).admits([ALICE], ())
+    assert bench.node.standing.snapshot("any") == ()

@@ -33,6 +33,18 @@ def test_a_group_is_a_fair_share_and_its_claims_fit_a_lease():
     assert [group_claims(ms, 2, 60_000) for ms in (5_000, 90_000)] == [24, 2]
 
 
+def test_a_gpu_holds_two_large_groups_within_its_share_and_returns_them_when_it_leaves():
+    assert [group_units(2, left, 4, 0, gpus=1) for left in (100, 100_000)] == [25, 64 + 2_048]
+    bench, job = opened(400, options=RunOptions(32, 12_800))
+    bench.tell(ev.SlotsChanged(job.job, 2, gpus=1))
+    execute(bench, job, executed_units(bench.effects)[0], 100)
+    bench.wait(1_000)
+    held = bench.node.jobs[job.job].volunteer.held
+    assert len(held) == 3 + 64
+    withdrawn = only(bench.tell(ev.SlotsChanged(job.job, 1)), ef.Withdraw)
+    assert (len(held), len(withdrawn[0].units)) == (3, 64)
+
+
 def test_a_new_volunteer_starts_a_small_group_and_claims_only_its_allowance():
     bench, _ = opened()
     assert len(set(executed_units(bench.effects))) == 8

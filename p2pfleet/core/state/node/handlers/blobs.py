@@ -53,8 +53,7 @@ def on_slots(node: NodeState, event: ev.SlotsChanged, now: Millis) -> list[Effec
     job = node.jobs.get(event.job)
     if job is None or job.volunteer is None or not job.volunteer.open:
         return []
-    job.volunteer.slots = neighbours.slots_for(job.manifest, event.slots)
-    job.volunteer.gpus = min(event.gpus, job.volunteer.slots)
+    job.volunteer.set_slots(neighbours.slots_for(job.manifest, event.slots), event.gpus)
     job.skipped = event.skipped
     return advance(node, job, now)
 
