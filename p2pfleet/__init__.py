@@ -13,7 +13,7 @@ from p2pfleet import _compat
 _os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
 _compat.install()
 
-__version__ = "0.7.0"
+__version__ = "0.8.0.dev0"
 
 _API = (
     "SGD", "Adam", "Classification", "Client", "Fitted", "Job", "JobWarning", "P2pfleetError",

@@ -7,7 +7,7 @@ from p2pfleet.core.model.ids import NetworkId, sha256
 # The range of supported major versions, and the minor version of the newest.
 PROTOCOL_OLDEST = 1
 PROTOCOL_VERSION = 1
-PROTOCOL_MINOR = 8
+PROTOCOL_MINOR = 9
 
 FRAME_PROTOCOL = "/p2pfleet/frames/1.0.0"
 BLOB_PROTOCOL = "/p2pfleet/blobs/1.0.0"
