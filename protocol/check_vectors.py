@@ -204,10 +204,9 @@ def offers(case: dict[str, Any]) -> Iterator[Any]:
     operators = {False: [], None: ["contrib_ops"], True: ["all_contrib_ops", "contrib_ops"]}
     always = ["batches", "drafts", "full_optimization", "generation", "many_tensors", "weights"]
     always += ["few_logits", "long_rope", "masks", "masks_2", "prompt_batches", "unit_decoding"]
-    accepts = sorted([*operators[case["contrib_ops"]], *always])
-    yield accepts, case["offered_before_1_7"]
-    later = ["in_place", "states", *(["state_ops"] if "contrib_ops" in accepts else [])]
-    accepts = sorted([*accepts, *later, "float_products", "pictures", "unfused"])
+    always += ["float_products", "in_place", "pictures", "states", "unfused"]
+    states = ["state_ops"] if operators[case["contrib_ops"]] else []
+    accepts = sorted([*operators[case["contrib_ops"]], *always, *states])
     yield accepts, case["accepts"]
     yield any(need not in accepts for need in case["needs"]), case["skips"]
 

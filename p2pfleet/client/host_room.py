@@ -11,13 +11,12 @@ LIMITS: Final = {
     "host_disk": "the host's disk has no room for more",
     "own_disk": "this machine's disk has no room for more",
     "jobs": "no more parts can be open at once",
-    "old_host": "upgrade the host to publish more ahead",
     "no_host": "more is published once a host is connected",
 }
 
 
-def check_further_part(job: JobView, items: int) -> None:
-    """Raise :class:`P2pfleetError` if a detached task cannot have a further part of ``items``."""
+def check_further_part(job: JobView) -> None:
+    """Raise :class:`P2pfleetError` if a detached task cannot have a further part."""
     from p2pfleet.core.state.node.job_registry import JOBS_A_PUBLISHER  # the core loads slowly
 
     if sum(part["state"] == "active" for part in job["parts"]) >= JOBS_A_PUBLISHER:
@@ -26,20 +25,17 @@ def check_further_part(job: JobView, items: int) -> None:
             "Run it without --detach.",
         )
     check_results_fit(job)
-    _check_units(job, items // (job.get("batch") or 1))
 
 
 def check_results_fit(job: JobView) -> None:
     """Raise :class:`P2pfleetError` if a connected host could not keep all results of a job."""
-    if not _relies_on_host(job):
-        return
-    _check_units(job, 0)
-    if lacking := lacking_text(job, with_unpublished=True):
+    if _relies_on_host(job) and (lacking := lacking_text(job, with_unpublished=True)):
         raise P2pfleetError(
             f"this machine cannot go offline: {lacking}.",
             "Add that to the quota in the host's status, set the sum on the host with 'project "
             "host --disk-mb N', see that its drive has that room too, and run this command again. "
-            f"{_or_stay(job)}",
+            "Or run it without --detach, and keep this machine on. Volunteers go on with the job "
+            f"{job['id'][:12]} unless you cancel it.",
             ExitCode.UNKEPT,
         )
 
@@ -65,21 +61,3 @@ def lacking_text(job: JobView, with_unpublished: bool = False) -> str:
     several = job["custody"] and job["custody"].get("hosts_connected", 0) > 1
     host = "the fullest host" if several else "the host"
     return f"the results may need {mib:,} MiB more disk than {host} has"
-
-
-def _or_stay(job: JobView) -> str:
-    return (
-        "Or run it without --detach, and keep this machine on. Volunteers go on with the job "
-        f"{job['id'][:12]} unless you cancel it."
-    )
-
-
-def _check_units(job: JobView, more: int) -> None:
-    spare = job["outlook"]["spare_units"] if "outlook" in job else None
-    if spare is not None and spare < more:
-        raise P2pfleetError(
-            "this machine cannot go offline: the host runs release 0.5.0, which would delete the "
-            "results of so many units.",
-            f"Upgrade p2pfleet on the host, then run this command again. {_or_stay(job)}",
-            ExitCode.UNKEPT,
-        )

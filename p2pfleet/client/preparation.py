@@ -314,8 +314,7 @@ class Preparation:
             while not part.last:
                 ready = await trio.to_thread.run_sync(self._next, trio.from_thread.check_cancelled)
                 assert ready is not None
-                items = ready.units - part.units
-                if ready.keys and not await self._has_room(link, task, items, detached):
+                if ready.keys and not await self._has_room(link, task, detached):
                     return
                 self._taken.release()
                 part, number = ready, number + 1
@@ -332,13 +331,13 @@ class Preparation:
             )
             raise
 
-    async def _has_room(self, link: Link, task: str, items: int, detached: bool) -> bool:
-        """Wait until a part of ``items`` may be published; ``False`` if the task has ended."""
+    async def _has_room(self, link: Link, task: str, detached: bool) -> bool:
+        """Wait until a further part may be published; ``False`` if the task has ended."""
         while not is_over(view := await JOB.call(link, job=task)):
             if is_held_up(view):
                 pass
             elif detached:
-                check_further_part(view, items)
+                check_further_part(view)
                 return True
             elif (found := view.get("outlook")) is not None:
                 self.part_items = found["part_items"] or self.part_items

@@ -239,21 +239,10 @@ class PeerRefused(_Event, frozen=True, tag="PeerRefused"):
 
 
 class HelloReceived(_Event, frozen=True, tag="HelloReceived"):
-    """A connected peer sent its record.
-
-    ``offers`` is false if its protocol is older than 1.2, ``projects`` if older than 1.4,
-    ``owner_powers`` if older than 1.5, ``hosts`` than 1.6, ``fleets`` than 1.7, and ``halts``
-    than 1.8.
-    """
+    """A connected peer sent its record."""
 
     peer: PeerId
     record: VerifiedRecord
-    offers: bool = True
-    projects: bool = False
-    owner_powers: bool = False
-    hosts: bool = False
-    fleets: bool = False
-    halts: bool = False
 
 
 class JobsSummaryReceived(_Event, frozen=True, tag="JobsSummaryReceived"):

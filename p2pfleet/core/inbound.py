@@ -9,7 +9,6 @@ from p2pfleet.core.errors import Ignore, Reject
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire import verified as vf
-from p2pfleet.core.wire.versions import Versions
 
 
 def message_event(
@@ -25,9 +24,7 @@ def message_event(
             record = verify(sealed)
             if not isinstance(record, vf.VerifiedRecord) or record.record.peer != peer:
                 return Reject("the record in the hello is not the sender's own")
-            versions = Versions.of(message)
-            reads = versions.offers, versions.projects, versions.owner_powers, versions.hosts
-            return ev.HelloReceived(peer, record, *reads, versions.fleets, versions.halts)
+            return ev.HelloReceived(peer, record)
         case ms.JobsSummary(open=open_jobs, closed=closed):
             return ev.JobsSummaryReceived(peer, open_jobs, closed)
         case ms.FramesSummary(job=job, positions=positions, snapshot=snapshot):

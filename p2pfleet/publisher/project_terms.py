@@ -27,9 +27,7 @@ async def check_listed(driver: Driver, within_s: float) -> None:
         )
     deadline = trio.current_time() + within_s
     while node.consent.description is not None and not node.consent.lists(node.me):
-        if any(
-            one.available for peer, (_, one) in members.offers.items() if peer in members.described
-        ):
+        if any(one.available for _, one in members.offers.values()):
             return
         if trio.current_time() >= deadline:
             project, me = node.consent.description.description, peer_text(node.me)

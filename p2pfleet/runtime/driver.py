@@ -226,8 +226,8 @@ class Driver:
         return self._changed
 
     def tell(self, peers: Iterable[PeerId], message: Message) -> None:
-        """Send a message of version 1.6 that decides nothing, to those ``peers`` that read it."""
-        if able := tuple(peer for peer in peers if peer in self.node.membership.host_aware):
+        """Send a message that decides nothing to those ``peers`` that are present."""
+        if able := tuple(filter(self.node.membership.here, peers)):
             self._send(able, message)
 
     async def drained(self) -> None:

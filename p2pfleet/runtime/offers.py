@@ -18,7 +18,7 @@ ANSWER_S = 5.0
 async def refresh_offers(driver: Driver, clock: Clock) -> None:
     """Ask for offers, and return when every peer has answered or after ``ANSWER_S``."""
     members, asked_at = driver.node.membership, clock.monotonic_ms()
-    asked = [peer for peer in members.candidates() if peer not in members.older]
+    asked = members.candidates()
     gateways = possible_gateways(driver.node)
     await driver.carry_out(OffersWanted())
     with trio.move_on_after(ANSWER_S):

@@ -75,8 +75,7 @@ _WORDS: dict[Cause, tuple[str, str]] = {
     "browser": (
         "compute{s} only in a browser, which cannot run this job",
         f"{_GENERATORS} A browser runs no unreviewed operators and no job for one numeric class. "
-        "Even with a GPU, it runs no model with states or multimodal positions, such as Qwen3.5. "
-        "It loads separate weights only if a p2pfleet later than 0.4.0 has started it.",
+        "Even with a GPU, it runs no model with states or multimodal positions, such as Qwen3.5.",
     ),
     "skips": (
         "cannot compute this job",
@@ -85,9 +84,7 @@ _WORDS: dict[Cause, tuple[str, str]] = {
     ),
     "version": (
         "run{s} a p2pfleet that is too old for this job",
-        "Ask the owners to upgrade. If the job needs volunteers of release 0.1.0, submit it again "
-        "with {no_batch} while they are connected; its model must have only standard operators and "
-        "at most 64 inputs and outputs.",
+        "Ask the owners to run 'p2pfleet upgrade'.",
     ),
     "sandbox": (
         "{has} too weak a sandbox",
@@ -133,8 +130,7 @@ _WORDS: dict[Cause, tuple[str, str]] = {
     ),
     "unknown": (
         "report{s} no limits",
-        "Release 0.1.0 reports neither its limits nor a pause; 'p2pfleet status' on its machine "
-        "says why it is idle.",
+        "A volunteer has not answered yet; 'p2pfleet status' on its machine says why it is idle.",
     ),
 }
 
@@ -213,7 +209,6 @@ def _described(group: Group, asked: Limits, published: bool, weights_bytes: int)
         "use_cpu": option("cpu_s", group.most // 1000),
         "use_output": option("output_mb", group.most >> 20),
         "no_audit": option("audit", 0),
-        "no_batch": option("batch", 1),
         **{name: option(name) for name in ("split", "exact", "volunteers")},
     }
     verbs = _SINGULAR if count == 1 else _PLURAL

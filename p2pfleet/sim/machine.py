@@ -34,6 +34,7 @@ from p2pfleet.sim.compute import (
     right_digests,
 )
 from p2pfleet.sim.disk import Disk, frame_key
+from p2pfleet.sim.greedy import ignore_assignments
 from p2pfleet.sim.kernel import Clock, Kernel
 from p2pfleet.sim.network import Network
 from p2pfleet.sim.scenario import MachineKind
@@ -284,8 +285,8 @@ class Machine:
         node, world = self.node, self.world
         assert node is not None
         now = world.kernel.now
-        if self.kind.greedy and type(event) is ev.HelloReceived:
-            event = ev.HelloReceived(event.peer, event.record, False)  # as a peer of wire 1.0
+        if self.kind.greedy:
+            ignore_assignments(node)
         effects = node.handle(event, self.clock.monotonic(now))
         world.trace.step(now, self.number, self.name, event, effects)
         world.witness.stepped(self, event, effects)

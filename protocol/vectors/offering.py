@@ -8,7 +8,7 @@ from typing import Any
 
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.job import Exact
-from p2pfleet.core.model.needs import accepted_needs, known_before_1_7
+from p2pfleet.core.model.needs import accepted_needs
 from p2pfleet.core.rules.consent import unaccepted
 from p2pfleet.core.wire.batches import decode_batch, encode_batch
 from p2pfleet.core.wire.tensors import digest_of
@@ -36,7 +36,6 @@ def offers() -> Iterable[dict[str, Any]]:
             "about": f"contrib_ops {setting}, needs: {', '.join(needs) or 'none'}",
             "contrib_ops": setting,
             "accepts": accepts,
-            "offered_before_1_7": known_before_1_7(accepts),
             "needs": needs,
             "skips": bool(unaccepted(needs, accepts)),
         }

@@ -33,22 +33,19 @@ PROMPTS = encode_batch([prompt_bundle([token]) for token in (10, 20, 30)])
 
 
 @pytest.mark.parametrize(
-    ("prompts", "prompt_ms", "current", "older", "size"),
+    ("prompts", "prompt_ms", "volunteers", "size"),
     [
-        (300_000, 530, 0, 0, 37),
-        (300_000, 530, 20, 4, 37),
-        (300_000, 530, 3, 1, 1),
-        (300_000, 530, 1, 23, 1),
-        (300_000, 10_000, 20, 0, 1),
-        (500, 530, 4, 0, 1),
-        (99, 2, 4, 0, 1),
-        (3_000, 2, 4, 0, 64),
+        (300_000, 530, 0, 37),
+        (300_000, 530, 24, 37),
+        (300_000, 10_000, 20, 1),
+        (500, 530, 4, 1),
+        (99, 2, 4, 1),
+        (3_000, 2, 4, 64),
     ],
 )
-def test_prompts_are_batched_only_where_it_pays(prompts, prompt_ms, current, older, size):
+def test_prompts_are_batched_only_where_it_pays(prompts, prompt_ms, volunteers, size):
     load = Load(prompts, 300 * prompts, 300, 1_500, 1000 * prompt_ms, False, prompts_that_fit(64))
-    found, note = prompts_per_batch(SubmitRequest("model"), load, Audience(current, older))
-    assert (found, "too old" in note) == (size, older > 0)
+    assert prompts_per_batch(SubmitRequest("model"), load, Audience(volunteers)) == (size, "")
 
 
 @pytest.mark.parametrize("length", [1, 100, 256, 6_000])

@@ -14,7 +14,7 @@ from PIL import Image
 
 from p2pfleet import Client
 from p2pfleet.core.model.decoding import Decoding
-from p2pfleet.core.model.needs import PICTURES, known_before_1_7
+from p2pfleet.core.model.needs import PICTURES
 from p2pfleet.core.rules.tabs import GPU_ACCEPTS
 from p2pfleet.core.wire.generation import PackedTile, prompt_bundle
 from p2pfleet.publisher.submit.generation.trial import Prompts
@@ -139,14 +139,14 @@ def test_the_encoder_counts_as_work_only_for_a_tile():
     assert count(seeing(), shapes | {PIXELS: (16, 16, 3)}) - text > 2 * WIDTH * 16 * 16 * 3
 
 
-def test_placeholders_are_no_common_beginning_and_old_volunteers_skip_pictures():
+def test_placeholders_are_no_common_beginning_and_browsers_skip_pictures():
     prompts = Prompts(DECODING)
     for number, one in enumerate(CASES):
         prompts.add(Sample(number, "", unit(one)))
     assert prompts.common.tolist() == [5, 6, 7]
     assert (prompts.pictures.tokens, prompts.pictures.most_tokens) == (28, 8)
     assert prompts.needs == (PICTURES,)
-    assert PICTURES not in {*known_before_1_7([PICTURES]), *GPU_ACCEPTS}
+    assert PICTURES not in GPU_ACCEPTS
 
 
 @pytest.fixture(scope="module")

@@ -69,29 +69,19 @@ def test_a_unit_with_its_own_decoding_keeps_older_volunteers_away(publisher):  #
     assert not unaccepted(needs, accepted_needs(None))
 
 
-def test_a_long_job_has_batches_unless_too_many_volunteers_would_skip_it(publisher):  # noqa: F811
+def test_a_long_job_has_batches_of_prompts(publisher):  # noqa: F811
     file = publisher.files / f"units{SUFFIX}"
     write_bundles(file, [prompt_bundle([5, 6], stream=number) for number in range(2_000)])
     request = replace(publisher.request(decoder(), decoding=Decoding(256)), inputs=(str(file),))
 
-    def drafted(*lacking, **terms):
-        publisher.connect(current=3)
-        offers = publisher.members.offers
-        for peer, needs in zip(list(offers), lacking, strict=False):
-            offer = offers[peer][1]
-            offers[peer] = 0, replace(offer, accepts=tuple({*offer.accepts} - needs))
+    def drafted(**terms):
         return publisher.run(publisher.submitter.draft, replace(request, **terms))
 
-    release, tab = {"prompt_batches"}, {"prompt_batches", "generation"}
-    found = drafted(tab, batch=1_000)
+    found = drafted(batch=1_000)
     assert (found.options.batch, found.manifest.units) == (25, 80), "25 answers fill a draft"
     assert "25 units instead of 1,000" in found.notes[0]
     assert table_fault(found.table, found.manifest) is None
-    assert "newer version" in unaccepted(found.table.needs, {*accepted_needs(None)} - release)
-    assert drafted(tab, tab).options.batch == 0, "one volunteer says nothing about a network"
-    assert 4 <= drafted(tab).options.batch <= 25
-    plain = drafted(release, release)
-    assert (plain.options.batch, sorted(plain.table.needs)) == (0, ["drafts", "generation"])
+    assert 4 <= drafted().options.batch <= 25
     assert drafted(batch=1).fingerprint == drafted().fingerprint, "releases stored a batch of 1"
 
 

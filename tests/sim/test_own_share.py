@@ -36,7 +36,7 @@ def test_a_job_takes_no_longer_than_on_the_publishers_cores_alone(volunteers):
     assert found.audits == UNITS
 
 
-@pytest.mark.parametrize("how", [{}, {"greedy": True}], ids=["current", "of 0.1.0"])
+@pytest.mark.parametrize("how", [{}, {"greedy": True}], ids=["fair", "greedy"])
 def test_volunteers_add_their_speed_and_seldom_repeat_the_publishers_units(how):
     found = run(crowd(2, **how), quorum=1)
     assert found.executions - found.audits > 0.4 * UNITS

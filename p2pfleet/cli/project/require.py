@@ -12,7 +12,7 @@ import click
 from msgspec.structs import asdict, replace
 
 from p2pfleet import __version__
-from p2pfleet.adapters.control.client import RESTART, ControlClient
+from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.options import owners_folder
 from p2pfleet.cli.output import Output, can_ask, exit_codes, table
 from p2pfleet.cli.project.describe import key_folder
@@ -21,15 +21,13 @@ from p2pfleet.cli.project.servers import with_owners_node
 from p2pfleet.cli.project.texts import one_line
 from p2pfleet.config.node_file import NO_PROJECT
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
-from p2pfleet.core.rules.required import REASON_BYTES, Required, obeys, release_of
+from p2pfleet.core.rules.required import REASON_BYTES, Required, release_of
 from p2pfleet.node.data_dir import DataDir, folder_option
 from p2pfleet.node.project import folders
 from p2pfleet.node.project.description import Project, check_owner, read_project
 from p2pfleet.node.project.description.source import source_of
 from p2pfleet.node.project.owner.records import folder_key
-from p2pfleet.node.project.transitions import with_or_without_node
 from p2pfleet.ports.control import Link
-from p2pfleet.ports.replies.node import STATUS
 from p2pfleet.ports.replies.requirement import IMPACT, Impact
 
 if TYPE_CHECKING:
@@ -39,9 +37,7 @@ REASON_MAX = 200
 COUNT_S = 60.0
 _ROWS = {
     "stop": "stop",
-    "too_old": "go on, because they are too old to obey (0.5.0 or earlier)",
     "go_on": "go on, because they meet it",
-    "stop_unless_trusting": "stop unless they trust the publisher (0.5.0 or earlier)",
     "unknown": "have an unknown version",
 }
 
@@ -121,13 +117,6 @@ def publish(
     """Sign a requirement, and pass it to the running node and the hosts."""
     from p2pfleet.node.project.owner.requirement import sign_required
 
-    status = with_or_without_node(folder, STATUS.call_sync, lambda: None)
-    if status and not obeys(release_of(status["version"])):
-        raise usage_error(
-            f"The node in {folder} runs an older release, which would drop the requirement. "
-            "Nothing was changed.",
-            RESTART,
-        )
     project = sign_required(folder, known, signer, required, time.time_ns() // 10**6)
     note_spread(output, folder, project, folders.reload_network(folder))
 
@@ -187,7 +176,7 @@ def impact_lines(found: Impact | None, required: Required) -> Iterator[str]:
         return
     machines, tabs = dict(found["machines"]), dict(found["tabs"])
     rows = [(machines[key], tabs[key], words) for key, words in _ROWS.items()]
-    shown = rows[:3] + [row for row in rows[3:] if any(row[:2])]
+    shown = rows[:2] + [row for row in rows[2:] if any(row[:2])]
     yield from table(("machines", "tabs", "under this requirement"), shown)
     where = "this node or a host" if found["hosts"] else "this node"
     yield f"These are connected to {where} now. Others get the requirement when they return."
@@ -195,8 +184,7 @@ def impact_lines(found: Impact | None, required: Required) -> Iterator[str]:
         yield "Windows and macOS count with their browser's engine, even if they trust you."
     for host in found["hosts"]:
         if not host["counts"]:
-            why = "is too old to count its machines" if host["connected"] else "does not answer"
-            yield f"The host {host['page']} {why}, so there may be many more."
+            yield f"The host {host['page']} does not answer, so there may be many more."
 
 
 def version_warnings(
@@ -220,10 +208,9 @@ def version_warnings(
         # A host whose sandbox does not work states no ONNX Runtime.
         runtime = host["onnxruntime"] or required.onnxruntime
         if host["connected"] and (unmet := required.unmet(host["release"], runtime)):
-            how = "Run 'p2pfleet upgrade'" if obeys(host["release"]) else "Run the newer install.py"
             yield (
                 f"the host {host['page']} lacks {unmet.text}. Unless it has a --source, its page "
-                f"serves its own program, {stuck}. {how} on it."
+                f"serves its own program, {stuck}. Run 'p2pfleet upgrade' on it."
             )
     if required.unmet(release, VERSION).onnxruntime:
         yield (

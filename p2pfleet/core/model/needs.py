@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Set
+from collections.abc import Set
 from typing import Annotated
 
 from msgspec import Meta
@@ -36,7 +36,7 @@ LONG_ROPE = "long_rope"
 WEIGHTS = "weights"
 """The model's weights are blobs of their own."""
 STATE_OPS = "state_ops"
-"""The model uses reviewed operators for layers with a state, which release 0.5.0 refuses."""
+"""The model uses reviewed operators for layers with a state."""
 STATES = "states"
 """The decoder has states of fixed size beside its KV cache, or positions in three planes."""
 IN_PLACE = "in_place"
@@ -51,13 +51,12 @@ CLASS = "class "
 """The start of a need that only volunteers of one numeric class accept."""
 
 NEEDS_MAX = 256
-_BEFORE_1_7 = frozenset(
+EVERY_NEED = frozenset(
     {ALL_CONTRIB_OPS, CLASS, CONTRIB_OPS, MANY_TENSORS}
     | {BATCHES, DRAFTS, FULL_OPTIMIZATION, GENERATION, PROMPT_BATCHES, UNIT_DECODING, WEIGHTS}
     | {FEW_LOGITS, LONG_ROPE, MASKS, MASKS_2}
+    | {FLOAT_PRODUCTS, IN_PLACE, PICTURES, STATE_OPS, STATES, UNFUSED}
 )
-"""The needs that older nodes know. Never add one: they reject an offer of more than 16."""
-EVERY_NEED = _BEFORE_1_7 | {FLOAT_PRODUCTS, IN_PLACE, PICTURES, STATE_OPS, STATES, UNFUSED}
 """The needs that this version knows. ``CLASS`` stands for the need of a node's own class."""
 ENGINE_NEEDS = frozenset({STATE_OPS, WEIGHTS})
 """Those that a native back end meets only with a recent onnxruntime."""
@@ -69,11 +68,6 @@ Need = Annotated[str, Meta(min_length=1, max_length=32)]
 def class_need(numeric_class: bytes) -> str:
     """Return the need that only volunteers of this numeric class accept."""
     return CLASS + numeric_class[:12].hex()
-
-
-def known_before_1_7(needs: Iterable[str]) -> tuple[str, ...]:
-    """Return the needs that an offer to a node before version 1.7 may name."""
-    return tuple(need for need in needs if need in _BEFORE_1_7 or need.startswith(CLASS))
 
 
 def accepted_needs(

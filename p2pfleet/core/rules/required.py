@@ -1,6 +1,6 @@
 """The versions that a project requires, as entries of its description (``protocol/projects.md``).
 
-Released nodes refuse a description with a further field, but skip an address that they cannot dial.
+A description is signed and stored, so it takes no further field.
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ REASON_BYTES = 360
 _PREFIX = "/p2pfleet/require/"
 _PARTS, _PART_CHARS = 3, 180
 _STAGES = (".dev", "a", "b", "rc", "")
-_FIRST_TO_OBEY = "0.6.0.dev0"
 
 
 class Required(msgspec.Struct, frozen=True):
@@ -88,11 +87,6 @@ def release_of(software: str) -> str:
     """Return the release in a peer record's ``software``, without a local suffix; else nothing."""
     found = RELEASE.match(software.removeprefix("p2pfleet/"))
     return found[0] if found else ""
-
-
-def obeys(release: str) -> bool:
-    """Whether a release reads these entries."""
-    return bool(release) and not is_newer(_FIRST_TO_OBEY, release)
 
 
 def is_newer(release: str, than: str) -> bool:

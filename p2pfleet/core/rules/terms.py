@@ -34,7 +34,7 @@ LONG_BATCH_US = 20_000_000
 PROMPT_BATCH_US = 480_000_000
 """The most in a long generation task, if every answer reaches its limit."""
 LEAST_PROMPTS = 4
-"""Smaller batches of prompts save too little to exclude volunteers up to release 0.3.0."""
+"""Smaller batches of prompts save next to nothing."""
 ENDING_US_A_CORE = 100_000
 """The last parts of a task have ten batches a second, and no longer ones than that needs."""
 SHORT_BATCH_US = 500_000

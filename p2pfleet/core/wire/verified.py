@@ -19,6 +19,7 @@ from p2pfleet.core.wire.messages import (
     BanList,
     BlockVisitor,
     Closure,
+    Deliver,
     Description,
     Frame,
     Invitation,
@@ -32,6 +33,7 @@ from p2pfleet.core.wire.messages import (
     Sealed,
     SignedBody,
     Snapshot,
+    Succession,
     Visitor,
     WorkStatement,
     signer_of,
@@ -108,6 +110,13 @@ class VerifiedDescription(msgspec.Struct, frozen=True, tag="description"):
     description: Description
     changes: KeyChain = ()
     parting: VerifiedDescription | None = None
+
+    @property
+    def message(self) -> Deliver | Succession:
+        """The stream message that carries it, with its key changes if there are any."""
+        if not self.changes:
+            return Deliver(self.sealed)
+        return Succession(tuple(one.sealed for one in self.changes), self.sealed, None)
 
 
 class VerifiedSnapshot(msgspec.Struct, frozen=True, tag="snapshot"):

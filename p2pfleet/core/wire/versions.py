@@ -40,41 +40,6 @@ class Versions(msgspec.Struct, frozen=True):
     minor: int
     goodbye: bool = False
 
-    @classmethod
-    def of(cls, greeting: Hello) -> Versions:
-        """Return the versions that a greeting names."""
-        return cls(greeting.oldest, greeting.newest, greeting.minor)
-
-    @property
-    def offers(self) -> bool:
-        """Whether such a node makes offers and reads the needs of a job."""
-        return (self.newest, self.minor) >= (1, 2)
-
-    @property
-    def projects(self) -> bool:
-        """Whether such a node reads a project's description and a volunteer's name."""
-        return (self.newest, self.minor) >= (1, 4)
-
-    @property
-    def owner_powers(self) -> bool:
-        """Whether such a node reads what version 1.5 adds, such as a change of a project's key."""
-        return (self.newest, self.minor) >= (1, 5)
-
-    @property
-    def hosts(self) -> bool:
-        """Whether such a node reads what version 1.6 adds for a project with hosts."""
-        return (self.newest, self.minor) >= (1, 6)
-
-    @property
-    def fleets(self) -> bool:
-        """Whether such a node reads what version 1.7 adds for a large project."""
-        return (self.newest, self.minor) >= (1, 7)
-
-    @property
-    def halts(self) -> bool:
-        """Whether such a node reads Halt, which version 1.8 adds."""
-        return (self.newest, self.minor) >= (1, 8)
-
     @property
     def common(self) -> bool:
         """Whether this node shares a major version with such a node."""

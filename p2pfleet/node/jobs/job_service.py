@@ -364,7 +364,7 @@ class JobService:
             needed = [one["job"] for one in view.get("parts", ()) if one.get("used") != 0]
             needed = needed if "parts" in view else [one.hex() for one in self._groups.parts(job)]
             found = outlook(self._node, {JobId(bytes.fromhex(one)) for one in needed})
-            view["outlook"] = cast("OutlookView", found._asdict())
+            view["outlook"] = cast("OutlookView", found._asdict() | {"spare_units": None})
             if trouble := self.host_trouble():
                 view["host_trouble"] = trouble
         if not await self.driver.durable_unless_stalled():

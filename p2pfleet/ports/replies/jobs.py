@@ -221,7 +221,7 @@ class OutlookView(TypedDict):
     work_s: int | None
     limit: str
     lacking_bytes: int
-    spare_units: int | None
+    spare_units: None
     at_host: NotRequired[bool]
     need_bytes: NotRequired[int]
 

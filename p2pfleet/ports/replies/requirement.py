@@ -6,7 +6,10 @@ from p2pfleet.ports.control import ControlMethod
 
 
 class Counts(TypedDict):
-    """Machines or tabs by what they would do. Of the ``unknown`` ones, a version is not known."""
+    """Machines or tabs by what they would do. Of the ``unknown`` ones, a version is not known.
+
+    ``stop_unless_trusting`` and ``too_old`` are always 0.
+    """
 
     stop: int
     stop_unless_trusting: int

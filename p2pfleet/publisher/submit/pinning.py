@@ -11,8 +11,8 @@ from typing import Final
 from p2pfleet.core.errors import option
 from p2pfleet.core.model.needs import class_need
 from p2pfleet.jobs.request import SubmitRequest
-from p2pfleet.publisher.submit.batching import Audience, first_replicas
-from p2pfleet.publisher.submit.submission import audit_ppm, stop_of
+from p2pfleet.publisher.submit.batching import Audience
+from p2pfleet.publisher.submit.submission import audit_ppm
 
 QUANTISED: Final = "the model is quantised"
 EXACT: Final = "floating-point outputs are compared byte for byte"
@@ -21,14 +21,13 @@ _REPLACED: Final = "an audit replaces any result that differs from this machine'
 
 
 def pin_class(
-    request: SubmitRequest, cause: str, own_class: bytes, audience: Audience, has_needs: bool
+    request: SubmitRequest, cause: str, own_class: bytes, audience: Audience
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Decide whether only volunteers of the publisher's numeric class may run a job.
 
     Args:
         cause: Why the job's results depend on the class; empty if they do not.
         own_class: The publisher's class; empty if it is unknown.
-        has_needs: Whether the job has other needs, so that volunteers of 0.1.0 skip it anyway.
 
     Returns:
         The needs to add to the unit table, and the notes for the user.
@@ -47,12 +46,7 @@ def pin_class(
             f"{why}. This machine's numeric class is unknown ('p2pfleet doctor' says why), so "
             f"volunteers of every class take part, and {_REPLACED}",
         )
-    if audience.older and not has_needs and alike < first_replicas(stop_of(request)):
-        return (), (
-            f"{why}. The job needs the connected volunteers of release 0.1.0, which skip a job for "
-            f"one numeric class, so every class takes part. The error bound holds: {_REPLACED}",
-        )
-    connected = audience.current + audience.older
+    connected = audience.volunteers
     count = f"; that is {alike} of the {connected} connected now" if alike < connected else ""
     return (need,), (f"{why}. Only {same_class()}{count}",)
 

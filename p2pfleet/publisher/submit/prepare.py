@@ -59,7 +59,7 @@ from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.replies.jobs import SizesView, TermsView
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, Sandbox
 from p2pfleet.publisher.submit import legacy
-from p2pfleet.publisher.submit.batching import FULL_OPTIMIZATION_GAIN, Audience, batch_size, timed
+from p2pfleet.publisher.submit.batching import Audience, batch_size, timed
 from p2pfleet.publisher.submit.fingerprint import SameJob
 from p2pfleet.publisher.submit.fitting_bench import DEFAULT_NODE, FittingBench, SpareBench
 from p2pfleet.publisher.submit.generation import trial as generation
@@ -269,7 +269,7 @@ async def prepare(
         model = await _read_model(job, request, stored)
         notes = list(model.notes)
         audience = Audience() if survey is None else await survey(job.stop, job.chosen)
-        loaded = await _load(job, request, model, audience, stored, cleanup)
+        loaded = await _load(job, request, model, stored, cleanup)
         bench, cid = loaded.bench, loaded.cid
         if measures(request):
             found = await sized(request, bench, bench.signature)
@@ -475,13 +475,11 @@ async def _load(
     job: _Job,
     request: SubmitRequest,
     model: JobModel,
-    audience: Audience,
     stored: StoredUnits | None,
     cleanup: ExitStack,
 ) -> _Loaded:
     """Load the model as volunteers will, and store it meanwhile."""
-    allowed = request.full_optimization and not request.exact
-    full = allowed and audience.gains(FULL_OPTIMIZATION_GAIN, job.stop)
+    full = request.full_optimization and not request.exact
     options = RunOptions(full_optimization=full, weights=model.weights)
     if request.decoding is not None:  # the trial's child ignores end tokens
         decoding = replace(request.decoding, max_tokens=TRIAL_TOKENS, end_tokens=())
@@ -592,7 +590,7 @@ async def _plan(
     prompts = packed.samples.needs if isinstance(packed.samples, generation.Prompts) else ()
     needs = (*loaded.needs, *prompts, *options.needs)
     cause = await packed.trial.class_dependence(loaded.quantised)
-    pinned, notes = pin_class(request, cause, loaded.own_class, audience, bool(needs))
+    pinned, notes = pin_class(request, cause, loaded.own_class, audience)
     if request.private:
         table = PrivateTable(table.packs, table.units, job.chosen, delegate_of(request))
         notes = (PRIVATE_NOTE if request.key_delegate is None else DELEGATE_NOTE, *notes)

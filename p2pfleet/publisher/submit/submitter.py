@@ -28,7 +28,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.errors import P2pfleetError, option, suggest, usage_error
 from p2pfleet.core.model.ids import JobId, Millis, PeerId, sha256
 from p2pfleet.core.model.job import Confidence, StopRule
-from p2pfleet.core.model.needs import BATCHES, CLASS, GENERATION, PROMPT_BATCHES
+from p2pfleet.core.model.needs import CLASS, GENERATION
 from p2pfleet.core.model.notes import Note
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout, StoredLayout
 from p2pfleet.core.rules import audit
@@ -45,7 +45,7 @@ from p2pfleet.ports.replies.jobs import Findings, SubmitReply
 from p2pfleet.publisher.own_gpu import own_gpu
 from p2pfleet.publisher.project_terms import check_listed, project_warnings
 from p2pfleet.publisher.submit import legacy
-from p2pfleet.publisher.submit.batching import LARGE_JOB, Audience, first_replicas
+from p2pfleet.publisher.submit.batching import Audience, first_replicas
 from p2pfleet.publisher.submit.fingerprint import SameJob
 from p2pfleet.publisher.submit.prepare import PreparedJob, PublisherContext
 from p2pfleet.publisher.submit.retry import Retried, Source, StoredUnits
@@ -64,6 +64,8 @@ from p2pfleet.tables.inputs.unit_names import UnitNames
 _FITTED = (*LEAST_LIMITS, "expires_h")
 DISCOVERY_S = 2.0
 """How long after its start a node waits for volunteers before it chooses a job's options."""
+LARGE_RETRY = 10_000
+"""From this many items on, a retry is batched."""
 OFFERS_S = 60.0
 """How old the offers may be on which a job is left to the neighbours."""
 LISTED_S = 6.0
@@ -351,9 +353,7 @@ class Submitter:
                 else:
                     await self._driver.changed()
         # A volunteer that does not answer delays one job, not each.
-        silent = {
-            one for one in connected() if one not in members.offers and one not in members.older
-        }
+        silent = {one for one in connected() if one not in members.offers}
         stale = time.monotonic() > self._offers_until and len(connected()) >= NEIGHBOURS_MIN
         # Tabs come and go unseen, so their gateways are asked each time.
         silent |= gateways() - members.tab_offers.keys()
@@ -364,11 +364,7 @@ class Submitter:
             peer for peer in silent if peer not in {*members.offers, *members.tab_offers}
         }
         offers = [members.offers[peer][1] for peer in connected() if peer in members.offers]
-        current = sum(BATCHES in offer.accepts for offer in offers)
-        older = len(offers) - current + sum(peer in members.older for peer in connected())
-        if request.decoding is not None:  # tabs and release 0.1.0 generate no text in any form
-            current = sum(PROMPT_BATCHES in offer.accepts for offer in offers)
-            older = sum(GENERATION in offer.accepts for offer in offers) - current
+        able = sum(request.decoding is None or GENERATION in offer.accepts for offer in offers)
         records = self._driver.node.standing.listed(request.trust_class)
         checks = {record.peer: record.checks for record in records}
         counts = tuple(checks.get(peer, 0) for peer in sorted(connected()))
@@ -378,7 +374,7 @@ class Submitter:
         slots = tuple(members.records[peer].slots for peer in ready if served(peer))
         visitors = tabs()
         counts, slots = (*counts, *[0] * visitors), (*slots, *[1] * visitors)
-        return Audience(current + visitors, older, counts, tuple(sorted(classes)), own, slots)
+        return Audience(able + visitors, counts, tuple(sorted(classes)), own, slots)
 
     async def retry(
         self,
@@ -412,7 +408,7 @@ class Submitter:
             over["kind"] = manifest.trust.model_class
         over["own_cores"] = None if note.own_cores_asked is msgspec.UNSET else note.own_cores_asked
         # An item may have failed only because of its batch.
-        over["batch"] = 1 if len(units) < LARGE_JOB else None
+        over["batch"] = 1 if len(units) < LARGE_RETRY else None
         if changes.keys() & {"audit", "max_wrong"}:  # either replaces the other
             over |= {"audit": None, "max_wrong": None}
         asked = {**note.request, **over, **changes}

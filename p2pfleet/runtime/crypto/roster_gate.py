@@ -21,7 +21,7 @@ from p2pfleet.core.model.ids import PeerId, short_peer
 from p2pfleet.core.rules.closed import invitation_fault, judge_admission
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.codec import decode, encode
-from p2pfleet.core.wire.messages import Deliver, Message, Sealed, Succession
+from p2pfleet.core.wire.messages import Deliver, Message, Sealed
 from p2pfleet.core.wire.names import MAX_MESSAGE_BYTES
 from p2pfleet.core.wire.verified import VerifiedAcceptance, VerifiedAdmission
 from p2pfleet.ports.clock import Clock
@@ -151,9 +151,7 @@ def _evidence(node: Node, peer: PeerId) -> list[bytes]:
         return []
     found = [encode(Deliver(page.sealed))]
     if known is not None and node.consent.retired:
-        changes = tuple(one.sealed for one in known.changes)
-        parting = None if known.parting is None else known.parting.sealed
-        found.insert(0, encode(Succession(changes, known.sealed, parting)))
+        found.insert(0, encode(known.message))
     return found
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from p2pfleet.cli.jobs.custody import CustodyWait
 from p2pfleet.cli.progress import _ahead
-from p2pfleet.client.host_room import check_further_part, check_results_fit
+from p2pfleet.client.host_room import check_further_part
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.tasks.text.encoder import TextEncoder
 from tests.e2e.hosted_locally import LocalProject
@@ -60,17 +60,6 @@ def test_all_parts_are_at_the_host_before_the_laptop_may_leave(tmp_path, monkeyp
         assert "only one part" in first["warnings"][0]
 
 
-def test_the_laptop_may_not_leave_more_than_an_old_host_keeps():
-    job = {"id": "ab", "custody": {"hosted": True}, "parts": [], "batch": 10}
-    job["outlook"] = {"spare_units": 100, "lacking_bytes": 0}
-    check_further_part(job, 1_000)
-    with pytest.raises(P2pfleetError, match=r"release 0\.5\.0"):
-        check_further_part(job, 1_010)
-    job["outlook"]["spare_units"] = -1
-    with pytest.raises(P2pfleetError, match=r"release 0\.5\.0"):
-        check_results_fit(job)
-
-
 def test_progress_says_how_long_the_work_lasts_and_that_results_may_not_fit():
     found = {"work_s": 7_200, "limit": "host_disk", "lacking_bytes": 0}
     job = {"outlook": found, "custody": {"hosts": 1, "hosted": True}}
@@ -102,7 +91,7 @@ def at_a_full_host(**custody):
 
 
 def test_a_task_is_refused_at_once_with_what_all_its_rows_need():
-    for check in CustodyWait(Mock(), None, "").done, lambda job: check_further_part(job, 1):
+    for check in CustodyWait(Mock(), None, "").done, check_further_part:
         with pytest.raises(P2pfleetError, match="8 MiB more disk than the fullest host") as caught:
             check(at_a_full_host(hosts_connected=2))
         assert caught.value.code == ExitCode.UNKEPT

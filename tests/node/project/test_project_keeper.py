@@ -148,11 +148,11 @@ def test_names_are_bounded_and_kept_for_those_who_earned_credit(
 def test_a_node_that_is_not_listed_may_submit_only_if_a_volunteer_welcomes_it() -> None:
     bench = Bench(ALICE, consent=Consent(CAPABILITY, owner=OWNER, description=description(PAULA)))
     driver: Any = SimpleNamespace(node=bench.node)
-    bench.meet(BOB)  # too old to know the project, so that its offer says nothing
-    bench.tell(ev.OfferReceived(BOB, Offer(manifest().limits, (), True)))
+    bench.meet(BOB)
+    bench.tell(ev.OfferReceived(BOB, Offer(manifest().limits, (), False)))
     with pytest.raises(P2pfleetError, match=f"project update --publisher {peer_text(ALICE)}"):
         trio.run(check_listed, driver, 0)
-    bench.node.membership.described[BOB] = 0
+    bench.tell(ev.OfferReceived(BOB, Offer(manifest().limits, (), True)))
     trio.run(check_listed, driver, 0)
 
 

@@ -1,9 +1,8 @@
-"""The choice of the batch size, and of run options on a network with older volunteers."""
+"""The choice of the batch size."""
 
 import pytest
 
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.core.model.job import Confidence, FixedQuorum
 from p2pfleet.core.rules.terms import Load
 from p2pfleet.publisher.submit.batching import Audience, batch_size, timed
 from p2pfleet.publisher.submit.ringers import how_many
@@ -12,7 +11,7 @@ from p2pfleet.publisher.submit.submission import SubmitRequest
 MIB = 2**20
 
 
-def chosen(items, cpu_us=50, size=1024, largest=0, output=1024, audience=(4, 0), **terms):
+def chosen(items, cpu_us=50, size=1024, largest=0, output=1024, audience=(4,), **terms):
     load = Load(items, items * size, largest or size, output, cpu_us)
     return batch_size(SubmitRequest("m", (), "job", **terms), load, Audience(*audience))
 
@@ -22,11 +21,11 @@ def chosen(items, cpu_us=50, size=1024, largest=0, output=1024, audience=(4, 0),
     [
         (99, {}, 1),
         (78, {"size": MIB}, 9),
-        (600, {"cpu_us": 80_000, "confidence": 0.99, "audience": (4, 0, (0,) * 4)}, 2),
-        (600, {"cpu_us": 80_000, "confidence": 0.99, "audience": (4, 0, (99,) * 4)}, 18),
-        (10_000, {"confidence": 0.99, "audience": (4, 0, (0,) * 4)}, 250),
+        (600, {"cpu_us": 80_000, "confidence": 0.99, "audience": (4, (0,) * 4)}, 2),
+        (600, {"cpu_us": 80_000, "confidence": 0.99, "audience": (4, (99,) * 4)}, 18),
+        (10_000, {"confidence": 0.99, "audience": (4, (0,) * 4)}, 250),
         (10_000, {}, 1250),
-        (10_000, {"audience": (100, 0)}, 50),
+        (10_000, {"audience": (100,)}, 50),
         (10_000, {"shards": 10}, 31),
         (400, {"cpu_us": 80_000}, 24),
         (200, {"cpu_us": 80_000}, 12),
@@ -46,7 +45,7 @@ def chosen(items, cpu_us=50, size=1024, largest=0, output=1024, audience=(4, 0),
         (10**6, {"largest": MIB}, 32),
         (10**6, {"unit_seconds": 0.1}, 1),
         (10**6, {"batch": 1}, 1),
-        (5, {"batch": 8, "audience": (0, 4)}, 5),
+        (5, {"batch": 8, "audience": (0,)}, 5),
     ],
 )
 def test_a_batch_is_bounded_by_time_and_bytes_and_leaves_work_for_everybody(items, how, size):
@@ -71,23 +70,8 @@ def test_a_size_out_of_range_is_refused(batch):
         SubmitRequest("m", (), "job", batch=batch)
 
 
-def test_older_volunteers_are_left_out_only_if_the_others_are_faster_without_them():
-    size, note = chosen(10_000, audience=(2, 6))
-    assert size == 1250
-    assert "6 connected volunteers are too old" in note
-    assert chosen(10_000, cpu_us=80_000, audience=(2, 6)) == (1, "")
-    size, note = chosen(10_000, audience=(1, 6))
-    assert size == 1
-    assert "upgrade" in note
-    assert chosen(10_000, audience=(2, 6), confidence=0.999)[0] == 1
-
-
-@pytest.mark.parametrize("audience", [(0, 0), (1, 0)])
-def test_on_an_unknown_network_only_long_jobs_and_many_short_items_are_batched(audience):
-    assert chosen(9_999, audience=audience) == (1, "")
-    assert chosen(10_000, audience=audience) == (1250, "")
-    assert chosen(5_000, cpu_us=80_000, audience=audience) == (1, "")
-    assert chosen(10_000, cpu_us=80_000, audience=audience) == (32, "")
+def test_a_job_is_batched_before_any_volunteer_is_known():
+    assert chosen(5_000, cpu_us=80_000, audience=(0,)) == (24, "")
 
 
 @pytest.mark.parametrize(
@@ -103,13 +87,6 @@ def test_on_an_unknown_network_only_long_jobs_and_many_short_items_are_batched(a
 def test_the_lease_and_the_window_follow_long_batches(size, given, lease_s, window_s):
     request = timed(SubmitRequest("m", (), "job", **given), size, 80_000)
     assert (request.lease_s, request.window_s) == (lease_s, window_s)
-
-
-def test_a_small_gain_needs_nearly_every_volunteer():
-    quorum = FixedQuorum(2, 7)
-    pays = [Audience(*who).gains(1.2, quorum) for who in ((0, 0), (2, 0), (3, 1), (9, 1))]
-    assert pays == [False, True, False, True]
-    assert Audience(2, 0).gains(1.2, Confidence(10**6, 10**5, 11))
 
 
 @pytest.mark.parametrize("items", [400, 10_000, 10_007, 123_456])

@@ -197,7 +197,6 @@ LAPTOP = msgspec.structs.replace(FOUR, slots=(4,) * 50, auditors=8, line=HOME)
         ({}, {"slots": (4, 4)}, 0, 460, "volunteers"),
         ({}, {}, 0, 34, "publisher"),
         ({"total_bytes": 10**9}, {}, 0, 440, "upload"),  # 1.1 GB at 2.5 MB/s
-        ({"total_bytes": 10**9}, {"older": 50}, 0, 800, "upload"),  # a copy for each voter
         ({"total_bytes": 10**9}, {"line": Line()}, 0, 33, "publisher"),
         ({"model_bytes": 10**9}, {}, 0, 470, "model"),
         ({}, {}, 10**6, 84, "download"),

@@ -70,26 +70,11 @@ def test_a_job_without_audits_is_open_to_every_class(publisher, audit):
     assert "no error bound" in class_notes(draft)[0]
 
 
-@pytest.mark.parametrize(
-    ("connected", "terms", "pinned", "words"),
-    [
-        ({"older": 2}, {}, False, "release 0.1.0"),
-        ({"current": 1, "older": 1}, {}, False, "release 0.1.0"),
-        ({"current": 2, "older": 2, "numeric_class": OTHER_CLASS}, {}, False, "release 0.1.0"),
-        ({"current": 2, "older": 1}, {}, True, "2 of the 3 connected"),
-        ({"current": 1, "older": 1}, {"quorum": 1}, True, "1 of the 2 connected"),
-        ({"current": 2, "numeric_class": OTHER_CLASS}, {}, True, "0 of the 2 connected"),
-        ({"older": 2}, {"batch": 2}, True, "0 of the 2 connected"),
-    ],
-)
-def test_a_job_that_needs_volunteers_of_0_1_0_stays_open_to_them(
-    publisher, connected, terms, pinned, words
-):
-    publisher.connect(**connected)
-    draft = publisher.draft(QUANTISED, ROWS, ROWS, **terms)
-    expected = {class_need(publisher.own_class)} if pinned else set()
-    assert set(needs_of(draft.table)) - {BATCHES} == expected
-    assert words in class_notes(draft)[0]
+def test_the_note_counts_the_connected_volunteers_of_the_pinned_class(publisher):
+    publisher.connect(current=2, numeric_class=OTHER_CLASS)
+    draft = publisher.draft(QUANTISED, ROWS, ROWS)
+    assert set(needs_of(draft.table)) - {BATCHES} == {class_need(publisher.own_class)}
+    assert "0 of the 2 connected" in class_notes(draft)[0]
 
 
 @pytest.mark.parametrize(
@@ -108,7 +93,7 @@ def test_a_short_job_is_left_to_neighbours_that_can_run_it(publisher, terms, con
 
 
 def test_a_publisher_without_a_class_pins_nothing():
-    needs, (note,) = pin_class(SubmitRequest("", (), ""), "it is quantised", b"", Audience(), False)
+    needs, (note,) = pin_class(SubmitRequest("", (), ""), "it is quantised", b"", Audience())
     assert needs == ()
     assert "class is unknown" in note
 

@@ -286,7 +286,7 @@ class Counting:
         return await self._sandbox.load(model, limits, options)
 
 
-def test_options_are_used_where_the_comparison_and_the_volunteers_allow(running, tmp_path):
+def test_options_are_used_where_the_comparison_allows(running, tmp_path):
     sandbox = Counting(running[0])
     publisher = Publisher(tmp_path, sandbox, running[1], DEFAULT_NODE)
     ranks = models.model(
@@ -309,8 +309,6 @@ def test_options_are_used_where_the_comparison_and_the_volunteers_allow(running,
     assert options(models.doubling(), batch=1) == (False, True, False)
     assert options(models.doubling(), tolerance=False) == (True, False, False)
     assert options(ranks) == options(quantised) == (True, False, False)
-    publisher.connect(current=1, older=3)
-    assert options(models.doubling()) == (False, False, True)
 
 
 def test_the_trial_takes_over_the_child_that_gave_the_signature(running, tmp_path):

@@ -26,11 +26,11 @@ TABS = [peer(f"tab {number}") for number in range(4)]
 ROOMY = {"address": "", "memory_bytes": 2**30, "download_bytes": 2**30}
 
 
-def serving(me=ALICE, tabs=1, minor=4, cap=0, limits=None, **terms):
+def serving(me=ALICE, tabs=1, cap=0, limits=None, **terms):
     """A gateway without slots, whose tabs were admitted to Paula's job two seconds ago."""
     bench = Bench(me, slots=0)
     bench.node.membership.terms = replace(bench.node.membership.terms, votes_a_subnet=cap)
-    meet(bench, *sorted({PAULA, BOB, CAROL} - {me}), minor=minor)
+    meet(bench, *sorted({PAULA, BOB, CAROL} - {me}))
     for number, tab in enumerate(TABS[:tabs]):
         bench.tell(ev.VisitorReady(tab, **ROOMY | (limits(number) if limits else {})))
     sealed = seal(manifest(**terms))

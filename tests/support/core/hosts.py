@@ -45,14 +45,12 @@ def member(me, *hosts, slots=0, capability=CAPABILITY, **how) -> Bench:
     return Bench(me, slots=slots, consent=consent, roles=roles)
 
 
-def meet(bench, *peers, current=True):
+def meet(bench, *peers):
     told = []
     for one in peers:
         roles = ("bootstrap",) if one in (HOST, SECOND) else ("volunteer",)
         told += bench.tell(ev.PeerConnected(one))
-        told += bench.tell(
-            ev.HelloReceived(one, record(one, roles=roles), True, True, True, current)
-        )
+        told += bench.tell(ev.HelloReceived(one, record(one, roles=roles)))
     return told
 
 
@@ -80,7 +78,7 @@ def ban_list(*volunteers, sequence=1, owner=OWNER):
 
 def greet(bench, one, role="bootstrap"):
     bench.tell(ev.PeerConnected(one))
-    return bench.tell(ev.HelloReceived(one, record(one, roles=(role,)), *[True] * 5))
+    return bench.tell(ev.HelloReceived(one, record(one, roles=(role,))))
 
 
 def states(told, to):

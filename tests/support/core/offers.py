@@ -25,11 +25,11 @@ def offer(available: bool = True, accepts: tuple[str, ...] = DEFAULT_ACCEPTS, **
 
 
 def publisher(offers: dict[PeerId, Any], **limits: int) -> tuple[Bench, JobId]:
-    """A publisher with one job; a volunteer whose offer is ``None`` runs release 0.1.0."""
+    """A publisher with one job; a volunteer whose offer is ``None`` has not answered."""
     bench = Bench(PAULA, slots=0)
     for other, made in offers.items():
         bench.tell(ev.PeerConnected(other))
-        bench.tell(ev.HelloReceived(other, record(other), offers=made is not None))
+        bench.tell(ev.HelloReceived(other, record(other)))
         if made is not None:
             bench.tell(ev.OfferReceived(other, made))
     asked = msgspec.structs.replace(ASKED, **limits)

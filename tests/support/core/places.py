@@ -13,11 +13,11 @@ from tests.support.core.hosts import HOST, SECOND
 HOSTS = HOST, SECOND
 
 
-def meet(bench, *peers, fleets=True):
+def meet(bench, *peers):
     for one in peers:
         roles = ("bootstrap",) if one in HOSTS else ("volunteer",)
         bench.tell(ev.PeerConnected(one))
-        bench.tell(ev.HelloReceived(one, record(one, roles=roles), True, True, True, True, fleets))
+        bench.tell(ev.HelloReceived(one, record(one, roles=roles)))
 
 
 def report(host, spread=True, size=256, volunteers=()):

@@ -48,9 +48,9 @@ class Publisher:
         self.durable: list[object] = []
         self.own_class = sandbox.report.capability.numeric_class
         self.run = run
-        self.members = SimpleNamespace(volunteers=list, offers={}, older={}, here=bool)
+        self.members = SimpleNamespace(volunteers=list, offers={}, here=bool)
         self.members.tab_offers = {}
-        self.members.candidates = lambda: [*self.members.offers, *self.members.older]
+        self.members.candidates = lambda: [*self.members.offers]
         self.connect(current=2)
         self.node = SimpleNamespace(
             me=bytes(32), jobs={}, ended={}, clock_fault="", snapshot_for=lambda _: None,
@@ -79,12 +79,11 @@ class Publisher:
         )
 
     def connect(
-        self, current: int = 0, older: int = 0, numeric_class: bytes = b"", most: Any = DEFAULT_NODE
+        self, current: int = 0, numeric_class: bytes = b"", most: Any = DEFAULT_NODE
     ) -> None:
         offer = Offer(most, accepted_needs(None, numeric_class or self.own_class), True)
         self.members.offers = {bytes([number]): (0, offer) for number in range(current)}
         self.members.records = dict.fromkeys(self.members.offers, SimpleNamespace(slots=1))
-        self.members.older = {bytes([255 - number]): True for number in range(older)}
 
     async def _publish(self, manifest: Manifest) -> None:
         job = JobId(sha256(encode(manifest)))

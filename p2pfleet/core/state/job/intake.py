@@ -155,14 +155,9 @@ def _granted(settlement: Settlement, author: PeerId, number: int, own: bool) -> 
     if settlement.grants[author].take(number) or own:
         return True
     unit = settlement.units.get(number)
-    if unit is not None and (unit is PRUNED or author in unit.commits or author in unit.failures):
-        return True
-    if settlement.judge:  # nodes of wire 1.0 count the answer, and must be asked for another
-        unit = settlement.unit(number)
-        unit.unclaimed = True
-        if unit.state == "open":
-            settlement.begun[number] = True
-    return False
+    return unit is not None and (
+        unit is PRUNED or author in unit.commits or author in unit.failures
+    )
 
 
 def _park(intake: _Intake, frame: FrameHash, index: int, parked: Parked) -> None:

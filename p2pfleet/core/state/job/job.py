@@ -228,7 +228,6 @@ class Job(msgspec.Struct):
     ) -> str | None:
         """Add a frame to its shard's log; return the reason if it is refused."""
         terms, shard = self.sealed.manifest, frame.frame.shard
-        # An older node cannot decode a draft, and would ban this one for forwarding it.
         unexpected = not self.settlement.drafting and (self.custody.table.known or not self.own)
         if bounded and unexpected and Draft in map(type, frame.frame.entries):
             return "it holds a draft, and the job is not known to have any"

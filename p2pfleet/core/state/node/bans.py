@@ -33,7 +33,7 @@ def enforce_bans(node: NodeState, job: Job, now: Millis) -> list[Effect]:
         participants.bans_told.update(dict.fromkeys(peers, True))
         first = sorted(participants.banned, key=lambda peer: (peer in settlement.gateways, peer))
         effects.append(Send(peers, Banned(job.id, tuple(sorted(first[:EXCLUDED_MAX])))))
-        # For older nodes, and for an unbanned key that stays excluded because it was caught.
+        # An unbanned key stays excluded if it was caught.
         effects += participants.tell_excluded(settlement, peers)
     return effects
 

@@ -7,10 +7,10 @@ from collections.abc import Iterable
 from typing import Literal
 
 from p2pfleet.core.model.ids import PeerId
-from p2pfleet.core.rules.required import Required, obeys, release_of
+from p2pfleet.core.rules.required import Required, release_of
 from p2pfleet.core.state.node.state import NodeState
 
-Outcome = Literal["go_on", "stop", "stop_unless_trusting", "too_old"]
+Outcome = Literal["go_on", "stop"]
 
 
 def versions_of(node: NodeState, peers: Iterable[PeerId]) -> Counter[tuple[str, str]]:
@@ -27,12 +27,7 @@ def welcome_volunteers(node: NodeState) -> list[PeerId]:
 
 def outcome(required: Required, release: str, onnxruntime: str) -> Outcome:
     """Return what a node with these versions does about a requirement."""
-    unmet = required.unmet(release, onnxruntime)
-    if not unmet:
-        return "go_on"
-    if obeys(release):
-        return "stop"
-    return "stop_unless_trusting" if unmet.onnxruntime else "too_old"
+    return "stop" if required.unmet(release, onnxruntime) else "go_on"
 
 
 def outcomes(node: NodeState, required: Required) -> Counter[Outcome]:

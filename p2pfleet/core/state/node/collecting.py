@@ -24,7 +24,7 @@ ANSWER_MS = 3 * ASK_MS
 CONNECT_MS = 10_000
 """How long the holders may be out of reach before that is reported, as after a start."""
 PATIENCE_MS = 10_000
-"""Four rounds of summaries. That replaces the answer of a peer that does not know Halt."""
+"""Four rounds of summaries. That replaces the answer of a peer that gives none."""
 QUIET_MS = 30_000
 """A host counts the votes of peers that the publisher has excluded, so its count may stay ahead."""
 
@@ -73,9 +73,8 @@ def begin(node: NodeState, job: Job, now: Millis) -> list[Effect]:
 
 
 def tell(node: NodeState, job: Job, peers: tuple[PeerId, ...]) -> list[Effect]:
-    """Send a Halt to those of ``peers`` that know the message."""
-    readers = tuple(peer for peer in peers if peer in node.membership.halt_aware)
-    return [Send(readers, Halt(job.id))] if readers else []
+    """Send a Halt to ``peers``."""
+    return [Send(peers, Halt(job.id))] if peers else []
 
 
 def advance(node: NodeState, job: Job, now: Millis) -> list[Effect]:
@@ -114,13 +113,10 @@ def is_complete(node: NodeState, job: Job, now: Millis) -> bool:
 
 
 def _is_confirmed(node: NodeState, job: Job, now: Millis) -> bool:
-    """Whether no answer is on its way, and each holder has listed only frames that are here.
-
-    A volunteer that does not know Halt goes on working, so waiting for it might never end.
-    """
-    aware, counting = node.membership.halt_aware, counts(job, node.standing)
+    """Whether no answer is on its way, and each holder has listed only frames that are here."""
+    counting = counts(job, node.standing)
     for number in job.settlement.begun:
-        if any(peer in aware for peer in job.settlement.flying(number, now, counting)):
+        if any(map(node.membership.here, job.settlement.flying(number, now, counting))):
             return False
     return all(_has_all_of(job, peer) for peer in _holders(node, job))
 
@@ -141,7 +137,7 @@ def _awaits_hosts(node: NodeState, job: Job, now: Millis) -> bool:
     hosts, at = node.connected_hosts(), job.collection.answered_at
     if not hosts or (at is not None and now - at < ANSWER_MS):
         return False
-    return all(one in node.membership.halt_aware and not _has_all_of(job, one) for one in hosts)
+    return not any(_has_all_of(job, one) for one in hosts)
 
 
 def _has_all_of(job: Job, peer: PeerId) -> bool:

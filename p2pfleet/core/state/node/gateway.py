@@ -31,8 +31,7 @@ def gateway_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     if not visitors.suits:
         return effects if outdated else effects + _ask(node, job, visitors)
     terms, deadline_at = job.manifest, node.round_context(job).deadline_at
-    # An older publisher would not know where a visitor's outputs are. A host keeps them for one
-    # that is away.
+    # The publisher must know where a visitor's outputs are. A host keeps them for one that is away.
     is_host = node.is_host
     kept = is_host and not node.membership.here(terms.publisher)
     served = job.own or kept or terms.publisher in visitors.told
@@ -93,7 +92,7 @@ def _introduce(node: NodeState, job: Job, visitors: JobVisitors) -> list[Effect]
     peers = tuple(
         peer
         for peer in job.participants.others(node.membership.present())
-        if peer in node.membership.described and peer not in visitors.told
+        if peer not in visitors.told
     )
     visitors.told.update(dict.fromkeys(peers, True))
     publisher = (job.manifest.publisher,)

@@ -92,8 +92,8 @@ def keepers(node: NodeState, job: Job, pack: Digest) -> list[PeerId]:
 
 
 def _usable(node: NodeState, job: Job) -> Callable[[PeerId], bool]:
-    current, counting = node.membership.empowered, counts(job, node.standing)
-    return lambda peer: peer in current and peer != job.manifest.publisher and counting(peer)
+    here, counting = node.membership.here, counts(job, node.standing)
+    return lambda peer: here(peer) and peer != job.manifest.publisher and counting(peer)
 
 
 def proxy_allowance(node: NodeState, job: Job, peer: PeerId) -> int:

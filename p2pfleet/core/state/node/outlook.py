@@ -19,8 +19,6 @@ ASSUMED_CORES = 200
 """The least rate while it is unknown. Eight cores finish a day of it before the parts expire."""
 VOLUNTEER_CORES = 4
 AHEAD_JOBS = JOBS_A_PUBLISHER * 3 // 4
-OLD_HOST_UNITS = 60_000
-"""A host of release 0.5.0 refuses votes on more units, and then deletes the job."""
 PARTS_A_DISK = 8
 VOTE_BYTES = 2_000
 """The frames and ledger rows of one vote, on disk."""
@@ -37,7 +35,6 @@ class Outlook(NamedTuple):
         work_s: For how long its undecided units last; ``None`` while the rate is unknown.
         limit: What keeps it from having a day's work at a host; empty if nothing does.
         lacking_bytes: What the fullest connected host lacks for the results of all own jobs.
-        spare_units: How many more units a connected host of release 0.5.0 takes, or less than 0.
         at_host: Whether a connected host has the inputs of any of its parts.
         need_bytes: What its parts take at a host, with all their results.
     """
@@ -47,7 +44,6 @@ class Outlook(NamedTuple):
     work_s: int | None = None
     limit: str = ""
     lacking_bytes: int = 0
-    spare_units: int | None = None
     at_host: bool = False
     need_bytes: int = 0
 
@@ -65,7 +61,7 @@ def outlook(node: NodeState, task: Collection[JobId]) -> Outlook:
     work_ms, rate = sum(undecided(node, job) * job.unit_ms for job in parts), node.rate
     work_s = round(work_ms / rate.cores / 1000) if rate.cores else None
     found = Outlook(len(parts) < OPEN_PARTS, work_s=work_s)
-    if _runs_dry(parts) and all(map(node.membership.fleet_aware.get, node.connected_hosts())):
+    if _runs_dry(parts):
         found = found._replace(wants_part=True)
     if not (node.consent.hosts and parts):
         return found
@@ -83,9 +79,6 @@ def outlook(node: NodeState, task: Collection[JobId]) -> Outlook:
         at_host=any(job.custody.table.host_has_inputs(node.membership.here) for job in parts),
         need_bytes=sum(map(to_come, parts)),
     )
-    if not all(host in node.membership.fleet_aware for host in hosts):
-        spare = OLD_HOST_UNITS - sum(job.manifest.units for job in node.jobs.values())
-        return found._replace(limit="old_host", spare_units=spare)
     if not reports:
         return found._replace(limit="no_host")
     # A further part has up to twice the rows of the last, as far as several such fit the disk.

@@ -40,8 +40,6 @@ class RoundContext(msgspec.Struct):
         willing: The connected volunteers; ``volunteers`` counts those that share this node's work.
         room: Whether the custody quota allows so many more bytes.
         deadline_at: The job's deadline by the monotonic clock.
-        current: Whether a peer is connected and answers syncs.
-        host_aware: Whether a peer is connected and speaks version 1.6 or later.
         visiting: This node's visitors whose tabs are ready.
     """
 
@@ -56,8 +54,6 @@ class RoundContext(msgspec.Struct):
     room: Callable[[int], bool]
     cpu_share: Callable[[Millis], float]
     deadline_at: Millis | None
-    current: Callable[[PeerId], bool]
-    host_aware: Callable[[PeerId], bool]
     wall_offset: int = 0
     visiting: Collection[PeerId] = ()
 
@@ -207,7 +203,6 @@ def custody_context(job: Job, around: RoundContext, now: Millis) -> CustodyConte
         busy=lambda number: volunteer is not None and number in volunteer.held,
         shards=job.shards.served,
         serves=job.shards.serves,
-        serves_hosts=around.host_aware,
         away=not job.publisher_is_there(around.present, now),
     )
 
@@ -241,7 +236,7 @@ def _aggregator_round(job: Job, around: RoundContext, now: Millis) -> list[Effec
     for number in settlement.touched:
         unit = settlement.units.get(number)
         if unit is not None and unit.state == "certified":
-            first = job.shards.aggregators(settlement.shard(number), around.current)[:1]
+            first = job.shards.aggregators(settlement.shard(number), around.present)[:1]
             if first == [job.shards.me]:
                 aggregator.certified(settlement, (number,), now)
     if around.present(job.manifest.publisher):
@@ -263,11 +258,11 @@ def _expected_workers(job: Job, around: RoundContext, shard: int, now: Millis) -
     others = {job.volunteer.me, terms.publisher, *job.participants.slotless}
     return ExpectedWorkers(
         connected=tuple(
-            sorted(filter(around.current, near - {*others, *job.volunteer.assignments.silent}))
+            sorted(filter(around.present, near - {*others, *job.volunteer.assignments.silent}))
         ),
         relayed=tuple(sorted(far - others)),
         complete=not opening or len((near | far) - others) + 1 >= terms.trust.crowd,
-        publisher=(terms.publisher,) if around.current(terms.publisher) else (),
+        publisher=(terms.publisher,) if around.present(terms.publisher) else (),
     )
 
 

@@ -377,8 +377,6 @@ class NodeState(msgspec.Struct):
                 job.id, self.jobs, self.consent.weights, now, self.agreed_ms(now)
             ),
             self._deadline_at(job),
-            self.membership.current,
-            self.membership.host_aware.__contains__,
             self.wall_offset,
             self.visits,
         )

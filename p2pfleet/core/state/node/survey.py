@@ -29,7 +29,7 @@ from p2pfleet.core.rules.consent import STRANGERS_GRADES
 from p2pfleet.core.rules.required import Required, release_of
 from p2pfleet.core.rules.tabs import PRIVATE, beyond_tab, unfit_for_visitors
 from p2pfleet.core.state.job.job import Job
-from p2pfleet.core.state.node.census import outcome, outcomes
+from p2pfleet.core.state.node.census import outcomes
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.node.tab_offer import tabs_offer
 from p2pfleet.core.wire.messages import Manifest, Offer, TabsOffer
@@ -227,9 +227,8 @@ def _cause(node: NodeState, terms: JobNeeds, peer: PeerId, now: Millis) -> tuple
     record, required = node.membership.records[peer], node.consent.required
     if required and not (offer and offer.available) and record.capability.grade != "none":
         versions = release_of(record.software), record.capability.onnxruntime
-        if outcome(required, *versions) in ("stop", "stop_unless_trusting"):
-            by_release = outcome(Required(release=required.release), *versions) == "stop"
-            return "required" if by_release else "runtime", 0
+        if unmet := required.unmet(*versions):
+            return "required" if unmet.release else "runtime", 0
     unavailable: Cause = "unavailable" if node.consent.lists(node.me) else "unlisted"
     at, told = node.membership.tab_offers.get(peer, (now, None))
     skipped = told.skipped if told and not told.tabs and now - at <= OFFER_LIFE_MS else ()
@@ -237,8 +236,6 @@ def _cause(node: NodeState, terms: JobNeeds, peer: PeerId, now: Millis) -> tuple
         return (offer and _obstacle(terms, offer)) or ("skips", 0)
     if peer in terms.joined:
         return "working" if offer is None or offer.available else unavailable, 0
-    if terms.needs and peer in node.membership.older:
-        return "version", 0
     if offer is not None:
         obstacle = _obstacle(terms, offer)
         if obstacle is not None:
@@ -262,7 +259,7 @@ def _obstacle(terms: JobNeeds, offer: Offer) -> tuple[Cause, int] | None:
         return "contrib_ops", 0
     if missing & EVERY_NEED and _in_browser(offer):
         return "browser", 0
-    if missing & ENGINE_NEEDS and STATES in offer.accepts:  # its p2pfleet knows these needs
+    if missing & ENGINE_NEEDS:
         return "runtime", 0
     if missing and all(need.startswith(CLASS) for need in missing):
         return "numeric_class", 0

@@ -34,11 +34,8 @@ def skipped_by_all(node: NodeState, job: Job, wall_ms: int) -> str:
         return "its deadline has passed"
     if not job.own and job.volunteer is None and job.reason:
         return DECLINED
-    if not node.membership.here(terms.publisher):
-        if not (job.own or node.is_host):
-            return AWAY
-    elif terms.publisher not in node.membership.described:
-        return "its publisher's p2pfleet is too old for tabs"
+    if not (job.own or node.is_host or node.membership.here(terms.publisher)):
+        return AWAY
     paused = node.still or not node.permission.takes_units
     return BUSY if node.hindered or (paused and not job.joined) else ""
 
@@ -55,10 +52,7 @@ def skipped_by(job: Job, peer: PeerId, memory_bytes: int, download_bytes: int) -
 
 def possible_gateways(node: NodeState) -> tuple[PeerId, ...]:
     """Return the present peers that compute nothing themselves, and would answer with tabs."""
-    members = node.membership
-    if node.consent.description is None:
-        return ()
-    return tuple(sorted(members.slotless().intersection(members.host_aware)))
+    return () if node.consent.description is None else tuple(sorted(node.membership.slotless()))
 
 
 def tabs_offer(node: NodeState, publisher: PeerId, now: Millis) -> TabsOffer:

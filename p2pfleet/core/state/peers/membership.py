@@ -26,13 +26,9 @@ class Membership(msgspec.Struct):
     - ``connected``: in order of connection; true once the peer's Hello is accepted.
     - ``foreign``: peers with no protocol version in common, and their oldest version.
     - ``subnets``: where peers connected from, if the network caps votes per subnet.
-    - ``offers``: connected peers' last offers and arrival times. ``older`` peers make none.
+    - ``offers``: connected peers' last offers and arrival times.
     - ``tab_offers``: the same of connected gateways.
-    - ``described``: present peers of version 1.4 or later, and how often each was sent the
-      project's description.
-    - ``empowered``: present peers of version 1.5 or later.
-    - ``host_aware``: present peers of version 1.6 or later; ``fleet_aware``: of 1.7 or later;
-      ``halt_aware``: of 1.8 or later.
+    - ``described``: how often each present peer was sent the project's description.
     - ``untimely``: connected peers' last Hellos that were ignored because of clock skew.
     - ``listed*``: caches of the methods that list peers.
     """
@@ -45,12 +41,7 @@ class Membership(msgspec.Struct):
     subnets: dict[PeerId, str] = {}
     offers: dict[PeerId, tuple[Millis, Offer]] = {}
     tab_offers: dict[PeerId, tuple[Millis, TabsOffer]] = {}
-    older: dict[PeerId, bool] = {}
     described: dict[PeerId, int] = {}
-    empowered: dict[PeerId, bool] = {}
-    host_aware: dict[PeerId, bool] = {}
-    fleet_aware: dict[PeerId, bool] = {}
-    halt_aware: dict[PeerId, bool] = {}
     untimely: dict[PeerId, HelloReceived] = {}
     listed: tuple[PeerId, ...] | None = None
     listed_after: dict[PeerId, tuple[PeerId, ...]] = {}
@@ -67,10 +58,6 @@ class Membership(msgspec.Struct):
         """Register a connection with the remote ``address``, and greet the peer."""
         self.connected[peer] = False
         self.described.pop(peer, None)
-        self.empowered.pop(peer, None)
-        self.host_aware.pop(peer, None)
-        self.fleet_aware.pop(peer, None)
-        self.halt_aware.pop(peer, None)
         if self.terms.votes_a_subnet:
             if len(self.subnets) >= RECORDS_MAX and peer not in self.subnets:
                 self.subnets.pop(self._oldest(self.subnets))
@@ -94,11 +81,6 @@ class Membership(msgspec.Struct):
         self.tab_offers.pop(peer, None)
         self.untimely.pop(peer, None)
         self.described.pop(peer, None)
-        self.empowered.pop(peer, None)
-        self.host_aware.pop(peer, None)
-        self.fleet_aware.pop(peer, None)
-        self.halt_aware.pop(peer, None)
-        self.older.pop(peer, None)
         self._changed()
 
     def differ(self, peer: PeerId, oldest: int) -> None:
@@ -111,14 +93,10 @@ class Membership(msgspec.Struct):
         self.listed = self.listed_volunteers = self.listed_slotless = None
         self.listed_after.clear()
 
-    def greet(self, peer: PeerId, record: PeerRecord, offers: bool = True) -> bool:
+    def greet(self, peer: PeerId, record: PeerRecord) -> bool:
         """Record a hello and return whether it is the first of this connection."""
         if peer not in self.connected:
             return False
-        if offers:
-            self.older.pop(peer, None)
-        else:
-            self.older[peer] = True
         self._changed()
         known = self.records.get(peer)
         # A peer that ran with its clock ahead restarts with a lower sequence, but a later time.
@@ -134,9 +112,7 @@ class Membership(msgspec.Struct):
         """Whether the peer is present: connected, and its Hello accepted."""
         return self.connected.get(peer, False)
 
-    def current(self, peer: PeerId) -> bool:
-        """Whether the peer is present and speaks protocol 1.2 or later."""
-        return self.here(peer) and peer not in self.older
+    current = here
 
     def numeric_class(self, peer: PeerId) -> bytes:
         """Return a peer's declared numeric class; empty if unknown."""

@@ -326,7 +326,7 @@ class Publisher(msgspec.Struct):
             number
             for number in settlement.begun
             if (unit := settlement.units.get(number)) is not None
-            and (unit.votes or unit.failures or unit.unclaimed)
+            and (unit.votes or unit.failures)
             and number not in settlement.stuck
             and now - unit.latest_vote > self._waits_ms(unit)
             and (
@@ -346,7 +346,7 @@ class Publisher(msgspec.Struct):
         A request that crosses a vote in flight costs an execution, so it is early only on doubt.
         """
         agreeing = len(unit.votes_for) + len(unit.votes_apart)
-        doubtful = unit.failures or unit.unclaimed or len(unit.votes) > agreeing
+        doubtful = unit.failures or len(unit.votes) > agreeing
         return WAITS_MS if doubtful else max(PATIENCE_MS, self.reach_ms)
 
     def undelivered(self, settlement: Settlement, now: Millis) -> list[int]:

@@ -173,7 +173,7 @@ class Archive(msgspec.Struct):
             begun = digest in self.fetching or digest in self.arrived
             if begun or not voters or context.now < one.retry_at:
                 continue
-            sources = tuple(filter(context.serves_hosts, (*settlement.nodes_of(voters), *hosts)))
+            sources = tuple(filter(context.present, (*settlement.nodes_of(voters), *hosts)))
             # The first attempt needs no source: the output may have arrived just before a crash.
             if sources or not one.failures:
                 length = one.voters[voters[one.failures % len(voters)]]  # a voter may lie about it

@@ -75,5 +75,5 @@ def _may_count(table: ReplicaTable, digest: Digest, context: CustodyContext, fir
         return False
     voters = list(filter(context.counts, table.voters(settlement, digest)))
     holders = (*settlement.nodes_of(voters), *table.claimed.get(digest, ()))
-    offered = any(peer == table.me or context.serves_hosts(peer) for peer in holders)
-    return bool(voters) and (offered or (first and not any(map(context.present, holders))))
+    offered = any(peer == table.me or context.present(peer) for peer in holders)
+    return bool(voters) and (offered or first)

@@ -32,7 +32,6 @@ class CustodyContext(msgspec.Struct, frozen=True):
         busy: Whether this node holds a claim on a unit.
         away: Whether the publisher is away.
         shards: The shards that this node serves; ``serves`` has those of its peers.
-        serves_hosts: Whether a peer is connected, and new enough to give outputs to a host.
     """
 
     settlement: Settlement
@@ -46,7 +45,6 @@ class CustodyContext(msgspec.Struct, frozen=True):
     away: bool
     shards: tuple[int, ...]
     serves: Mapping[PeerId, Sequence[int]]
-    serves_hosts: Callable[[PeerId], bool]
 
 
 class ReplicaTable(msgspec.Struct):

@@ -38,7 +38,7 @@ class ExpectedWorkers(msgspec.Struct, frozen=True):
         connected: Those that can be asked directly, sorted.
         relayed: Those whose frames arrive through other nodes, sorted.
         complete: False while more are expected than are known.
-        publisher: The publisher, if it answers syncs. Its answer only measures the round trip.
+        publisher: The publisher, if it is connected. Its answer only measures the round trip.
     """
 
     connected: tuple[PeerId, ...] = ()

@@ -69,7 +69,6 @@ class Unit(msgspec.Struct, gc=False):
     - ``unrevealed``: each peer's last commitment, until it is revealed.
     - ``attempt``: the attempt for a new commitment: the first that is not in ``revealed``.
     - ``opened``: whether each (peer, attempt)'s commitment matched the output.
-    - ``unclaimed``: whether a peer answered without a claim.
     - ``voters_for``, ``votes_for``: the voters for the ``leading`` result, and their checks.
     - ``votes_apart``: the checks of peers that agree but are outside the closed set.
     - ``votes_against``: the checks of the voters for each other result.
@@ -88,7 +87,6 @@ class Unit(msgspec.Struct, gc=False):
     endorsed: dict[PeerId, list[Endorsement]] = {}
     failures: dict[PeerId, str] = {}
     opened: dict[tuple[PeerId, int], bool] = {}
-    unclaimed: bool = False
     leading: Digest | None = None
     voters_for: tuple[PeerId, ...] = ()
     votes_for: tuple[int, ...] = ()

@@ -115,12 +115,9 @@ class PublicFigures:
         return found, {one: self._store.held(one) for one in publishers}
 
     async def _unstated(self, last: dict[PeerId, int]) -> list[tuple[int, Progress]]:
-        """Describe the jobs that are newer than the last statement of a publisher that sends none.
-
-        That one has release 0.4.0 or an earlier one, or is not connected to this node.
-        """
+        """Describe the jobs that are newer than the last statement of an absent publisher."""
         node = self._node
-        sending = node.membership.host_aware if node.me in statement_readers(node) else {}
+        sending = node.membership.present() if node.me in statement_readers(node) else ()
         jobs: list[Job | Ended] = [*node.ended.values(), *node.jobs.values()]
         listed = [
             (one.id, one.manifest)

@@ -283,7 +283,7 @@ class WorkReporter:
 
     async def send(self) -> None:
         """Send each connected reader the next statements that it lacks."""
-        here = self.readers().intersection(self._node.membership.host_aware)
+        here = self.readers().intersection(self._node.membership.present())
         self._readers = {peer: self._readers.get(peer, _Reader()) for peer in here}
         for peer, reader in list(self._readers.items()):
             if not self.lags(peer) or trio.current_time() < reader.send_at:

@@ -103,7 +103,7 @@ class FiguresService:
     def _awaited(self, reader: PeerId) -> bool:
         members, known = self._node.membership, self._node.consent.description
         if members.here(reader):
-            return reader in members.host_aware and self.reporter.lags(reader)
+            return self.reporter.lags(reader)
         serves = known is not None and reader in page_servers(known.description)
         return serves and trio.current_time() < self.started + CONNECT_S
 
@@ -111,7 +111,7 @@ class FiguresService:
         members, before = self._node.membership, self._greeted
         await self.reporter.update(at_once)
         # A peer that restarts between two rounds has a new record.
-        self._greeted = {p: members.records[p] for p in members.host_aware if p in members.records}
+        self._greeted = {p: members.records[p] for p in members.present() if p in members.records}
         for peer, record in self._greeted.items():
             if before.get(peer) != record:
                 await self.reporter.greet(peer)
@@ -121,7 +121,7 @@ class FiguresService:
     async def _tell_owner(self, peer: PeerId) -> None:
         """As a host, tell the owner of the other publishers' tasks, which she can orphan."""
         node = self._node
-        if node.is_host and peer == node.consent.signer and peer in node.membership.halt_aware:
+        if node.is_host and peer == node.consent.signer:
             others = node.consent.name_readers - {peer}
             for one in await trio.to_thread.run_sync(self.store.newest, others, "active", OPEN_MAX):
                 self.driver.tell([peer], TaskProgress(one.figures))

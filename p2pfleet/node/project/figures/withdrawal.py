@@ -66,9 +66,8 @@ class NameHolders:
             self._holders |= {peer for peer in readers if peer_text(peer) in self._saved}
         if node.display_name:
             self.assume_told()
-        else:  # a node of version 1.4 or 1.5 was sent the empty name, and does not answer
-            older = node.membership.described.keys() - node.membership.host_aware.keys()
-            self._holders -= self._dropped | older
+        else:
+            self._holders -= self._dropped
         self._dropped.clear()
         self._holders &= readers
         if (holders := self.peers()) != self._saved:

@@ -9,7 +9,7 @@ import trio
 
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.rules.hosts import hosts_in
-from p2pfleet.core.rules.required import Required, obeys, release_of
+from p2pfleet.core.rules.required import Required, release_of
 from p2pfleet.core.state.node.census import outcome, outcomes
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.node.survey import tab_offers
@@ -60,7 +60,7 @@ def _tabs_outcome(node: NodeState, required: Required, gateway: PeerId) -> str:
     release = release_of(node.membership.records[gateway].software)
     if report := node.places.reports.get(gateway):
         return outcome(required, release, report.tab_engine)
-    if obeys(release) and required.unmet(release, "").release:
+    if required.unmet(release, "").release:
         return "stop"
     return "unknown" if required.onnxruntime else outcome(required, release, "")
 

@@ -30,7 +30,6 @@ from p2pfleet.ports.replies.jobs import Estimate, Figures, Findings, Forecast, Q
 from p2pfleet.ports.sandbox import Execution
 from p2pfleet.publisher.submit.estimate.duration import LIMITS, Split, split
 from p2pfleet.publisher.submit.estimate.line import Line, Shrinking
-from p2pfleet.publisher.submit.generation.batching import VOLUNTEER_SLOTS
 from p2pfleet.publisher.submit.no_volunteer_timeout import cores_text
 from p2pfleet.publisher.submit.sizing import COST_MS
 from p2pfleet.runtime.executor.slots import divide_cores
@@ -44,10 +43,9 @@ MEAN_PROMPT = (
 J_A_KWH = 3_600_000
 SETTLED_A_SECOND = 30
 """So many units a second one publisher settles at most, roughly (``protocol/shards.md``)."""
+VOLUNTEER_SLOTS = 4
 MODEL_COPIES, INPUT_COPIES = 1.1, 1.1
 """The copies that the publisher uploads when volunteers fetch from each other."""
-UNCOMPRESSED = ("p2pfleet/0.1.0", "p2pfleet/0.3.0.dev0")
-"""The releases whose volunteers each fetch their inputs from the publisher, at full size."""
 
 
 class NetworkCapacity(msgspec.Struct, frozen=True):
@@ -57,9 +55,8 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
     says why the others cannot. ``publishers`` is how many others have open jobs. ``checks`` is the
     median in the publisher's trust snapshot, ``None`` without one. ``cpu_w`` is the power of a busy
     thread, and ``told`` whether this machine's owner configured it. ``auditors`` is how many
-    cores this machine can use, and ``own_cores`` how many it gives the job. ``older`` of the
-    volunteers run a release in ``UNCOMPRESSED``. A ``weighted`` job has the default rule of tasks.
-    ``hosts`` of the project are connected.
+    cores this machine can use, and ``own_cores`` how many it gives the job. A ``weighted`` job has
+    the default rule of tasks. ``hosts`` of the project are connected.
     """
 
     slots: tuple[int, ...]
@@ -70,7 +67,6 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
     survey: Survey | None = None
     auditors: int = 1
     own_cores: int = 0
-    older: int = 0
     line: Line = Line()
     weighted: bool = False
     hosts: int = 0
@@ -102,7 +98,6 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
             meter.full_w is not None,
             found,
             math.prod(divide_cores(usable_cores(), fitting, most_threads)),
-            older=sum(records[peer].software in UNCOMPRESSED for peer in found.peers(*ABLE)),
             weighted=weighted,
             hosts=len(node.connected_hosts()),
         )
@@ -220,7 +215,7 @@ def estimate(
             "source": line.source,
             "download_mbit": line.download_mbit,
             "model_seconds": _digits(job.model_s(network)),
-            "input_seconds": _digits(job.inputs_s(network, replicas)),
+            "input_seconds": _digits(job.inputs_s(network)),
             "output_seconds": _digits(line.download_s(outputs)),
             "volunteers_fed": job.volunteers_fed(network, replicas),
         },
@@ -274,19 +269,17 @@ class _Job(NamedTuple):
 
     def model_s(self, network: NetworkCapacity) -> float:
         """Return the time to upload the model to volunteers that do not have it."""
-        kept = 1 if network.older else self.shrinking.model
-        return network.line.upload_s(MODEL_COPIES * kept * self.model_bytes)
+        return network.line.upload_s(MODEL_COPIES * self.shrinking.model * self.model_bytes)
 
-    def inputs_s(self, network: NetworkCapacity, replicas: float) -> float:
+    def inputs_s(self, network: NetworkCapacity) -> float:
         """Return the time to upload all inputs."""
-        older = network.older / max(1, len(network.slots))
-        copies = older * replicas + (1 - older) * INPUT_COPIES * self.shrinking.inputs
+        copies = INPUT_COPIES * self.shrinking.inputs
         return network.line.upload_s(copies * self.manifest.total_bytes)
 
     def volunteers_fed(self, network: NetworkCapacity, replicas: float) -> int:
         """Return how many usual volunteers compute the inputs as fast as they are uploaded."""
         work_s = self.items * replicas * self.unit_s / VOLUNTEER_SLOTS
-        return int(_digits(work_s / max(self.inputs_s(network, replicas), 1e-9)))
+        return int(_digits(work_s / max(self.inputs_s(network), 1e-9)))
 
     def audits(self, settled: int, own: int = 0) -> tuple[int, float | None]:
         """Return the audits of ``settled`` items, and the bound with ``own`` further ones."""
@@ -321,7 +314,7 @@ def _course(
         auditing = Decimal(f"{-(-audits // network.auditors) * job.unit_s:.6f}")
         needs_s = {
             "volunteers": turns * turn_s,
-            "upload": part * job.inputs_s(network, replicas),
+            "upload": part * job.inputs_s(network),
             "download": part * network.line.download_s(job.output_bytes),
             "publisher": job.manifest.units / SETTLED_A_SECOND,
             "audits": float(Context(2, ROUND_CEILING).plus(auditing)),

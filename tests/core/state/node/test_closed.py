@@ -276,15 +276,14 @@ def test_a_member_whose_clock_is_behind_its_own_admission_is_still_a_member() ->
     assert node.outside == ""
 
 
-@pytest.mark.parametrize("fleets", [True, False])
-def test_a_workers_host_name_goes_only_to_an_owner_that_reads_it(fleets: bool) -> None:
+def test_a_workers_host_name_goes_only_to_the_owner() -> None:
     node, sent = closed_node(BOB), []
     node.machine_name = "pc7"
     for one in (BOB, OWNER):
         node.handle(ev.PeerConnected(one), NOW)
-        sent += node.handle(ev.HelloReceived(one, record(one, network=NETWORK), fleets=fleets), NOW)
+        sent += node.handle(ev.HelloReceived(one, record(one, network=NETWORK)), NOW)
     named = [e.peers for e in sent if getattr(e, "message", None) == ms.MachineNamed("pc7")]
-    assert named == [(OWNER,)] * fleets
+    assert named == [(OWNER,)]
 
 
 @pytest.mark.parametrize(

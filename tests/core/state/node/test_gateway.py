@@ -46,12 +46,11 @@ def test_a_gateway_claims_under_its_visitors_keys_only():
 @pytest.mark.parametrize(
     "how",
     [
-        {"minor": 3},
         {"effort": Effort(budget=100)},
         {"limits": lambda _: {"memory_bytes": 2**28 - 1}},
         {"limits": lambda _: {"download_bytes": 999}},
     ],
-    ids=["older publisher", "budget", "memory", "download"],
+    ids=["budget", "memory", "download"],
 )
 def test_a_tab_gets_no_unit_of_a_job_that_does_not_suit_it(how):
     assert handed(serving(**how)[0]) == []

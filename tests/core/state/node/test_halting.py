@@ -15,12 +15,12 @@ from tests.support.core.hosts import HOST, described, hosting, member, opened
 TENTH = Trust(audit_ppm=100_000)
 
 
-def meet(bench, *peers, current=True):
+def meet(bench, *peers):
     told = []
     for one in peers:
         roles = ("bootstrap",) if one == HOST else ("volunteer",)
         told += bench.tell(ev.PeerConnected(one))
-        told += bench.tell(ev.HelloReceived(one, record(one, roles=roles), *[True] * 5, current))
+        told += bench.tell(ev.HelloReceived(one, record(one, roles=roles)))
     return told
 
 
@@ -90,9 +90,8 @@ def test_a_publisher_that_does_not_repeat_its_halt_gets_its_volunteers_back():
 
 def test_a_host_passes_the_halt_on_also_to_volunteers_that_come_later():
     bench, job, _ = hosting()
-    meet(bench, ALICE)
     assert not halts(bench.tell(ev.HaltReceived(ALICE, job))), "a volunteer cannot halt it"
-    assert halts(bench.tell(ev.HaltReceived(PAULA, job))) == {ALICE}, "Bob is too old for it"
+    assert halts(bench.tell(ev.HaltReceived(PAULA, job))) == {ALICE, BOB}
     assert halts(meet(bench, CAROL)) == {CAROL}
     assert halts(summary(bench, CAROL, job)) == {CAROL}
     assert not halts(summary(bench, PAULA, job))
@@ -156,21 +155,6 @@ def test_a_host_says_that_it_has_nothing_of_an_unknown_job():
     bench, _, _ = hosting()
     (sent,) = only(ef.Send, bench.tell(ev.HaltReceived(PAULA, digest("another"))))
     assert (sent.peers, sent.message.positions) == ((PAULA,), ())
-
-
-@pytest.mark.parametrize(("decided", "closes"), [(0, True), (5, False)])
-def test_a_host_that_does_not_know_halt_gets_time_and_more_if_it_has_more(decided, closes):
-    bench, job, _ = halted_with_host()
-    assert not halts(meet(bench, HOST, current=False))
-    state = ms.HostState(2**30, 0, (ms.HostedJob(job, 100 - decided),), None)
-    bench.tell(ev.HostStateReceived(HOST, state))
-    assert collecting.uncollected(bench.node, bench.node.jobs[job]) == (decided, decided)
-    bench.wait(collecting.PATIENCE_MS - 2_000)
-    assert job in bench.node.jobs
-    bench.wait(4_000)
-    assert (job in bench.node.ended) == closes
-    bench.wait(collecting.QUIET_MS)
-    assert job in bench.node.ended
 
 
 def test_an_answer_on_its_way_is_awaited():

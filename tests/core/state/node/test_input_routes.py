@@ -24,10 +24,9 @@ MEMBERS = (ALICE, BOB, CAROL, DAVE)
 def volunteer(
     me: PeerId = ALICE, total_bytes: int = 2**30, **how: Any
 ) -> tuple[Bench, Job, list[Any]]:
-    """A volunteer that has opened a job, among others of this version and the older Mallory."""
+    """A volunteer that has opened a job. Mallory has joined it, but is not connected."""
     bench, others = Bench(me), [one for one in MEMBERS if one != me]
-    bench.meet(PAULA, MALLORY, *others)
-    bench.node.membership.empowered.update(dict.fromkeys((PAULA, *others), True))
+    bench.meet(PAULA, *others)
     sealed = unseal(seal(replace(manifest(units=40, **how), total_bytes=total_bytes)))
     bench.tell(ev.ManifestReceived(PAULA, sealed))
     job = bench.node.jobs[sealed.job]
@@ -40,7 +39,7 @@ def ranked(job: Job, run: int) -> list[PeerId]:
     return sorted(MEMBERS, key=lambda one: claims.rank(job.manifest.salt, run, one))
 
 
-def test_every_voter_asks_the_current_members_that_rank_before_it() -> None:
+def test_every_voter_asks_the_connected_members_that_rank_before_it() -> None:
     asked = 0
     for me in MEMBERS:
         bench, job, told = volunteer(me)
@@ -78,7 +77,7 @@ def test_an_earlier_claimant_is_a_holder_unless_it_is_excluded() -> None:
     assert route(bench.node, job, unit, bench.now) == ((), ())
 
 
-def test_the_keepers_of_a_pack_are_the_current_peers_that_declare_this_one() -> None:
+def test_the_keepers_of_a_pack_are_the_connected_peers_that_declare_this_one() -> None:
     bench, job, _ = volunteer()
     for one, pack in ((BOB, b"first"), (MALLORY, b"first"), (CAROL, b"second")):
         bench.hear(Poll(job.id)[one].says(ms.Keep((sha256(pack),))))

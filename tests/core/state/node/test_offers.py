@@ -9,12 +9,11 @@ import pytest
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.inbound import message_event
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.job import Limits
 from p2pfleet.core.model.memory import ONE_COPY, stating_packed
-from p2pfleet.core.model.needs import DEFAULT_ACCEPTS, accepted_needs, known_before_1_7
+from p2pfleet.core.model.needs import DEFAULT_ACCEPTS, accepted_needs
 from p2pfleet.core.model.permission import LEAVING, PAUSED, Permission
 from p2pfleet.core.rules.consent import unaccepted
 from p2pfleet.core.rules.tabs import GPU_ACCEPTS
@@ -29,7 +28,6 @@ from tests.core.samples import (
     BOB,
     CAPABILITY,
     CAROL,
-    NETWORK,
     PAULA,
     manifest,
     peer,
@@ -40,7 +38,6 @@ from tests.support.core.offers import ASKED, MOST, causes, offer, publisher, vie
 WEAK = Capability("C", b"", "1.32.0")
 DAVE = peer("dave")
 HYBRID = ("contrib_ops", "generation", "state_ops", "states")
-RELEASED = known_before_1_7(DEFAULT_ACCEPTS)
 OLD_ENGINE = tuple(need for need in DEFAULT_ACCEPTS if need not in ("state_ops", "weights"))
 GPU = accepted_needs(None, supported=GPU_ACCEPTS)
 
@@ -51,12 +48,9 @@ def answer(bench: Bench) -> Any:
     return send.message
 
 
-def volunteer(minor: int = 7, **consent: Any) -> Bench:
+def volunteer(**consent: Any) -> Bench:
     bench = Bench(consent=Consent(**{"capability": CAPABILITY, "most": MOST, **consent}))
-    told = record(PAULA)
-    bench.tell(ev.PeerConnected(PAULA))
-    hello: Any = message_event(PAULA, ms.Hello(NETWORK, 1, 1, minor, told.sealed), lambda _: told)
-    bench.tell(hello)
+    bench.meet(PAULA)
     return bench
 
 
@@ -94,16 +88,6 @@ def test_a_volunteer_offers_its_limits_and_what_it_accepts() -> None:
         "unit_decoding",
         "weights",
     )
-
-
-@pytest.mark.parametrize("minor", [2, 6])
-def test_an_offer_to_a_release_names_only_the_15_needs_of_version_1_6(minor: int) -> None:
-    accepts = (*accepted_needs(True, bytes(32)), "a later need")
-    offered = answer(volunteer(minor, accepts=accepts)).accepts
-    assert len(offered) == 15
-    later = {"a later need", "float_products", "in_place", "state_ops", "states", "unfused"}
-    assert set(accepts) - set(offered) == later | {"pictures"}
-    assert answer(volunteer(accepts=accepts)).accepts == accepts
 
 
 @pytest.mark.parametrize(
@@ -150,16 +134,6 @@ def test_offers_pass_only_between_peers_that_greeted_and_only_on_request() -> No
     assert bench.node.membership.offers == {}
 
 
-@pytest.mark.parametrize(("minor", "asked"), [(0, False), (1, False), (2, True), (3, True)])
-def test_only_nodes_that_know_offers_are_asked(minor: int, asked: bool) -> None:
-    bench, told = Bench(PAULA, slots=0), record(BOB)
-    bench.tell(ev.PeerConnected(BOB))
-    event: Any = message_event(BOB, ms.Hello(NETWORK, 1, 1, minor, told.sealed), lambda _: told)
-    bench.tell(event)
-    sent = only(ef.Send, bench.tell(ev.OffersWanted()))
-    assert sent == ([ef.Send((BOB,), ms.OfferWanted())] if asked else [])
-
-
 def test_the_reason_counts_volunteers_by_cause() -> None:
     offers = {
         ALICE: offer(),
@@ -184,8 +158,6 @@ def test_the_reason_counts_volunteers_by_cause() -> None:
         (offer(), ("all_contrib_ops", "contrib_ops"), "all_contrib_ops", "= true"),
         (offer(accepts=()), ("many_tensors",), "version", "upgrade"),
         (offer(accepts=("batches",)), ("generation",), "browser", "on Linux"),
-        (offer(accepts=RELEASED), HYBRID, "version", "upgrade"),
-        (offer(accepts=RELEASED), ("in_place",), "version", "upgrade"),
         (offer(accepts=accepted_needs(False)), HYBRID, "contrib_ops", "= false"),
         (offer(accepts=OLD_ENGINE), HYBRID, "runtime", "onnxruntime"),
         (offer(accepts=OLD_ENGINE), ("weights",), "runtime", "onnxruntime"),
@@ -193,10 +165,8 @@ def test_the_reason_counts_volunteers_by_cause() -> None:
         (offer(accepts=GPU), ("state_ops",), "browser", "no model with states"),
         (offer(accepts=GPU), ("generation", "in_place"), "willing", "--quorum"),
         (offer(), HYBRID, "willing", "--quorum"),
-        (None, ("contrib_ops",), "version", "upgrade"),
-        (None, ("many_tensors",), "version", "upgrade"),
         (offer(), ("class 00ff", "generation"), "numeric_class", "--audit 0"),
-        (None, (), "unknown", "0.1.0"),
+        (None, (), "unknown", "not answered"),
         (offer(memory_bytes=ASKED.memory_bytes), ("contrib_ops",), "willing", "--quorum"),
     ],
 )
@@ -295,7 +265,6 @@ def test_progress_of_another_publishers_job_is_unknown() -> None:
 @pytest.mark.parametrize("final", [False, True])
 def test_a_volunteer_that_has_joined_says_that_its_browser_skips_the_job(final) -> None:
     bench, (theirs, job) = volunteer(), publisher({ALICE: offer()})
-    bench.node.membership.host_aware[PAULA] = True
     bench.tell(ev.ManifestReceived(PAULA, sign(theirs.node.jobs[job].manifest)))
     bench.tell(ev.JobOpened(job))
     assert isinstance(answer(bench), ms.Offer)

@@ -66,14 +66,6 @@ def test_an_older_or_foreign_description_changes_nothing(other: Any, verdict: ty
     assert bench.node.consent.description == FIRST
 
 
-@pytest.mark.parametrize("minor", [0, 3])
-def test_an_older_node_is_sent_neither_description_nor_name(minor: int) -> None:
-    bench = Bench(consent=DESCRIBED)
-    told = meet(bench, PAULA, OWNER, minor=minor) + bench.tell(ev.NameChosen("Ann"))
-    told += bench.tell(received(BOB, description(BOB, sequence=6).sealed)) + bench.wait(60_000)
-    assert (described(told), named(told)) == ([], {})
-
-
 def test_work_for_a_publisher_ends_when_it_is_dropped_and_resumes_when_it_is_listed() -> None:
     bench, job = working(consent=DESCRIBED)
     held = tuple(sorted(bench.volunteer().held))

@@ -38,7 +38,7 @@ def greet(bench, peer, release, engine="1.32.0"):
     body = record(peer, capability=Capability("A", b"", engine)).record
     bench.tell(ev.PeerConnected(peer))
     signed = unseal(seal(replace(body, software=f"p2pfleet/{release}")))
-    bench.tell(ev.HelloReceived(peer, signed, True, True, True, True, True))
+    bench.tell(ev.HelloReceived(peer, signed))
 
 
 def test_the_entries_are_those_of_the_chapter_and_hold_the_longest_values():
@@ -118,9 +118,9 @@ def test_the_owner_counts_each_machine_behind_two_hosts_once_and_volunteers_lear
         found = impact(owner.node, required, owner.now)
         return [{key: n for key, n in found[kind].items() if n} for kind in ("machines", "tabs")]
 
-    assert counts(NEWER) == [{"stop": 2, "too_old": 1, "go_on": 1}, {"go_on": 7}]
+    assert counts(NEWER) == [{"stop": 3, "go_on": 1}, {"go_on": 7}]
     assert counts(Required("", "1.32")) == [{"go_on": 4}, {"stop": 7}]
-    assert counts(Required("", "2")) == [{"stop": 3, "stop_unless_trusting": 1}, {"stop": 7}]
+    assert counts(Required("", "2")) == [{"stop": 4}, {"stop": 7}]
 
 
 def test_a_waiting_job_names_the_requirement_also_for_volunteers_behind_a_host():
@@ -134,4 +134,4 @@ def test_a_waiting_job_names_the_requirement_also_for_volunteers_behind_a_host()
     for peer, release in ((ALICE, "0.6.0"), (BOB, "0.5.0"), (CAROL, "0.6.1")):
         greet(bench, peer, release)
         bench.tell(ev.OfferReceived(peer, offer(available=False)))
-    assert causes(bench, job) == {"required": 1, "unavailable": 2}
+    assert causes(bench, job) == {"required": 2, "unavailable": 1}

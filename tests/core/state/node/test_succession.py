@@ -67,19 +67,13 @@ PLANNED = succession(change(OWNER, "replace", NEXT), parting=PARTING)
 ADDED = change(OWNER, "appoint", RECOVERY)
 
 
-def test_an_older_peer_gets_the_parting_description_and_nothing_by_the_new_key() -> None:
-    bench = Bench(consent=DESCRIBED)
-    meet(bench, BOB, CAROL, minor=5)
-    meet(bench, DAVE, minor=4)
+def test_a_key_change_and_what_the_new_key_signs_are_passed_on() -> None:
+    bench, plain = Bench(consent=DESCRIBED), replace(PLANNED, parting=None)
+    meet(bench, BOB, CAROL)
     effects = bench.tell(told(BOB, PLANNED))
-    assert [PLANNED in sent_to(effects, one) for one in (BOB, CAROL)] == [False, True]
+    assert [plain in sent_to(effects, one) for one in (BOB, CAROL)] == [False, True]
     effects += bench.tell(received(BOB, requirement(NEXT, 1)))
-    effects += meet(bench, MALLORY, minor=4) + bench.wait(120_000)
     assert ms.Deliver(requirement(NEXT, 1)) in sent_to(effects, CAROL)
-    for older in (DAVE, MALLORY):
-        delivered = [one for one in sent_to(effects, older) if isinstance(one, ms.Deliver)]
-        assert set(delivered) == {ms.Deliver(PARTING)}
-        assert PLANNED not in sent_to(effects, older)
 
 
 def test_a_parting_description_cannot_be_slipped_in_later() -> None:
@@ -136,7 +130,6 @@ def test_members_of_a_closed_project_stay_until_the_new_key_has_signed_their_pag
         page = unseal(seal(ms.Members(network, NEXT, number, 0, WALL_MS, kept)))
         effects = node.handle(ev.MembersReceived(BOB, page), now)
         assert ef.Report(BOB, Accept()) in effects
-        assert not closed.told(effects, CAROL), "an older node would take it for a forgery"
     assert [one for one in everyone if node.roster.member(one)] == [NEXT, BOB]
     (thiefs,) = closed.page((MALLORY, True), sequence=ms.SEQUENCE_MAX)
     late = ev.AcceptanceReceived(BOB, acceptance(BOB, DAVE, 0))

@@ -40,7 +40,7 @@ def laptop(host_connected=True):
     if host_connected:
         told = unseal(seal(replace(record(HOST, roles=("bootstrap",)).record, slots=0)))
         bench.tell(ev.PeerConnected(HOST))
-        bench.tell(ev.HelloReceived(HOST, told, projects=True, hosts=True))
+        bench.tell(ev.HelloReceived(HOST, told))
         bench.node.jobs[job].participants.join(HOST)
     return bench, job
 
@@ -55,7 +55,7 @@ def answers(bench, asker=PAULA):
 
 
 def test_a_gateway_offers_its_tabs_and_names_only_the_askers_skipped_jobs():
-    bench, job = serving(tabs=2, minor=6, limits=lambda n: {"download_bytes": 1000 * (1 + n)})
+    bench, job = serving(tabs=2, limits=lambda n: {"download_bytes": 1000 * (1 + n)})
     assert answers(bench) == [ms.TabsOffer(2, 2**30, 2000, ())]
     bench.tell(ev.TabsAdmitted(job, "its model was refused: \x1b" + "x" * 300))
     (made,) = answers(bench)
@@ -66,13 +66,9 @@ def test_a_gateway_offers_its_tabs_and_names_only_the_askers_skipped_jobs():
     assert answers(bench)[0].skipped == (ms.Skipped(job, DECLINED),)
 
 
-def test_an_older_publisher_gets_no_offer_of_tabs():
-    assert answers(serving(minor=5)[0]) == []
-
-
 def test_a_job_is_skipped_if_it_fits_no_single_tab():
     small = [{"memory_bytes": 1}, {"download_bytes": 1}]
-    bench, _ = serving(tabs=2, minor=6, limits=small.__getitem__)
+    bench, _ = serving(tabs=2, limits=small.__getitem__)
     assert (len(answers(bench)[0].skipped), handed(bench)) == (1, [])
 
 

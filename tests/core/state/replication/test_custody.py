@@ -352,13 +352,11 @@ OPTIONS = RunOptions(full_optimization=True)
 
 
 def deferring(
-    position: int = 0, length: int = LARGE, options: RunOptions = OPTIONS, current: bool = False
+    position: int = 0, length: int = LARGE, options: RunOptions = OPTIONS
 ) -> tuple[Bench, JobId, Digest]:
-    """Alice has this position for the pack of a job, whose publisher may be of this version."""
+    """Alice has this position for the pack of a job."""
     bench = Bench()
     bench.meet(PAULA, *OTHERS)
-    if current:
-        bench.node.membership.empowered[PAULA] = True
     job = unseal(seal(replace(manifest(units=1), total_bytes=length)))
     bench.tell(ev.ManifestReceived(PAULA, job))
     for other in OTHERS:
@@ -372,7 +370,7 @@ def deferring(
 
 
 def test_no_large_pack_is_copied_until_the_publisher_says_that_it_leaves() -> None:
-    for how in ({}, {"options": PLAIN, "current": True}):
+    for how in ({}, {"options": PLAIN}):
         bench, job, blob = deferring(**how)
         bench.tell(ev.PublisherLeaving(job, BOB))
         assert wanted(bench.wait(300_000)) == []
@@ -380,11 +378,6 @@ def test_no_large_pack_is_copied_until_the_publisher_says_that_it_leaves() -> No
         assert wanted(bench.wait(10_000) + bench.meet(PAULA) + bench.wait(10_000)) == []
         (fetch,) = only(ef.Fetch, bench.tell(ev.PublisherLeaving(job, PAULA)) + bench.wait(1_100))
         assert (fetch.ref.sha256, fetch.sources[0]) == (blob, PAULA)
-
-
-def test_copies_do_not_wait_for_an_older_publisher_that_would_not_say_it() -> None:
-    bench, job, blob = deferring(options=PLAIN)
-    assert list(bench.node.jobs[job].custody.copies.fetching) == [blob]
 
 
 def test_the_packs_of_a_small_job_are_copied_once_its_voters_have_them() -> None:
@@ -452,12 +445,13 @@ def test_only_members_of_its_shard_rank_for_a_pack() -> None:
         assert (PACK in wanted(leaving_for(bench, job.job, 2))) == copies
 
 
-def test_a_job_without_options_sends_leaving_only_to_volunteers_that_know_it() -> None:
+def test_a_job_without_options_sends_leaving_too() -> None:
     bench = Bench(PAULA, slots=0)
     bench.meet(ALICE, BOB)
-    bench.node.membership.empowered[ALICE] = True
     job = bench.publish()
-    assert bench.tell(ev.PublisherLeaving(job, PAULA)) == [ef.Send((ALICE,), ms.Leaving(job))]
+    assert bench.tell(ev.PublisherLeaving(job, PAULA)) == [
+        ef.Send(tuple(sorted((ALICE, BOB))), ms.Leaving(job))
+    ]
 
 
 def test_keepers_are_not_challenged_in_a_jobs_first_seconds_unless_its_publisher_leaves() -> None:

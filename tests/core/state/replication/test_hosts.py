@@ -103,16 +103,14 @@ def test_a_host_takes_a_single_vote_at_once_if_the_publisher_is_away():
     assert (fetch.ref.sha256, fetch.sources) == (GOOD, (ALICE,))
 
 
-def test_a_host_skips_outvoted_outputs_and_those_of_banned_or_older_voters():
+def test_a_host_skips_outvoted_outputs_and_those_of_banned_voters():
     bench, job, poll = hosting()
-    old = peer("old")
     meet(bench, CAROL)
-    meet(bench, old, current=False)
     bench.tell(ev.BannedReceived(PAULA, job, (CAROL,)))
     third = peer("third")
     meet(bench, third)
     bench.hear(*poll.closed({ALICE: {0: GOOD}, BOB: {0: GOOD}, third: {0: OTHER}}))
-    bench.hear(*poll.closed({CAROL: {1: digest("banned")}, old: {2: digest("older")}}))
+    bench.hear(*poll.closed({CAROL: {1: digest("banned")}}))
     assert wanted(bench.wait(HEAD_START_MS + 2_000)) == [GOOD]
 
 

@@ -120,7 +120,6 @@ def test_a_job_is_finished_only_while_the_host_has_its_outputs_and_nothing_is_wa
     assert [one.jobs[0].open for one in states(bench.wait(30_000), CAROL)] == [0]
     bench.tell(ev.WantedReceived(PAULA, job, (0,)))
     assert [one.jobs[0].open for one in states(bench.wait(30_000), CAROL)] == [1]
-    assert states(bench.effects, ALICE) == [], "release 0.5.0 would not read it"
 
 
 def test_a_host_offers_no_more_room_than_its_file_system_has():
@@ -130,9 +129,9 @@ def test_a_host_offers_no_more_room_than_its_file_system_has():
     assert states(bench.wait(10_000), PAULA)[0].room_bytes == GIB
 
 
-def publisher(current=True):
+def publisher():
     bench = member(PAULA)
-    greet(bench, HOST) if current else meet(bench, HOST)
+    greet(bench, HOST)
     return bench
 
 
@@ -141,8 +140,7 @@ def publish_ahead(bench, unit_ms=HOUR_MS, units=1_000, **host):
     jobs = bench.node.jobs
     while (found := outlook(bench.node, jobs)).wants_part:
         bench.tell(ev.CostsKnown(part(bench, len(jobs) + 1, units), unit_ms, 98_000))
-        if HOST in bench.node.membership.fleet_aware:
-            report(bench, **host)
+        report(bench, **host)
     return found
 
 
@@ -172,7 +170,7 @@ def test_the_own_disk_limits_it_too_and_a_host_without_room_shows():
     assert outlook(bench.node, bench.node.jobs).lacking_bytes == 250_000_000
 
 
-def test_an_old_host_does_not_hide_that_another_lacks_room():
+def test_a_silent_host_does_not_hide_that_another_lacks_room():
     bench = member(PAULA, HOST, SECOND)
     greet(bench, HOST)
     meet(bench, SECOND)
@@ -181,19 +179,12 @@ def test_an_old_host_does_not_hide_that_another_lacks_room():
         bench.tell(ev.CostsKnown(job, 1, 98_000))
     report(bench, room=150_000_000)
     found = outlook(bench.node, jobs)
-    assert (found.limit, found.lacking_bytes, found.at_host) == ("old_host", 250_000_000, False)
+    assert (found.limit, found.lacking_bytes, found.at_host) == ("host_disk", 250_000_000, False)
     assert found.need_bytes == 400_002_000
     bench.tell(ev.InputsKnown(jobs[0], ()))
     inputs = tuple(sorted(bench.node.jobs[jobs[0]].custody.table.inputs))
     bench.hear(Poll(jobs[0])[HOST].says(ms.Keep(inputs)))
     assert outlook(bench.node, jobs).at_host
-
-
-def test_a_host_of_release_0_5_0_gets_two_small_parts():
-    bench = publisher(current=False)
-    found = publish_ahead(bench, unit_ms=1)
-    assert (len(bench.node.jobs), found.limit) == (2, "old_host")
-    assert (found.part_items, found.spare_units) == (16_384, 58_000)
 
 
 def test_the_publisher_loads_the_votes_part_by_part_and_computes_only_the_first():

@@ -70,22 +70,14 @@ def test_a_volunteer_visits_the_other_hosts_when_its_name_changes():
     assert targets(bench) == (set(), {OTHER})
 
 
-def test_a_host_counts_each_volunteer_once_and_tells_no_older_node():
+def test_a_host_counts_each_volunteer_once():
     bench = member(HOST, *HOSTS)
-    meet(bench, SECOND, ALICE)
-    meet(bench, BOB, fleets=False)
+    meet(bench, SECOND, ALICE, BOB)
     bench.tell(report(SECOND, size=8, volunteers=(BOB, CAROL)))
     told = sent(bench.wait(11_000), ms.Places)
     assert {p: (one.volunteers, one.spread, len(one.marks)) for p, one in told.items()} == {
-        ALICE: (3, True, 0), SECOND: (3, True, 8),
+        ALICE: (3, True, 0), BOB: (3, True, 0), SECOND: (3, True, 8),
     }  # fmt: skip
-
-
-def test_volunteers_do_not_spread_beside_an_older_host():
-    bench = member(HOST, *HOSTS)
-    meet(bench, SECOND, ALICE, BOB, fleets=False)
-    bench.tell(ev.PlacesCounted(8, 0, 0))
-    assert not bench.node.places.spread
 
 
 def test_a_host_passes_frames_on_to_the_other_host_and_asks_it_in_every_round():

@@ -24,7 +24,6 @@ from tests.core.samples import (
     Voter,
     manifest,
     peer,
-    record,
     seal,
     snapshot,
     unseal,
@@ -130,18 +129,6 @@ def test_a_volunteer_that_joins_hears_the_earlier_claims_before_it_takes_its_tur
         bench.hear(Voter(who, job.job).says(ms.Claim((0,))))
     assert entries(bench.wait(1_000)) == []
     assert executed_units(bench.effects) == []
-
-
-def test_older_volunteers_have_no_turns_and_are_sent_no_sync():
-    bench = Bench(THIRD)
-    bench.meet(PAULA)
-    for who in (FIRST, SECOND):
-        bench.tell(ev.PeerConnected(who))
-        bench.tell(ev.HelloReceived(who, record(who), offers=False))
-    job = unseal(seal(manifest(units=1)))
-    bench.tell(ev.ManifestReceived(PAULA, job))
-    assert executed_units(bench.tell(ev.JobOpened(job.job))) == [0]
-    assert syncs(bench.wait(1_000) + bench.effects) == []
 
 
 def test_the_answer_to_a_sync_covers_a_claim_that_has_not_been_sent_yet():

@@ -6,12 +6,10 @@ import random
 
 import pytest
 
-from p2pfleet.core import effects as ef
 from p2pfleet.core.model.job import Effort
 from p2pfleet.core.state.job import intake
 from p2pfleet.core.state.voting.settlement import Settlement
-from p2pfleet.core.wire.messages import Claim, Failure, Release, Wanted
-from tests.core.bench import only, publishing
+from p2pfleet.core.wire.messages import Claim, Failure, Release
 from tests.core.samples import ALICE, BAD, BOB, GOOD, MALLORY, SAMPLE, Poll, manifest, peer
 
 NOW = 1_000_000
@@ -69,12 +67,6 @@ def test_an_honest_authors_answers_all_count_in_whatever_order_its_frames_arrive
     random.Random(seed).shuffle(frames)
     found = desk(*frames)
     assert (found.votes, list(found.unit(done).failures), found.parked) == (done, [ALICE], {})
-
-
-def test_the_publisher_asks_for_units_that_older_volunteers_take_for_certified():
-    bench, job, poll = publishing(votes=())
-    bench.hear(*poll.closed({who: {3: BAD} for who in (ALICE, BOB)}, claimed=False))
-    assert Wanted(job, (3,)) in [each.message for each in only(ef.Send, bench.wait(8_000))]
 
 
 def test_the_commitments_of_a_debtor_keep_nobody_out():

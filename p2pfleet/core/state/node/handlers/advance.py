@@ -261,10 +261,7 @@ def _drop_caught(node: NodeState, job: Job, effects: list[Effect], now: Millis) 
 
 
 def _changes_trust(node: NodeState, model_class: str) -> bool:
-    """Whether a new snapshot matters. In tasks, further checks of trusted voters do not.
-
-    Volunteers up to release 0.5.0 take only 4 MiB of snapshots for a job, however long it runs.
-    """
+    """Whether a new snapshot matters. In tasks, further checks of trusted voters do not."""
     jobs = [job for job in node.jobs_of(node.me) if isinstance(job.manifest.stop, Confidence)]
     needed = [trusted_checks(j.manifest.stop) if j.settlement.vets_voters else 0 for j in jobs]
     known = node.snapshots.get(model_class)

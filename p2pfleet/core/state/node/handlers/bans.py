@@ -112,14 +112,13 @@ def _deliver_kept(node: NodeState, peers: tuple[PeerId, ...]) -> list[Effect]:
     owner, kept = node.consent.signer, node.kept_bans
     if kept is None or owner is None or owner not in peers:
         return []
-    message = KeptBans(_cutoff(node), kept.sealed)
-    return [Send((owner,), message)] if owner in node.membership.fleet_aware else []
+    return [Send((owner,), KeptBans(_cutoff(node), kept.sealed))]
 
 
 def _deliver(node: NodeState, peers: Iterable[PeerId]) -> list[Effect]:
     if node.owner_bans is None:
         return []
-    readers = node.consent.name_readers.intersection(peers, node.membership.host_aware)
+    readers = node.consent.name_readers.intersection(peers)
     return [Send(tuple(sorted(readers)), Deliver(node.owner_bans.sealed))] if readers else []
 
 
@@ -127,4 +126,4 @@ def _tell_blocks(node: NodeState, peers: tuple[PeerId, ...]) -> list[Effect]:
     owner, blocks = node.consent.signer, node.host_blocks.get(node.me)
     if blocks is None or owner is None or owner not in peers:
         return []
-    return [Send((owner,), blocks)] if owner in node.membership.host_aware else []
+    return [Send((owner,), blocks)]

@@ -98,12 +98,9 @@ def on_inputs_known(node: NodeState, event: ev.InputsKnown, now: Millis) -> list
     if event.chosen is not None:
         job.private = job.private or Private()
         job.private.opened(event.chosen, event.delegate, own=job.publisher is not None)
-    # Before version 1.5, a publisher sends Leaving only for a job with options.
     terms = job.manifest
-    current = job.own or terms.publisher in node.membership.empowered
-    large = terms.total_bytes > SMALL_BYTES
-    deferred = (event.options != PLAIN or (current and large)) and terms.shards <= FED_SHARDS_MAX
-    deferred = deferred or (current and bool(job.participants.hosts))
+    large = event.options != PLAIN or terms.total_bytes > SMALL_BYTES
+    deferred = (large and terms.shards <= FED_SHARDS_MAX) or bool(job.participants.hosts)
     job.custody.copies.weights = frozenset(blob.sha256 for blob in event.options.weights)
     job.custody.inputs_known(job.manifest, event.packs, now, deferred)
     return advance(node, job, now)
@@ -117,8 +114,6 @@ def on_leaving(node: NodeState, event: ev.PublisherLeaving, now: Millis) -> list
         return []
     job.custody.repair.pacing.leaves(now)
     peers = node.membership.candidates()
-    if job.options == PLAIN:  # its volunteers may be too old to know the message
-        peers = tuple(peer for peer in peers if peer in node.membership.empowered)
     if job.own and peers and job.custody.repair.pacing.announces(now):
         return [Send(peers, Leaving(job.id))]
     return abandoned.free_custody(node, job, now)

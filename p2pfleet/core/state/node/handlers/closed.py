@@ -17,7 +17,6 @@ from p2pfleet.core.errors import Accept
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.state.node.handlers.consent import look_again
 from p2pfleet.core.state.node.handlers.departures import drop_strangers
-from p2pfleet.core.state.node.handlers.project import readers
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.wire.messages import Deliver, Sealed
 
@@ -65,7 +64,7 @@ def on_acceptance(node: NodeState, event: ev.AcceptanceReceived, now: Millis) ->
 def on_roster_summary(
     node: NodeState, event: ev.RosterSummaryReceived, now: Millis
 ) -> list[Effect]:
-    if not (node.membership.here(event.peer) and readers(node, (event.peer,))):
+    if not node.membership.here(event.peer):
         return []
     lacking = node.roster.missing(event.peer, event.summary, now)
     return [Send((event.peer,), Deliver(sealed)) for sealed in lacking]
@@ -76,6 +75,6 @@ def _roster_changed(node: NodeState, source: PeerId, sealed: Sealed, now: Millis
     effects: list[Effect] = []
     if source != node.me:
         effects.append(Report(source, Accept()))
-    if peers := readers(node, (one for one in node.membership.present() if one != source)):
+    if peers := tuple(one for one in node.membership.present() if one != source):
         effects.append(Send(peers, Deliver(sealed)))  # removed peers learn why they are dropped
     return effects + drop_strangers(node, now) + look_again(node, now)

@@ -88,7 +88,5 @@ def on_requirement(node: NodeState, event: ev.RequirementReceived, now: Millis) 
     effects: list[Effect] = [SaveRequirement(event.requirement.sealed)]
     if not own:
         effects.append(Report(event.source, verdict))
-    older = set(node.membership.present()) - node.membership.empowered.keys()
-    excepted = older if node.consent.retired else ()  # they know only the first key
-    effects += node.broadcast(Deliver(event.requirement.sealed), event.source, *excepted)
+    effects += node.broadcast(Deliver(event.requirement.sealed), event.source)
     return effects + look_again(node, now)

@@ -29,11 +29,10 @@ def tell(node: NodeState, peers: Iterable[PeerId], now: Millis) -> list[Effect]:
     if finished != node.parts.told.intersection(node.jobs):
         peers = node.membership.present()
     node.parts.told = finished
-    readers = tuple(peer for peer in peers if peer in node.membership.fleet_aware)
     room = min(node.host_room(), node.free_bytes) - sum(map(_inputs_to_come, jobs))
     state = max(0, room), len(node.membership.candidates()), rows
-    listed = tuple(peer for peer in readers if peer in node.consent.name_readers)
-    groups = (listed, node.health), (tuple(peer for peer in readers if peer not in listed), None)
+    listed = tuple(peer for peer in peers if peer in node.consent.name_readers)
+    groups = (listed, node.health), (tuple(peer for peer in peers if peer not in listed), None)
     return [Send(group, HostState(*state, health)) for group, health in groups if group]
 
 

@@ -54,7 +54,7 @@ def _greet(node: NodeState, event: ev.HelloReceived, now: Millis) -> list[Effect
     """Take in a hello whose record was accepted; the first one makes the peer present."""
     for job in node.jobs.values():
         job.hear_of(event.record, event.peer, now, node.wall_ms(now))
-    first = node.membership.greet(event.peer, event.record.record, event.offers)
+    first = node.membership.greet(event.peer, event.record.record)
     for job in node.jobs.values():  # its votes may have come before its class
         if job.publisher is not None and event.peer in job.settlement.answered:
             conduct = job.publisher.judge.conduct
@@ -64,19 +64,9 @@ def _greet(node: NodeState, event: ev.HelloReceived, now: Millis) -> list[Effect
     node.openings.forgive(event.peer)
     for known in node.jobs.values():
         known.settlement.leases.back(event.peer)
-    if event.projects:
-        node.membership.described[event.peer] = 0
-    if event.owner_powers:
-        node.membership.empowered[event.peer] = True
-    if event.hosts:
-        node.membership.host_aware[event.peer] = True
-    if event.fleets:
-        node.membership.fleet_aware[event.peer] = True
-    if event.halts:
-        node.membership.halt_aware[event.peer] = True
     effects = project.tell_all(node, (event.peer,)) + bans.tell(node, (event.peer,))
     effects += hosts.tell(node, (event.peer,), now) + places.tell(node, (event.peer,))
-    if node.roster.closed and project.readers(node, (event.peer,)):
+    if node.roster.closed:
         let_in = node.roster.named.get(event.peer)
         if let_in is not None:  # it shows this acceptance to other members
             effects.append(Send((event.peer,), Deliver(let_in.sealed)))

@@ -64,12 +64,10 @@ def tell(node: NodeState, peers: Iterable[PeerId]) -> list[Effect]:
     state, hosts, told = node.places, node.connected_hosts(), report(node)
     fewest = min(one.places for one in (told, *state.reports.values()))
     machines = told.volunteers + len(node.consent.name_readers)
-    # An older host passes no frames on, so it needs every volunteer's own connection.
-    able = all(host in node.membership.fleet_aware for host in hosts)
-    state.spread = able and must_spread(machines, fewest, state.spread)
+    state.spread = must_spread(machines, fewest, state.spread)
     if state.spread != told.spread:
         told, peers = replace(told, spread=state.spread), node.membership.present()
-    readers = sorted(peer for peer in peers if peer in node.membership.fleet_aware)
+    readers = sorted(peers)
     effects: list[Effect] = []
     # Only the project's own keys learn how many machines have a version with a known hole.
     staff = node.consent.name_readers

@@ -5,7 +5,6 @@ from __future__ import annotations
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Send
 from p2pfleet.core.model.ids import Millis
-from p2pfleet.core.model.needs import known_before_1_7
 from p2pfleet.core.state.node.handlers import halts
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.state import NodeState
@@ -58,8 +57,7 @@ def on_follow(node: NodeState, event: ev.FollowRequested, now: Millis) -> list[E
 
 
 def on_offers_wanted(node: NodeState, event: ev.OffersWanted, now: Millis) -> list[Effect]:
-    asked = {*node.membership.candidates(), *possible_gateways(node)}
-    peers = tuple(sorted(asked.difference(node.membership.older)))
+    peers = tuple(sorted({*node.membership.candidates(), *possible_gateways(node)}))
     return [Send(peers, OfferWanted())] if peers else []
 
 
@@ -69,17 +67,15 @@ def on_offer_wanted(node: NodeState, event: ev.OfferRequested, now: Millis) -> l
         return []
     effects: list[Effect] = []
     computes = "volunteer" in node.roles
-    if event.peer in node.membership.host_aware and (node.visits or not computes):
+    if node.visits or not computes:
         effects.append(Send((event.peer,), tabs_offer(node, event.peer, now)))
-    elif event.peer in node.membership.host_aware and (own := own_skips(node, event.peer)).skipped:
+    elif (own := own_skips(node, event.peer)).skipped:
         effects.append(Send((event.peer,), own))
     if not computes:
         return effects
     working = node.slots > 0 and node.permission.takes_units and not (node.still or node.stopping)
     welcome = node.consent.serves(event.peer) and node.refused.get(event.peer, 0) <= now
     accepts = node.consent.accepts_from(event.peer)
-    if event.peer not in node.membership.fleet_aware:
-        accepts = known_before_1_7(accepts)
     offer = Offer(node.consent.most, accepts, working and welcome)
     return [*effects, Send((event.peer,), offer)]
 
