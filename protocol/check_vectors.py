@@ -532,6 +532,8 @@ def private(case: dict[str, Any]) -> Iterator[Any]:
         where = [case[name] for name in ("key", "purpose", "salt", "unit")]
         yield privacy.encrypted(*where, case["data"]), case["sealed"]
         yield privacy.decrypted(*where, case["sealed"]), case["data"]
+        if "input" in case:
+            yield privacy.input_key(case["salt"], case["input"]), case["key"]
     elif judged == "refused":
         where = [case[name] for name in ("key", "purpose", "salt", "unit")]
         yield refusal(lambda: privacy.decrypted(*where, case["sealed"])), case["rule"]

@@ -23,6 +23,10 @@ def unit_key(secret: str, unit: int) -> str:
     return mac(secret, b"p2pfleet-private-unit-1:" + unit.to_bytes(8, "big"))
 
 
+def input_key(salt: str, data: str) -> str:
+    return mac(b"p2pfleet-input-key-1:".hex() + salt, bytes.fromhex(data))
+
+
 def purpose_key(key: str, purpose: str) -> str:
     return mac(key, f"p2pfleet-private-{purpose}-1:".encode())
 

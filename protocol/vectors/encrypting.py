@@ -94,6 +94,13 @@ def _ciphertexts() -> Iterable[Case]:
                 "about": f"{about}, as an {purpose}", "judged": "sealed", **where,
                 "purpose": purpose, "data": data.hex(), "sealed": lock.encrypt(purpose, data).hex(),
             }  # fmt: skip
+    prompt, tokens = b"the input of a job without keys", bytes([7, 0, 0, 0])
+    derived = UnitCipher.of_input(prompt, SALT, 3)
+    yield {
+        "about": "a draft, under the key of its input", "judged": "sealed", **where,
+        "key": derived.key.hex(), "input": prompt.hex(), "purpose": "draft", "data": tokens.hex(),
+        "sealed": derived.encrypt("draft", tokens).hex(),
+    }  # fmt: skip
     good = b"seven b\x80"
     for about, rule, padded, of in (
         ("a nonce that was drawn", "nonce", good, None),

@@ -60,7 +60,7 @@ def test_a_spelling_is_read_if_it_could_decide_the_label(second, nodes):
 def test_only_a_job_whose_tolerance_allows_it_reads_fewer_spellings(calls):  # noqa: F811
     inputs = [prompt_bundle(one, mask=CHOSEN) for one in PROMPTS]
     old, new = (
-        Drafts(RunOptions(decoding=GREEDY), one, False)
+        Drafts(RunOptions(decoding=GREEDY), one, False, bytes(16))
         for one in (CHOICES_TOLERANCE, PRUNED_TOLERANCE)
     )
     assert [old.prompt(one, b"") for one in inputs] == inputs

@@ -16,9 +16,9 @@ TEMPERATURE_MAX = 10
 DRAFT_TOKENS_MAX = 4_096
 """A draft has to fit a frame. A checker generates what follows this many tokens."""
 DRAFT_BYTES_MAX = 20 * 1024
-"""Four bytes a token, and room for a private job's padding and encryption."""
+"""Four bytes a token, and room for padding and encryption."""
 BATCH_DRAFT_BYTES = 19 * 1024
-"""The draft of a batch, before a private job's padding and encryption."""
+"""The draft of a batch, before padding and encryption."""
 GROUP_UNITS = 64
 """The most prompts that one child decodes together. Larger groups gain under a tenth."""
 GPU_GROUP_UNITS = 1_024

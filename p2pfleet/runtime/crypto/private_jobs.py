@@ -31,6 +31,7 @@ AROUND_BYTES: Final = NONCE_BYTES + 16
 _CONTEXT: Final = b"p2pfleet-private-1:"
 _UNIT: Final = b"p2pfleet-private-unit-1:"
 _CIPHER: Final = b"p2pfleet-private-cipher-1:"
+_OF_INPUT: Final = b"p2pfleet-input-key-1:"
 _PURPOSES: Final = {
     "input": b"p2pfleet-private-input-1:",
     "output": b"p2pfleet-private-output-1:",
@@ -47,6 +48,11 @@ class UnitCipher:
         assert len(key) == KEY_BYTES
         self.key = key
         self._context = _CONTEXT + salt + unit.to_bytes(8, "big")
+
+    @classmethod
+    def of_input(cls, data: bytes, salt: bytes, unit: int) -> UnitCipher:
+        """Return the cipher that only those can derive who have an unencrypted unit's input."""
+        return cls(hmac.digest(_OF_INPUT + salt, data, "sha256"), salt, unit)
 
     @property
     def output_key(self) -> bytes:

@@ -30,7 +30,7 @@ After a fault other than ``input`` and ``output`` has left the context, that chi
 
 CALL_ITEMS: Final = 256
 OVERFLOW: Final = failure("output", "its batch exceeds the output limit; retry it")
-WITHHELD: Final = "details are withheld, because the job is private"
+WITHHELD: Final = "details are withheld, because they may quote the input"
 OWN_HOLD_MS: Final = 100
 """After so long a publisher's batch lets its audits have the child."""
 WALL_TRIES: Final = 3
@@ -40,10 +40,10 @@ _BLAMES_FIRST_ITEM: Final = ("model", "input", "output")
 _MAYBE_OF_EARLIER_ITEMS: Final = ("memory", "crash")
 
 
-def fault_reason(fault: ExecutionFault, limits: Limits, confidential: bool = False) -> str:
+def fault_reason(fault: ExecutionFault, limits: Limits, public: bool = False) -> str:
     """Say why a unit failed; for a limit, name its value and the option that raises it.
 
-    A ``confidential`` reason depends only on the kind and the limits: onnxruntime quotes inputs.
+    A ``public`` reason depends only on the kind and the limits: onnxruntime quotes inputs.
     """
     exceeded = {
         "memory": (f"{limits.memory_bytes / 2**20:,.0f} MiB of memory", "--memory-mb"),
@@ -51,7 +51,7 @@ def fault_reason(fault: ExecutionFault, limits: Limits, confidential: bool = Fal
         "output": (f"{limits.output_bytes / 2**20:,.0f} MiB of output", "--output-mb"),
     }
     if fault.kind not in exceeded:
-        return WITHHELD if confidential else fault.reason[:300]
+        return WITHHELD if public else fault.reason[:300]
     limit, option = exceeded[fault.kind]
     return f"the unit exceeds the job's limit of {limit}; retry with a higher {option}"
 

@@ -1,4 +1,8 @@
-"""Attach drafts to the inputs of a generation job, and extract them from its outputs."""
+"""Attach drafts to the inputs of a generation job, and extract them from its outputs.
+
+A draft is an answer, and travels in a frame, which any peer may have. So it is always encrypted:
+with the unit's key, or in a job without keys with one that follows from the unit's input.
+"""
 
 from __future__ import annotations
 
@@ -43,12 +47,15 @@ class Drafts:
         executed: The outputs that the publisher computed itself.
     """
 
-    def __init__(self, options: RunOptions, comparison: Exact | Tolerance, own: bool) -> None:
+    def __init__(
+        self, options: RunOptions, comparison: Exact | Tolerance, own: bool, salt: bytes
+    ) -> None:
         assert options.decoding is not None
         self._skippable = skippable_under(comparison)
         self._gap_ppm = options.decoding.gap_ppm * (PUBLISHER_GAPS if own else 1)
         self.executed: set[Digest] = set()
-        self._options, self._own = options, own
+        self._options, self._own, self._salt = options, own, salt
+        self._ciphers: dict[int, UnitCipher] = {}
         self._given: dict[int, bytes] = {}
         self._answered: dict[int, list[bytes]] = {}
 
@@ -63,6 +70,7 @@ class Drafts:
     def drop(self, unit: int) -> None:
         """Forget a unit that is no longer in progress."""
         self._given.pop(unit, None)
+        self._ciphers.pop(unit, None)
         self._answered.pop(unit, None)
 
     def prompt(self, bundle: bytes, draft: bytes, gaps: int = 1) -> bytes:
@@ -75,12 +83,13 @@ class Drafts:
         Raises:
             Malformed: ``inputs`` is not the unit's batch.
         """
+        cipher = self._ciphers[unit] = cipher or UnitCipher.of_input(inputs, self._salt, unit)
         batched, count = self._options.batch, len(self._options.items_of(unit))
         bundles = decode_inputs(inputs, count) if batched else [inputs]
         drafts = [b""] * count
         if given := self._given.get(unit):
             with suppress(Malformed):
-                given = given if cipher is None else cipher.decrypt("draft", given)
+                given = cipher.decrypt("draft", given)
                 drafts = decode_drafts(given, count) if batched else [given]
         if unit in self._answered:
             drafts = [own or other for own, other in zip(self._answered[unit], drafts, strict=True)]
@@ -94,8 +103,8 @@ class Drafts:
             return inputs
         return encode_batch(bundles) if self._options.batch else bundles[0]
 
-    def extract(self, output: bytes, stored: bytes, cipher: UnitCipher | None) -> bytes:
-        """Return the draft to offer for ``output``, which is ``stored`` when it is encrypted."""
+    def extract(self, unit: int, output: bytes, stored: bytes) -> bytes:
+        """Return the encrypted draft of a unit's ``output``, which the disk has as ``stored``."""
         if self._own:
             self.executed.add(digest_of(stored))
             return b""
@@ -103,4 +112,5 @@ class Drafts:
             draft = encode_drafts([draft_of(item) for item in decode_batch(output)])
         else:
             draft = draft_of(output)[: DRAFT_TOKENS_MAX * TOKEN_BYTES]
-        return draft if cipher is None else cipher.encrypt("draft", draft)
+        cipher = self._ciphers.get(unit)  # it is gone if the unit was withdrawn meanwhile
+        return cipher.encrypt("draft", draft) if cipher and draft else b""

@@ -37,7 +37,8 @@ def test_rows_stay_until_the_job_ends_and_then_go_also_where_a_node_was_off(tmp_
         nodes = [host, on := project.volunteer("on"), off := project.volunteer("off")]
         for node in nodes:
             wait_until("it has the outputs", lambda node=node: count(OUTPUT, node) == UNITS)
-            wait_until("it has the failure", lambda node=node: count(b"%d" % QUOTED, node))
+            wait_until("it has the failure", lambda node=node: count(b"details are withheld", node))
+            assert not count(b"%d" % QUOTED, node)
         wait_until(
             "all is certified", lambda: host.client.call("job", job=job)["certified"] == UNITS
         )

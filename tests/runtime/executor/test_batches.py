@@ -149,7 +149,7 @@ async def test_a_unit_of_a_batched_job_is_answered_with_one_output(packs):
         assert decode_batch(packs.read(cid_from_sha256(done.digest))) == ITEMS[:6]
         assert there.sandbox.started[0].options.full_optimization
         there.act(Execute(JOB, 1, ()))
-        assert "3 items instead of 4" in (await there.next(UnitFaulted)).reason
+        assert (await there.next(UnitFaulted)).kind == "input"
 
 
 @pytest.mark.parametrize(

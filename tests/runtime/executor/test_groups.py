@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from p2pfleet.core.effects import CheckItems, Execute, Withdraw
+from p2pfleet.core.errors import Malformed
 from p2pfleet.core.events import ItemsChecked, UnitExecuted, UnitFaulted
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import sha256
@@ -14,6 +15,8 @@ from p2pfleet.core.model.job import RunOptions
 from p2pfleet.core.wire.batches import encode_batch
 from p2pfleet.core.wire.generation import decode_drafts, encode_drafts, with_draft
 from p2pfleet.ports.sandbox import Execution, ExecutionFault
+from p2pfleet.runtime.crypto.private_jobs import UnitCipher
+from p2pfleet.runtime.executor.batches import WITHHELD
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from tests.runtime.fake_sandbox import LIMITS, FakeChild, FakeSandbox
@@ -80,7 +83,13 @@ async def test_only_an_execution_alone_fails_a_unit(packs, script, whole):
             script.fault = ExecutionFault("cpu", "the group is too slow")
         else:
             script.ends[0] = None
-        assert (await there.next(UnitFaulted)).reason == "it fails alone"
+        fault = await there.next(UnitFaulted)
+        assert (fault.kind, fault.reason) == ("model", WITHHELD)
+
+
+def draft_cipher(prompts):
+    """Return the cipher of the drafts of unit 0, which has these prompts."""
+    return UnitCipher.of_input(encode_batch(prompts), b"\3" * 16, 0)
 
 
 async def start_batches(there, script, size, count, draft=b""):
@@ -108,13 +117,17 @@ async def test_prompts_of_the_next_batch_replace_those_that_end(packs, script):
         done = await there.next(UnitExecuted)
         assert (done.unit, done.wall_ms) == (0, 60)
         assert done.digest == sha256(encode_batch([answer([item]) for item in range(30)]))
-        assert decode_drafts(done.draft, 30) == [tokens(item) for item in range(30)]
+        draft = draft_cipher(PROMPTS[:30]).decrypt("draft", done.draft)
+        assert decode_drafts(draft, 30) == [tokens(item) for item in range(30)]
+        with pytest.raises(Malformed):
+            draft_cipher(PROMPTS[1:31]).decrypt("draft", done.draft)
 
 
 @pytest.mark.parametrize("readable", [True, False])
 @guarded()
 async def test_each_prompt_gets_its_part_of_a_draft(packs, script, readable):
     draft = encode_drafts([tokens(300, 4), b"", tokens(5)])
+    draft = draft_cipher(PROMPTS[:3]).encrypt("draft", draft)
     async with bench(packs) as there:
         await start_batches(there, script, 3, 1, draft if readable else draft[:-1])
         drafted = [with_draft(PROMPTS[0], tokens(300, 4), 2000), PROMPTS[1]]

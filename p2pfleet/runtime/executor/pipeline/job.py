@@ -48,9 +48,10 @@ class OpenedJob:
         self.id, self.manifest, self.context = job, manifest, context
         self.inputs, self.options, self.ciphers = inputs, inputs.options, ciphers
         self.confidential = ciphers is not None and not context.own
-        """Whether error texts, which may quote an input, must stay out of events and logs."""
+        """Whether the texts of internal errors, which may quote an input, stay out of the log."""
         checked = self.options.decoding is not None and self.options.decoding.gap_ppm > 0
-        self.drafts = Drafts(self.options, manifest.comparison, context.own) if checked else None
+        terms = manifest.comparison, context.own, manifest.salt
+        self.drafts = Drafts(self.options, *terms) if checked else None
 
     def start(self, work: Work, failed: Failed = lambda why: ()) -> None:
         """Run ``work`` in a task that ends with the job."""

@@ -173,6 +173,7 @@ class UnitQueue:
         if (cipher := job.cipher(unit)) is not None and unit in step.units:
             output = await trio.to_thread.run_sync(encrypted_within, cipher, output, job.manifest)
         if unit in step.units:
+            draft = job.drafts.extract(unit, execution.outputs, output) if job.drafts else b""
             self._forget(unit)
             items = len(job.options.items_of(unit))
             if step.native:
@@ -181,7 +182,6 @@ class UnitQueue:
             # This duration decides how many units are claimed at once, so it includes the time
             # for which the CPU share kept the child frozen.
             wall_ms = execution.wall_ms * 100 // job.context.children.governor.percent
-            draft = job.drafts.extract(execution.outputs, output, cipher) if job.drafts else b""
             self.outputs.add(Finished(unit, output, wall_ms, draft))
 
     def put_back(self, step: Step) -> None:
@@ -226,7 +226,9 @@ class UnitQueue:
                 with step.scope:
                     await work(step)
             except ExecutionFault as fault:
-                reason = fault_reason(fault, job.manifest.limits, job.confidential)
+                if not (job.confidential or job.context.own):  # a log outlasts the job
+                    log.debug("a fault in job %s: %s", job.id.hex()[:8], fault.reason[:300])
+                reason = fault_reason(fault, job.manifest.limits, public=not job.context.own)
                 return ended(UnitFaulted, fault.kind, reason)
             except OverBudget as error:
                 events = ended(UnitUnavailable, str(error))
@@ -264,13 +266,9 @@ class UnitQueue:
     def _drop(self, units: Iterable[int], event: Callable[..., Event], *why: str) -> list[Event]:
         # Forget the units first: the core may request them again as soon as it is told.
         lost = list(units)
-        # A fault's reason follows its kind. It can quote the input, and a log outlasts the job.
-        logged, may_quote = why, len(why) > 1 and why[0] != "wall"
-        if may_quote and not (self._job.context.own or log.isEnabledFor(logging.DEBUG)):
-            logged = (f"it ended with a fault of the kind '{why[0]}' (details at the level debug)",)
         for unit in lost:
             named = units_text(self._job.options.items_of(unit))
-            log.info("%s of job %s: %s", named, self._job.id.hex()[:8], ": ".join(logged))
+            log.info("%s of job %s: %s", named, self._job.id.hex()[:8], ": ".join(why))
             self._forget(unit)
         return [event(self._job.id, unit, *why) for unit in lost]
 
