@@ -295,12 +295,10 @@ class JobBuilder:
         self._files.close()
         describe()
         expected, exact = None, rows == read.items == read.weight
-        # The first result does not wait for a table to be counted.
-        if (
-            rows
-            and (self._part or not self._input.is_slow_to_count)
-            and (whole := self._input.size)
-        ):
+        # The first result does not wait for a table to be counted. Prompts take far longer than
+        # that, and a first part of an unknown whole has many more audits.
+        counts = self._part or self.decoding is not None or not self._input.is_slow_to_count
+        if rows and counts and (whole := self._input.size):
             expected = ExpectedRows(rows * whole.weight // read.weight, exact)
         self._cuts.ready(replace(self._prepared(exact), last=False, expected=expected))
         self._part += 1

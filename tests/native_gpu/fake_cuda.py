@@ -56,7 +56,7 @@ class FakeDevice(Device):
     def download(self, tensor):
         assert tensor.device.type == KIND
         counts["downloads"] += 1
-        return np.ones(tuple(tensor.shape), np.float32) * bool(tensor.ndim)
+        return np.zeros(tuple(tensor.shape), np.float32)
 
     def zeros(self, shape, dtype=torch.float32):
         return self.empty(shape, dtype)

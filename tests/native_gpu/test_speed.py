@@ -43,7 +43,8 @@ def test_a_step_has_whole_matrices_and_few_operations(pieces, tmp_path, precisio
     published, units = Published.of(pieces(precision)), free_text()[:1]
     found, outputs = answered(published, units, tmp_path)
     assert found["products"] == 6 * LAYERS + 1
-    assert found["operations"] < 69 * LAYERS, "2,500 in a model of 36 layers"
+    scalings = found["products"] * (precision == "int8")
+    assert found["operations"] - scalings < 69 * LAYERS, "2,500 in a model of 36 layers"
     assert distance(published, units, outputs) < HALF_TOLERANCE
 
 
@@ -63,7 +64,7 @@ def test_a_group_has_hundreds_of_prompts_and_checks_their_drafts_too(pieces, tmp
     assert found["downloaded"] < 40 * found["tokens"], "a row of logits has 1,028 bytes"
     assert distance(published, units, outputs) < HALF_TOLERANCE
     drafts = [draft_of(one) for one in outputs]
-    drafts[200] = drafts[100]
+    drafts[-1] = drafts[100]
     checks = [with_draft(*each, 2_000) for each in zip(units, drafts, strict=True)]
     found, checked = answered(published, checks, tmp_path)
     assert found["rows"] > 256

@@ -30,10 +30,11 @@ UNTRUSTED: Final = "its publisher is not trusted"
 
 @dataclass
 class CheckRecord:
-    """The ``calls`` of one tab or GPU, and whether a check was put off and is ``due``."""
+    """The ``calls`` of one tab or GPU, whether a check is ``due``, and when it may begin."""
 
     calls: int = 0
     due: bool = False
+    rests_until: float = 0.0
 
 
 @dataclass

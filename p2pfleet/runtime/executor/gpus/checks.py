@@ -6,6 +6,7 @@ checks. Later ones do not, since a GPU computes dozens of units in the time of o
 
 from __future__ import annotations
 
+import math
 import secrets
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
@@ -25,6 +26,9 @@ from p2pfleet.runtime.executor.pipeline.job import OpenedJob
 
 CHECK_EVERY: Final = 64
 AWAITED_CHECKS: Final = 3
+REST_TIMES: Final = 9
+"""A check that may be put off follows the last one after so many times its duration. A fast GPU
+would otherwise keep a core checking, which its publisher may need for the audits."""
 DIFFERS: Final = "its result differs from that of this machine's processor"
 
 
@@ -32,8 +36,8 @@ class SpotChecks:
     """The checks of one job.
 
     Args:
-        postpones: While all slots check, put a check off instead of making the caller wait. That
-            suits a caller whose products have checksums.
+        postpones: Put a check off while another runs or rests, instead of making the caller wait.
+            That suits a caller whose products have checksums.
     """
 
     def __init__(self, job: OpenedJob, native: NativeCalls, postpones: bool = False) -> None:
@@ -61,8 +65,9 @@ class SpotChecks:
             if record.calls < AWAITED_CHECKS or on_wrong is None:
                 await check()
                 record.due = False
-            elif self._slots.value or not self._postpones:
+            elif not self._postpones or trio.current_time() >= record.rests_until:
                 await self._slots.acquire()
+                record.rests_until = math.inf
                 self._job.start(partial(self._meanwhile, check, record, on_wrong))
                 record.due = False
         record.calls += 1
@@ -73,6 +78,7 @@ class SpotChecks:
         record: CheckRecord,
         on_wrong: Callable[[str], None],
     ) -> None:
+        began = trio.current_time()
         try:
             await check()
         except Unsuited as why:
@@ -81,6 +87,7 @@ class SpotChecks:
             record.calls = 0
         finally:
             self._slots.release()
+            record.rests_until = began + (1 + REST_TIMES) * (trio.current_time() - began)
 
 
 async def spot_check(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import numpy as np
 import torch
 from torch import Tensor
@@ -29,8 +31,8 @@ def group_query_attention(
     )
     if do_rotary:
         at = slots if positions is None else positions
-        rows_at = (put.once(_rows_of, one, at) for one in (cos, sin))
-        turned = _rotated(put, turned, *rows_at, interleaved=rotary_interleaved)
+        tables = (put.once(_rows_of, one, at) for one in (cos, sin))
+        turned = _rotated(put, turned, tables, rotary_interleaved)
     q, k = turned.split((num_heads, kv_num_heads), 2)
     places = put(slots)[:, None, :, None].expand(rows, kv_num_heads, new, size)
     keys.scatter_(2, places, k.transpose(1, 2))
@@ -55,7 +57,7 @@ def rotary_embedding(
     """Rotate each head by its token's position. The tables tell how much of a head rotates."""
     heads = x.unflatten(-1, (num_heads, -1) if num_heads else (-1, 2 * cos.shape[1]))
     tables = (put.once(_rows_of, one, positions) for one in (cos, sin))
-    return _rotated(put, heads, *tables, interleaved=interleaved).flatten(2)
+    return _rotated(put, heads, tables, interleaved).flatten(2)
 
 
 def multimodal_rotary_embedding(
@@ -66,7 +68,7 @@ def multimodal_rotary_embedding(
     if mrope_layout != 1:
         raise NotImplementedError("only the processor computes this layout of positions")
     tables = (put.once(_mixed_rows, one, positions, mrope_section) for one in (cos, sin))
-    return _rotated(put, x.unflatten(-1, (num_heads, -1)), *tables).flatten(2)
+    return _rotated(put, x.unflatten(-1, (num_heads, -1)), tables).flatten(2)
 
 
 def _slots(last: Array, new: int) -> Array:
@@ -94,19 +96,20 @@ def _mask(slots: Array, length: int, window: int, bias: Array | None) -> Array:
     return added[:, None, None]
 
 
-def _rotated(put: Placement, x: Tensor, cos: Array, sin: Array, interleaved: int = 0) -> Tensor:
+def _rotated(put: Placement, x: Tensor, tables: Iterable[Array], interleaved: int = 0) -> Tensor:
     """Rotate the first elements of each head in ``[rows, tokens, heads, size]``."""
-    size = 2 * cos.shape[-1]
+    own, other = put(put.once(_factors, interleaved, *tables))
+    size = own.shape[-1]
     turned, pairs = x[..., :size], ((-1, 2) if interleaved else (2, -1))
     swapped = turned.unflatten(-1, pairs).flip(-1 if interleaved else -2).flatten(-2)
-    own, other = (put(put.once(_factors, *one, interleaved)) for one in ((cos, 1), (sin, -1)))
     found = (turned * own).addcmul_(swapped, other)
     return found if size == x.shape[-1] else torch.cat((found, x[..., size:]), -1)
 
 
-def _factors(table: Array, sign: int, interleaved: int) -> Array:
-    """Return a factor for each element of a pair. The first one's has ``sign``."""
-    return np.stack((sign * table, table), -1 if interleaved else -2).reshape(*table.shape[:-1], -1)
+def _factors(interleaved: int, cos: Array, sin: Array) -> Array:
+    """Return the factors of each element, and those of the other element of its pair."""
+    both = [np.stack(pair, -1 if interleaved else -2) for pair in ((cos, cos), (-sin, sin))]
+    return np.reshape(both, (2, *cos.shape[:-1], -1))
 
 
 def _attended(

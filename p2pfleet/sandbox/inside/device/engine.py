@@ -66,8 +66,8 @@ class DeviceEngine:
         assert names == [SEEN], "the decoder runs in place"
         put = Placement(self._device.upload, self._uploaded)
         (rows,) = self._encoder.launch(put, feeds)
-        self._check(largest_error(put))
-        return [self._device.download(put(rows))]
+        found = self._check(torch.cat((largest_error(put), put(rows).flatten())))
+        return [found.reshape(tuple(rows.shape))]
 
     def in_place(self, buffers: Sequence[Any], rows: int) -> Step:
         return partial(self._step, [one.data[:rows] for one in buffers])
@@ -109,8 +109,10 @@ class DeviceEngine:
                 cache[name].copy_(new)
         return [logits, largest_error(put)]
 
-    def _check(self, largest: Tensor) -> None:
-        """Wait for a call, and end the child unless its checksums hold."""
-        if not (error := float(self._device.download(largest))) <= CHECKSUM_LIMIT:  # or is NaN
+    def _check(self, values: Tensor) -> Array:
+        """Download a call's largest error and what follows it. End the child unless it is small."""
+        found = self._device.download(values)
+        if not (error := float(found[0])) <= CHECKSUM_LIMIT:  # also if it is not a number
             raise EngineFault("model", f"it computes wrongly: a checksum is off by {error:.2g}")
         self.largest_error = max(self.largest_error, error)
+        return found[1:]

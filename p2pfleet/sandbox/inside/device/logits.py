@@ -18,7 +18,7 @@ from torch import Tensor
 
 from ..generation.masks import Mask
 from ..generation.queries import Branch, Draw, Query, Weights, whole
-from ..generation.sampling import GOLDEN, MIXERS, Array, noise_keys, quarters, sketch_of
+from ..generation.sampling import MIXERS, Array, increments, noise_keys, quarters, sketch_of
 from .hardware import Device, reporting_faults
 
 LOGITS_MAX = 2**25
@@ -159,19 +159,19 @@ def _noisy(device: Device, logits: Tensor, draws: list[Draw]) -> Tensor:
         scores.masked_fill_(scores < descending.gather(1, last), -np.inf)
         del descending, sums
     keys = noise_keys(samplings, [one.position for one in draws]).view(np.int64)
-    counters = torch.arange(1, logits.shape[1] + 1, device=logits.device)
-    bits = device.upload(keys)[:, None] + counters * _signed(GOLDEN)
+    bits = device.upload(keys)[:, None] + _increments(device, logits.shape[1])
     for shift, multiplier in MIXERS:
         bits ^= (bits >> shift).bitwise_and_(2 ** (64 - shift) - 1)  # PyTorch shifts the sign in
         if multiplier > 1:
-            bits *= _signed(multiplier)
+            bits *= multiplier - 2**64  # as a signed number
     # A negative number is the uniform one minus 1, which float32 holds closely where it matters.
     uniform = bits.float().mul_(2.0**-64)
     return scores.sub_(torch.where(uniform < 0, uniform.log1p(), uniform.log()).neg_().log_())
 
 
-def _signed(number: int) -> int:
-    return number - 2**64 * (number >= 2**63)
+@lru_cache(1)
+def _increments(device: Device, size: int) -> Tensor:
+    return device.upload(increments(size).view(np.int64))
 
 
 def _weigh(device: Device, logits: Tensor, branches: list[Branch]) -> _Reduced:

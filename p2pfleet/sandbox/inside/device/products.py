@@ -116,7 +116,7 @@ def largest_error(put: Placement) -> Tensor:
     gain = put(put.once(_repeated, gains, tuple(map(len, columns[0]))))
     # A result with few elements can be short by chance, and its rounding errors are not.
     lengths = torch.maximum(results, inputs * gain).clamp_min(1e-20)
-    return ((found - expected) / lengths).abs().max()
+    return ((found - expected) / lengths).abs().amax(0, keepdim=True)
 
 
 def _repeated(gains: tuple[float, ...], counts: tuple[int, ...]) -> Array:

@@ -98,7 +98,11 @@ class Group:
             if self.used_us[number] > 1000 * self._cpu_ms and number in self._waiting:
                 del self._waiting[number]
                 self.finished[number] = None
-        for row in reversed([row for row, one in enumerate(self._rows) if one[0] in shares]):
+        self._release(shares)
+
+    def _release(self, advanced: Collection[int]) -> None:
+        """Take those ``advanced`` rows out that have ended, or that must be read again."""
+        for row in reversed([row for row, one in enumerate(self._rows) if one[0] in advanced]):
             number, answer = self._rows[row]
             done = answer.complete and number not in self.finished and not answer.wanted(1)
             if done or self.used_us[number] > 1000 * self._cpu_ms:
@@ -179,11 +183,14 @@ class Group:
 
     def _joins_unread(self, answer: Answer, new: int) -> bool:
         """Whether the group's calls should read the last ``new`` tokens of a prompt."""
-        if self._cache is None or answer.tokens or answer.mask is not None:
+        if answer.tokens or answer.mask is not None:
             return False
-        if answer.draft and not self._engine.wide_tokens:  # there, one pass is far cheaper
+        # On a processor, a pass is far cheaper than steps. So drafts never begin a group there.
+        if (answer.draft or self._cache is None) and not self._engine.wide_tokens:
             return False
-        fitting = self._cache_tokens // (len(answer.prompt) + answer.limit)
+        length = len(answer.prompt) + answer.limit
+        room = self._cache_tokens if self._cache else self._packer.room_beside(length)
+        fitting = room // length
         rows = min(self._most, fitting, len(self._rows) + 1 + len(self._waiting))
         # An unknown token would fail the call of all rows.
         return (

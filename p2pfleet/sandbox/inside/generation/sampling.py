@@ -19,7 +19,7 @@ SKETCH_COLUMNS = 4
 SKETCH_MAX = 64.0
 """Masked logits would otherwise widen the tolerance, which is relative to the largest element."""
 
-GOLDEN = 0x9E3779B97F4A7C15
+_GOLDEN = 0x9E3779B97F4A7C15
 MIXERS = (30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, 1)
 """SplitMix64: its increment, and the shift and the multiplier of each round."""
 _RARE_BITS, _USUAL_NOISE = np.uint64(2**64 - 2**54), 7
@@ -40,7 +40,7 @@ class Sampling(NamedTuple):
         """Return the token at ``position`` of the answer; of equal scores, the lowest."""
         if not self.temperature:
             return int(logits.argmax())
-        bits = _mixed(noise_keys([self], [position]) + _increments(len(logits)))
+        bits = _mixed(noise_keys([self], [position]) + increments(len(logits)))
         token = self._winner(logits, bits)
         return token if self.top_p >= 1 else self._winner_in_nucleus(logits, bits, token)
 
@@ -164,12 +164,13 @@ def _gumbel(bits: Array) -> Array:
 
 def _splitmix(key: Array, counters: Array) -> Array:
     """Return the outputs number ``counters`` (from 0) of SplitMix64 with the seed ``key``."""
-    return _mixed(key + (counters + 1) * np.uint64(GOLDEN))
+    return _mixed(key + (counters + 1) * np.uint64(_GOLDEN))
 
 
 @lru_cache(2)
-def _increments(count: int) -> Array:
-    return np.arange(1, count + 1, dtype=np.uint64) * np.uint64(GOLDEN)
+def increments(count: int) -> Array:
+    """Return what SplitMix64 adds to its seed for each of the first ``count`` outputs."""
+    return np.arange(1, count + 1, dtype=np.uint64) * np.uint64(_GOLDEN)
 
 
 def _mixed(states: Array) -> Array:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import pairwise
+from typing import Any
 
 import numpy as np
 
@@ -178,7 +179,7 @@ class StateTree(TreeCache):
         moved = {slot: number for number, slot in enumerate(sorted(call.parents))}
         self._saved = {text: [moved[slot] for slot in slots] for text, slots in kept.items()}
 
-    def _logits(self, feeds: dict[str, Array]) -> Array:
+    def _logits(self, feeds: dict[str, Array]) -> Any:
         step = self.engine.in_place([*self._buffers, *self._states], len(self._feeds[KEPT]))
         return step(feeds | self._feeds)
 

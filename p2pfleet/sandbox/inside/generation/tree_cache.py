@@ -7,7 +7,7 @@ stored once. Each token gets its depth as its position, and attends only to its 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -172,7 +172,7 @@ class TreeCache:
             buffers[at] = engine.compact(buffers[at], kept, width)
         return order
 
-    def _logits(self, feeds: dict[str, Array]) -> Array:
+    def _logits(self, feeds: dict[str, Array]) -> Any:
         return self.engine.in_place(self._buffers, 1)(feeds)
 
 

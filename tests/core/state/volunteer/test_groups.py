@@ -41,7 +41,7 @@ def test_a_gpu_holds_two_large_groups_within_its_share_and_returns_them_when_it_
     bench.wait(1_000)
     held = bench.node.jobs[job.job].volunteer.held
     assert len(held) == 3 + 64
-    withdrawn = only(bench.tell(ev.SlotsChanged(job.job, 1)), ef.Withdraw)
+    withdrawn = only(ef.Withdraw, bench.tell(ev.SlotsChanged(job.job, 1)))
     assert (len(held), len(withdrawn[0].units)) == (3, 64)
 
 
