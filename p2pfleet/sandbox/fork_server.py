@@ -21,6 +21,7 @@ import trio
 from p2pfleet.sandbox.arena import memory_file
 from p2pfleet.sandbox.config import SandboxConfig
 from p2pfleet.sandbox.grading import ProbeReport
+from p2pfleet.sandbox.inside.shortage import is_shortage, was_cut_short
 from p2pfleet.sandbox.inside.terms import ChildLimits
 from p2pfleet.sandbox.interpreter import command, environment, last_words
 from p2pfleet.system.descriptors import has_ended, pid_of, send_signal
@@ -40,6 +41,10 @@ class ServerGone(Exception):
     """The fork server does not run (any more); the reason says what is known."""
 
 
+class ServerStarved(ServerGone):
+    """It lacked time or resources to start, which says nothing about the machine's locks."""
+
+
 class ForkFailed(Exception):
     """The kernel gave no child; the reason is its own."""
 
@@ -53,7 +58,7 @@ def _empty_folder() -> str:
     for parent in (None, "/dev/shm"):  # noqa: S108
         with suppress(OSError):
             return tempfile.mkdtemp(prefix="p2pfleet-sandbox-", dir=parent)
-    raise ServerGone("no temporary folder can be made; the disk may be full")
+    raise ServerStarved("no temporary folder can be made; the disk may be full")
 
 
 class ForkServer:
@@ -107,15 +112,16 @@ class ForkServer:
             on_failure.close()
             os.rmdir(home)
             if isinstance(error, OSError):
-                raise ServerGone(f"{sys.executable} does not start: {error}") from error
+                kind = ServerStarved if is_shortage(error) else ServerGone
+                raise kind(f"{sys.executable} does not start: {error}") from error
             raise
         finally:
             always.close()
         server = cls(process, ours, log)
         try:
             if not await server._answers(config.start_wall_ms / 1000, _START_MOST_SECONDS):
-                raise ServerGone(f"it was not ready within {config.start_wall_ms} ms")
-            server._meet(*await server._receive(), self_test)
+                raise ServerStarved(f"it was not ready within {config.start_wall_ms} ms")
+            server._meet(*await server._greeting(), self_test)
             return server
         except BaseException:
             server._kill()  # still busy with its imports, it would not notice a closed channel
@@ -222,6 +228,15 @@ class ForkServer:
             self._process.kill()
         else:
             send_signal(self._server_pidfd, signal.SIGKILL)
+
+    async def _greeting(self) -> tuple[list[Any], list[int]]:
+        try:
+            return await self._receive()
+        except ServerGone as error:
+            await self.aclose()
+            if was_cut_short(self._process.returncode):
+                raise ServerStarved(str(error)) from error
+            raise
 
     def _meet(self, hello: list[Any], fds: list[int], self_test: bool) -> None:
         """Take the server's word that it is ready, and its pidfd."""

@@ -38,7 +38,13 @@ from p2pfleet.sandbox.config import (
     most_threads,
     with_threads,
 )
-from p2pfleet.sandbox.fork_server import ForkFailed, ForkServer, Namespaces, ServerGone
+from p2pfleet.sandbox.fork_server import (
+    ForkFailed,
+    ForkServer,
+    Namespaces,
+    ServerGone,
+    ServerStarved,
+)
 from p2pfleet.sandbox.forked_child import ForkedChild
 from p2pfleet.sandbox.grading import Denial, ProbeReport, grade
 from p2pfleet.sandbox.images import Images, with_image
@@ -53,9 +59,22 @@ logger = logging.getLogger(__name__)
 _STARTS = 5
 _STARTS_WITHIN_SECONDS = 60
 _FORK_ATTEMPTS = 2
+_SELF_TESTS = 3
 _SURVEY_BYTES = 256 * 2**20
 """The private memory of the child that surveys a model, which has at most an eighth of that."""
 _LEAST_OWN_BYTES = 32 * 2**20
+
+
+class Ungraded(P2pfleetError):
+    """The machine was too busy for the self-test, so the sandbox's grade is not known."""
+
+    def __init__(self, reason: object) -> None:
+        super().__init__(
+            f"The sandbox's self-test did not finish in {_SELF_TESTS} tries ({reason}), so no "
+            "model was run.",
+            "This machine lacks processor time, memory or another resource. Close other programs, "
+            "and try again.",
+        )
 
 
 @asynccontextmanager
@@ -68,8 +87,8 @@ async def open_sandbox(
 
     It has tried to break out of itself, and tells in its ``report`` how strong it is; if it does
     not hold (grade none) it is open all the same, but starts no child. Raises
-    :class:`P2pfleetError` if there can be no sandbox on this machine. ``read`` gives the blobs
-    of weights, and ``locate`` their files.
+    :class:`P2pfleetError` if there can be no sandbox on this machine, and :class:`Ungraded` if the
+    test does not finish. ``read`` gives the blobs of weights, and ``locate`` their files.
     """
     if not LINUX.available:
         raise P2pfleetError(
@@ -80,6 +99,8 @@ async def open_sandbox(
     async with aclosing(SandboxPool(config or SandboxConfig(), weights)) as pool:
         try:
             await pool.open()
+        except ServerStarved as error:
+            raise Ungraded(error) from error
         except ServerGone as error:
             raise P2pfleetError(f"The sandbox does not start: {error}.", INSTALL_ADVICE) from error
         yield pool
@@ -316,17 +337,33 @@ class SandboxPool(Sandbox):
 
     async def _first_findings(self) -> ProbeReport:
         try:
-            return (await self.warm()).findings
+            return await self._self_test()
         except ServerGone as error:
-            if self._namespaces == "no":
+            if self._namespaces == "no" or isinstance(error, ServerStarved):
                 raise
             # Allowed in the throw-away fork, perhaps, and yet the server did not survive it.
             logger.warning(
                 "the sandbox does not start in namespaces (%s); trying without them", error
             )
             self._namespaces = "no"
-            findings = (await self.warm()).findings
+            findings = await self._self_test()
             return msgspec.structs.replace(findings, denied=("start", str(error)[:300]))
+
+    async def _self_test(self) -> ProbeReport:
+        """Start the first server. Each further try has twice the time, whatever ended the last."""
+        self._starts.append(trio.current_time())
+        config, failures = self._config, list[ServerGone]()
+        while len(failures) < _SELF_TESTS:
+            if failures:
+                logger.warning("the sandbox did not start (%s); trying again", failures[-1])
+                config = msgspec.structs.replace(config, start_wall_ms=2 * config.start_wall_ms)
+            try:
+                self._server = await ForkServer.start(self._namespaces, config, self_test=True)
+                return self._server.findings
+            except ServerGone as error:
+                failures.append(error)
+        # Only a server that failed by itself each time shows something about the machine.
+        raise max(reversed(failures), key=lambda error: isinstance(error, ServerStarved))
 
     async def warm(self) -> ForkServer:
         """The running fork server, started anew if there is none. Raises :class:`ServerGone`."""
@@ -346,8 +383,7 @@ class SandboxPool(Sandbox):
                     "the next attempt has to wait"
                 )
             self._starts.append(now)
-            self_test = self._report is None
-            self._server = await ForkServer.start(self._namespaces, self._config, self_test)
+            self._server = await ForkServer.start(self._namespaces, self._config, self_test=False)
             return self._server
 
     async def aclose(self) -> None:

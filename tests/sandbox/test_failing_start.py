@@ -81,6 +81,7 @@ def test_one_failing_lock_fails_the_lockdown(monkeypatch, name, fault, said):
 
 
 def test_the_self_test_sees_an_open_machine(monkeypatch):
-    monkeypatch.setattr(namespaces, "os", Mock(listdir=NO_FILES, O_WRONLY=1, O_CREAT=64))
+    denied = Mock(side_effect=PermissionError(errno.EACCES, "Permission denied"))
+    monkeypatch.setattr(namespaces, "os", Mock(listdir=denied, O_WRONLY=1, O_CREAT=64))
     findings = namespaces.look_around(network=True)  # the loopback device is up
     assert [held for _, held, _ in findings] == [False] * 4

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import mmap
 import os
 import shutil
 import subprocess
@@ -10,17 +11,20 @@ import sys
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import numpy as np
 import pytest
 
 from p2pfleet.core.model.job import Limits
+from p2pfleet.node.agreement import sandbox_check
 from p2pfleet.ports.sandbox import ExecutionFault
-from p2pfleet.sandbox import grading, open_sandbox
+from p2pfleet.sandbox import SandboxConfig, grading, open_executors, open_sandbox
+from p2pfleet.sandbox.fork_server import ForkServer
 from p2pfleet.sandbox.grading import Denial, Looked, ProbeReport, Tried
 from p2pfleet.sandbox.inside import boot
-from p2pfleet.sandbox.pool import LINUX
+from p2pfleet.sandbox.pool import LINUX, Ungraded
 from tests.support.sandbox import PREVENTED, SHOWN, held, report
 
 from . import models, ordinary_user
@@ -273,6 +277,81 @@ async def test_a_server_that_dies_in_its_namespaces_is_started_without_them(
         assert done.outputs == models.bundle(y=np.full(1, 2, np.float32))
         assert sandbox.report.capability.grade == "B"
         assert "division by zero" in sandbox.report.reason
+
+
+# ---- a busy machine ------------------------------------------------------------------------------
+
+NO_MEMORY, KILLED = "raise OSError(12, 'no memory')", "os.kill(os.getpid(), 9)"
+MISHAPS: dict[str, tuple[str, str, str]] = {
+    "a late child": ("self_test.py", "        _say([_LOCKED])\n", "any(iter(int, 1))"),
+    "a killed child": ("self_test.py", "        run()\n", KILLED),
+    "a lock without memory": ("lockdown.py", "        _filter(terms)\n", NO_MEMORY),
+    "a late second lock": ("escapes.py", '    if not os.listdir("/"):\n', "signal.pause()"),
+    "numbers without memory": ("self_test.py", "            _say([numeric_", "raise MemoryError"),
+    "a killed trial": ("namespaces.py", "            os.close(reader)\n", KILLED),
+    "a full process table": ("namespaces.py", "        inner = os.f", "raise OSError(11, 'full')"),
+    "a look without memory": ("namespaces.py", "    names = os.listdir(", NO_MEMORY),
+    "a killed server": ("server.py", "    memory: list[Memory] = []\n", KILLED),
+    "a server that crashes": ("server.py", "    server = _Server(", "1 / 0"),
+}
+
+
+def troubled(folder: Path, monkeypatch: pytest.MonkeyPatch, mishap: str, times: int) -> mmap.mmap:
+    """Let the mishap happen so many times. Returns a byte with the number that are left."""
+    file, line, trouble = MISHAPS[mishap]
+    (counter := folder / "left").write_bytes(bytes([times]))
+    indent = line.removesuffix(line.lstrip())
+    code = f"{indent}if LEFT[0]: LEFT[0] -= 1; {trouble}\n"
+    copy = Path(altered(folder, file, line, code + line))
+    with copy.with_name(file).open("a") as source:  # a mapping outlasts the lockdown
+        source.write(f"import mmap\nLEFT = mmap.mmap(os.open({str(counter)!r}, os.O_RDWR), 1)\n")
+    if "late" in mishap:
+        test = copy.with_name("self_test.py")
+        test.write_text(test.read_text().replace("_ATTEMPT_SECONDS = 10", "_ATTEMPT_SECONDS = 1"))
+    monkeypatch.setattr(boot, "__file__", str(copy))
+    with counter.open("r+b") as stream:
+        return mmap.mmap(stream.fileno(), 1)
+
+
+@pytest.mark.parametrize("mishap", MISHAPS)
+@guarded()
+async def test_a_passing_mishap_leaves_the_grade_as_it_is(mishap, tmp_path, monkeypatch) -> None:
+    left = troubled(tmp_path, monkeypatch, mishap, times=1)
+    async with open_sandbox(EAGER) as sandbox:
+        assert (sandbox.report.capability.grade, left[0]) == ("A", 0)
+        assert SHOWN | {"namespaces", "numeric class"} <= {
+            one.name for one in sandbox.report.properties if one.held
+        }
+
+
+@pytest.mark.parametrize("mishap", ["a killed child", "a full process table"])
+@guarded()
+async def test_a_lasting_shortage_gives_no_grade_and_no_executor(mishap, tmp_path, monkeypatch):
+    troubled(tmp_path, monkeypatch, mishap, times=255)
+    with pytest.raises(Ungraded, match="did not finish in 3 tries"):
+        async with open_executors(EAGER):
+            pass
+
+
+@guarded()
+async def test_a_slow_start_gets_more_time_and_keeps_its_namespaces(monkeypatch) -> None:
+    asked, start = [], ForkServer.start
+
+    async def late(namespaces, config, self_test):
+        asked.append((namespaces, config.start_wall_ms))
+        return await start(namespaces, SandboxConfig(start_wall_ms=1), self_test)
+
+    monkeypatch.setattr(ForkServer, "start", late)
+    with pytest.raises(Ungraded, match="not ready within"):
+        async with open_sandbox(SandboxConfig()):
+            pass
+    assert asked == [("probe", 30_000), ("probe", 60_000), ("probe", 120_000)]
+
+
+def test_an_unknown_grade_is_not_reported_as_none(monkeypatch) -> None:
+    monkeypatch.setattr(sandbox_check, "_native_report", Mock(side_effect=Ungraded("late")))
+    with pytest.raises(Ungraded):
+        sandbox_check.native_grade()
 
 
 # ---- the attempts themselves ---------------------------------------------------------------------

@@ -68,9 +68,13 @@ def check_sandbox(config: NodeConfig) -> SandboxCheck:
 
 
 def native_grade() -> Grade:
-    """Return the grade with which trusted publishers' models would run."""
+    """Return the grade with which trusted publishers' models would run. Raises ``Ungraded``."""
+    from p2pfleet.sandbox.pool import Ungraded
+
     try:
         return _native_report().capability.grade if HAS_NAMESPACES else "C"
+    except Ungraded:
+        raise
     except P2pfleetError:
         return "none"
 

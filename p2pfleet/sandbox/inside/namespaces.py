@@ -20,6 +20,7 @@ from typing import NoReturn
 
 from .kernel import PR_SET_NO_NEW_PRIVS, PR_SET_PDEATHSIG, call, detach, mount, prctl, unshare
 from .kernel import drop_capabilities as _drop_capabilities
+from .shortage import EXIT_SHORTAGE, is_shortage, was_cut_short
 
 _NEW = {
     "cgroup": 0x02000000,
@@ -48,22 +49,25 @@ class Denied(Exception):
 
 
 def probe(network: bool) -> Denied | None:
-    """Try it in a process of its own; ``None`` if it works."""
+    """Try it in a process of its own; ``None`` if it works. Raises OSError if cut short."""
     reader, writer = os.pipe()
     pid = os.fork()
     if pid == 0:
         try:
             os.close(reader)
-            enter(network, before_the_root_is_gone=lambda: None, outer=_wait_and_exit)
+            enter(network, before_the_root_is_gone=lambda: None, outer=end_with)
             os.write(writer, b"\0")
         except Denied as denied:
             os.write(writer, f"{denied.step}\0{denied.reason}".encode())
+        except Exception as error:
+            os._exit(EXIT_SHORTAGE if is_shortage(error) else 1)
         finally:
             os._exit(0)
     os.close(writer)
     with os.fdopen(reader, "rb") as pipe:
         said = pipe.read(4096)
-    os.waitpid(pid, 0)
+    if was_cut_short(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])):
+        raise TimeoutError("the trial of namespaces was cut short")
     if said == b"\0":
         return None
     step, _, reason = said.decode(errors="replace").partition("\0")
@@ -114,9 +118,10 @@ def enter(
     os.close(alive)
 
 
-def _wait_and_exit(inner: int) -> NoReturn:
-    os.waitpid(inner, 0)
-    os._exit(0)
+def end_with(inner: int) -> NoReturn:
+    """Wait for the first process of the namespaces, and pass on how it ended."""
+    code = os.waitstatus_to_exitcode(os.waitpid(inner, 0)[1])
+    os._exit(EXIT_SHORTAGE if was_cut_short(code) else code & 0x7F)
 
 
 def _die_with(alive: int) -> None:
@@ -153,6 +158,8 @@ def _step(name: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
+        if is_shortage(error):
+            raise
         raise Denied(name, error.strerror or str(error)) from error
 
 
@@ -171,6 +178,8 @@ def look_around(network: bool) -> list[tuple[str, bool, str]]:
         try:
             held, detail = look()
         except OSError as error:
+            if is_shortage(error):
+                raise
             held, detail = False, error.strerror or str(error)
         findings.append((name, held, detail[:300]))
     return findings

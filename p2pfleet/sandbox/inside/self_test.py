@@ -2,7 +2,8 @@
 
 A child reports each attempt before making the next. If the filter kills it, the attempt counts as
 blocked and a new child continues. An untried attempt never counts as blocked, and a child that
-cannot be locked down fails the test.
+cannot be locked down fails the test. A child that is late or cut short has shown nothing, and is
+repeated with more time.
 """
 
 from __future__ import annotations
@@ -13,7 +14,6 @@ import signal
 import socket
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, NoReturn
 
@@ -23,6 +23,7 @@ from .child import CHANNEL, Origin, keep_only
 from .escapes import ATTEMPTS, SECOND_LOCK, Attempt
 from .lockdown import LockDownFailed, lock_down
 from .numeric import numeric_class
+from .shortage import EXIT_SHORTAGE, is_shortage, was_cut_short
 from .terms import EXIT_UNLOCKED, ChildLimits
 
 _TERMS = ChildLimits(
@@ -39,7 +40,8 @@ _TERMS = ChildLimits(
 )
 _ATTEMPT_SECONDS = 10
 _NUMERIC_SECONDS = 20
-_END_SECONDS = 1
+_PATIENCE = (1, 2, 4)
+"""Factors on a child's time limit, one for each try."""
 _MAX_REPORT_BYTES = 4096
 _LOCKED = "locked"
 
@@ -55,8 +57,7 @@ class Tried(NamedTuple):
 
 class _Ended(NamedTuple):
     said: list[list[Any]]
-    code: int
-    status: int
+    code: int  # negative for a signal
 
 
 class SelfTest:
@@ -97,13 +98,20 @@ class SelfTest:
                 results.append(Tried(attempt.name, attempt.prevents, bool(blocked), str(how)))
             if len(results) < len(attempts):
                 attempt = attempts[len(results)]
-                by_filter = ended.code != os.CLD_EXITED and ended.status == signal.SIGSYS
+                by_filter = ended.code == -signal.SIGSYS
                 results.append(Tried(attempt.name, attempt.prevents, by_filter, _last(ended)))
         return results
 
     def _child(
         self, run: Callable[[], None], *, filtered: bool, seconds: float = _ATTEMPT_SECONDS
     ) -> _Ended:
+        for factor in _PATIENCE:
+            ended = self._once(run, filtered, time.monotonic() + factor * seconds)
+            if not was_cut_short(ended.code):
+                return ended
+        raise TimeoutError(f"the self-test was cut short {len(_PATIENCE)} times: {_last(ended)}")
+
+    def _once(self, run: Callable[[], None], filtered: bool, deadline: float) -> _Ended:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with ours:
             origin = self._origin()
@@ -111,14 +119,10 @@ class SelfTest:
             if pid == 0:
                 _live(theirs.fileno(), origin, run, filtered)
             theirs.close()
-            said = _listen(ours, time.monotonic() + seconds)
-        with suppress(ProcessLookupError):
-            # It has hung up or is too slow; a child that ends by itself needs no time for that.
-            if not _ends(pid, _END_SECONDS):
-                os.kill(pid, signal.SIGKILL)
-        result = os.waitid(os.P_PID, pid, os.WEXITED)
-        assert result is not None
-        return _Ended(said, result.si_code, result.si_status)
+            said = _listen(ours, deadline)
+        if not _ends(pid, deadline):
+            os.kill(pid, signal.SIGKILL)
+        return _Ended(said, os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
 
 
 def _live(channel_fd: int, origin: Origin, run: Callable[[], None], filtered: bool) -> NoReturn:
@@ -129,8 +133,11 @@ def _live(channel_fd: int, origin: Origin, run: Callable[[], None], filtered: bo
         _say([_LOCKED])
         run()
         status = 0
-    except LockDownFailed:
-        status = EXIT_UNLOCKED
+    except Exception as error:
+        if is_shortage(error):
+            status = EXIT_SHORTAGE
+        elif isinstance(error, LockDownFailed):
+            status = EXIT_UNLOCKED
     finally:
         os._exit(status)
 
@@ -161,8 +168,7 @@ def _listen(channel: socket.socket, deadline: float) -> list[list[Any]]:
     return said
 
 
-def _ends(pid: int, seconds: float) -> bool:
-    deadline = time.monotonic() + seconds
+def _ends(pid: int, deadline: float) -> bool:
     while not os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
         if time.monotonic() > deadline:
             return False
@@ -171,7 +177,7 @@ def _ends(pid: int, seconds: float) -> bool:
 
 
 def _last(ended: _Ended) -> str:
-    if ended.code == os.CLD_EXITED:
-        return f"it ended with status {ended.status}"
-    name = signal.Signals(ended.status).name
+    if ended.code >= 0:
+        return f"it ended with status {ended.code}"
+    name = signal.Signals(-ended.code).name
     return "ended by the filter" if name == "SIGSYS" else f"ended by {name}"

@@ -44,6 +44,7 @@ from .lockdown import (
     offered,
 )
 from .self_test import SelfTest
+from .shortage import EXIT_SHORTAGE, is_shortage
 from .terms import EXIT_MEMORY, EXIT_UNLOCKED, MAX_WEIGHT_FILES, ChildLimits
 from .warm import warm_up
 
@@ -60,6 +61,16 @@ def main(control_fd: str, use_namespaces: str, *flags: str) -> None:
         flags: ``self_test`` to try to escape first and report the results; ``idle`` if children
             are to compute only where the machine has nothing else to do.
     """
+    try:
+        _serve(control_fd, use_namespaces, flags)
+    except Exception as error:
+        if not is_shortage(error):
+            raise
+        os.write(2, (str(error) or "out of memory").encode())
+        os._exit(EXIT_SHORTAGE)
+
+
+def _serve(control_fd: str, use_namespaces: str, flags: tuple[str, ...]) -> None:
     node = os.getppid()
     warm_up()
     threads = len(list(Path("/proc/self/task").iterdir()))
@@ -106,8 +117,7 @@ def _wait_for(inner: int, control: socket.socket) -> NoReturn:
     """The life of the process that stays outside: to end when the server ends."""
     control.close()
     drop_capabilities()
-    _, status = os.waitpid(inner, 0)
-    os._exit(os.waitstatus_to_exitcode(status) & 0x7F)
+    namespaces.end_with(inner)
 
 
 def _findings(server: _Server, denied: namespaces.Denied | None, network: bool) -> dict[str, Any]:
