@@ -42,8 +42,8 @@ def read_model(path: Path) -> tuple[bytes, tuple[str, ...]]:
         its exact bytes. So does a malformed one, which the sandbox then refuses with the reason.
 
     Raises:
-        P2pfleetError: The model or a side file cannot be read, a side file is outside the model's
-            folder, or together they exceed 2 GiB.
+        P2pfleetError: The model or a side file cannot be read, a side file is not the model's
+            own, or together they exceed 2 GiB.
     """
     model, _, notes = read_parts(path, fold=True)
     return model, notes
@@ -51,9 +51,9 @@ def read_model(path: Path) -> tuple[bytes, tuple[str, ...]]:
 
 def model_files(path: Path) -> list[Path]:
     """Return an ONNX file and its side files. Errors are those of :func:`read_model`."""
-    side_files = SideFiles(path)
+    side_files = SideFiles(path, data := read_file(path))
     with suppress(BadMessage):
-        side_files.fold(read_file(path))
+        side_files.fold(data)
     return [path, *(side_files.used[name].path for name in sorted(side_files.used))]
 
 
@@ -74,7 +74,7 @@ def read_parts(
     data = changed = read_file(path)
     weights: Weights = {}
     notes: tuple[str, ...] = ()
-    side_files = SideFiles(path)
+    side_files = SideFiles(path, data)
     edits: list[Edit] = [without_zipmap, gather_before_transpose]
     if decoder:
         edits = [side_files.leave_in_file, *edits, *decoder]

@@ -1,17 +1,22 @@
 """Fold external tensor data into a model, or lay it out as the model's weights.
 
-Whatever is read is published, and the model chooses the paths. So only regular, visible files
-in the model's own folder are read.
+Whatever is read is published, and the model chooses the paths. So a side file must be a regular,
+visible file in the model's folder, and either come from the same hub repository or be recognisable
+as this model's weights (:meth:`SideFiles._why_foreign`).
 """
 
 from __future__ import annotations
 
+import mimetypes
 import os
+import re
 import stat
 from collections.abc import Callable
+from functools import cache, cached_property
 from pathlib import Path, PurePosixPath, PureWindowsPath
 
 from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.models.editor import GRAPH_INITIALIZER, GraphEditor
 from p2pfleet.models.protobuf import (
     BadMessage,
@@ -40,6 +45,12 @@ _RAW_DATA, _EXTERNAL_DATA, _DATA_LOCATION = 9, 13, 14
 _MAX_DEPTH = 64
 _SHOWN_CHARS = 120
 _OWN_FILE = "/model"
+_DATA_SUFFIXES = (
+    ".arrow .db .dcm .dta .duckdb .feather .h5 .hdf5 .joblib .kdbx .key .mat .npy .npz .onnx .p12 "
+    ".parquet .pickle .pkl .pt .pth .ckpt .gguf .rdata .rds .safetensors .sav .sqlite .sqlite3 .zst"
+)
+_TEXT = re.compile(r"(?s)(?=.*\n)[^\x00-\x08\x0e-\x1f\ufffd]{32,}\ufffd?")
+"""The start of a file in UTF-8, which may end within a character."""
 
 # What the sandbox admits (protocol/weights.md).
 LOCATION = "weights"
@@ -55,10 +66,10 @@ Weights = dict[FileRange, int]
 
 
 class SideFiles:
-    """The side files of the model at ``path``; ``used`` collects their names."""
+    """The side files of the model at ``path``, which holds ``data``; ``used`` collects them."""
 
-    def __init__(self, path: Path) -> None:
-        self._path = path
+    def __init__(self, path: Path, data: bytes) -> None:
+        self._path, self._data = path, data
         self._folder = Path(os.path.realpath(path.parent))
         self._roots = (self._folder, *_hub_blobs(self._folder))
         self._own: dict[str, FileRange] = {}
@@ -151,7 +162,45 @@ class SideFiles:
             ) from None
         if not stat.S_ISREG(status.st_mode):
             raise self._error(location, "is not a regular file", "Export the model again.")
-        return FileRange(real, 0, status.st_size)
+        file, from_hub = FileRange(real, 0, status.st_size), len(self._roots) > 1
+        if not from_hub and (problem := self._why_foreign(location, file, status.st_nlink)):
+            raise self._error(
+                location,
+                problem,
+                "Nothing was sent to volunteers. If that file is this model's weights, load the "
+                "model with onnx.load() and save it with onnx.save(model, 'model.onnx', "
+                "save_as_external_data=True, location='model.onnx.data') in a new folder.",
+            )
+        return file
+
+    def _why_foreign(self, location: str, file: FileRange, links: int) -> str:
+        """Say why a file may not be this model's weights; empty if it is.
+
+        Exporters name their files freely, often after a tensor. But the last tensor ends where its
+        file does, and a stranger does not know the length of a file that was here before.
+        """
+        name = file.path.name
+        named_after = re.fullmatch(r"(?i)(.+\.onnx)[._]data(_\d+)?", name)
+        is_own = named_after is not None and named_after[1] == self._path.name
+        if is_own and links == 1:  # an unpacked archive can give an older file a second name
+            return ""
+        if named_after and not is_own and file.path.with_name(named_after[1]).exists():
+            return f"belongs to the model {named_after[1]}"
+        if file.path.suffix.lower() in _document_suffixes() or _is_text(file.path):
+            return "is a document or another kind of data"
+        # A tensor without a length takes the rest, and admission compares that with its shape.
+        ends = [
+            self._number(one, "offset", 0) + self._number(one, "length", 0)
+            for one in self._tensors.get(location, ())
+            if "length" in one
+        ]
+        if name != LOCATION and max(ends, default=file.size) < file.size:
+            return "holds more than the model's tensors"
+        return ""
+
+    @cached_property
+    def _tensors(self) -> dict[str, list[_Entries]]:
+        return _external_tensors(self._data)  # before any edit has dropped one
 
     def _error(self, location: str, problem: str, advice: str) -> P2pfleetError:
         return usage_error(
@@ -163,17 +212,34 @@ class SideFiles:
 
 def side_file_names(data: bytes) -> list[str]:
     """Return the side files that a model names, sorted; none if it cannot be parsed."""
-    names: set[str] = set()
+    return sorted(_external_tensors(data))
+
+
+def _external_tensors(data: bytes) -> dict[str, list[_Entries]]:
+    found: dict[str, list[_Entries]] = {}
 
     def collect(entries: _Entries, _depth: int) -> list[Piece]:
-        names.add(entries["location"])
+        found.setdefault(entries["location"], []).append(entries)
         return []
 
     try:
         _rewrite(Document(data).root(), "model", collect, 0)
     except BadMessage:
-        return []
-    return sorted(names)
+        return {}
+    return found
+
+
+@cache
+def _document_suffixes() -> set[str]:
+    """Return the suffixes of known types, without single letters, in which tensors' names end."""
+    table = mimetypes.MimeTypes()
+    known = {*table.types_map[True], *table.types_map[False], *table.encodings_map}
+    return {one for one in known if len(one) > 2 and one != ".bin"} | {*_DATA_SUFFIXES.split()}
+
+
+def _is_text(path: Path) -> bool:
+    with os_errors_explained(path), path.open("rb") as file:
+        return _TEXT.fullmatch(file.read(4096).decode(errors="replace")) is not None
 
 
 def is_inside(location: str) -> bool:

@@ -104,6 +104,73 @@ def test_a_file_that_is_not_the_models_own_is_not_read(tmp_path: Path, location:
     assert "outside the model's folder" in refusal(path)
 
 
+@pytest.mark.parametrize(
+    "name",
+    ["model.onnx.data", "model.onnx_data", "model.onnx_data_1", "renamed.onnx.data", "weights.pb",
+     "w.bin", "onnx__MatMul_12", "layers.0.attn.key.weight", "lstm.h", "fc.bias", "tensors/w",
+     "0b5c6b0e-6f2d-11ee-8c99-0242ac120002"],
+)  # fmt: skip
+@pytest.mark.parametrize("entries", [{}, {"length": 16}])
+def test_weights_are_read_under_the_names_that_exporters_give(tmp_path, name, entries) -> None:
+    (tmp_path / name).parent.mkdir(exist_ok=True)
+    (tmp_path / name).write_bytes(WEIGHTS.tobytes())
+
+    assert computed(adding(tmp_path, name, **entries)) == [2, 3, 4, 5]
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "why"),
+    [
+        *(
+            (name, bytes(16), "is a document")
+            for name in ("patients.csv", "model.XLSX", "rows.parquet", "identity.key", "a.tar.gz",
+                         "mine.onnx", "model.safetensors", "scans/1.dcm")
+        ),
+        ("id_ed25519", "Zoë,made-up condition 4711\n".encode() * 400, "is a document"),
+        ("weights", b"name,kg\n" + b"Ada Example,61\n" * 9, "is a document"),
+        ("mine.onnx.data", bytes(16), "belongs to the model mine.onnx"),
+        ("dump.bin", bytes(17), "holds more than the model's tensors"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)  # fmt: skip
+@pytest.mark.parametrize("linked", [False, True])
+def test_another_file_in_the_models_folder_is_not_read(tmp_path, name, content, why, linked):
+    (tmp_path / "scans").mkdir()
+    (tmp_path / "mine.onnx").touch()
+    (tmp_path / name).write_bytes(content)
+    (tmp_path / "model.onnx.data").symlink_to(name)
+    location = "model.onnx.data" if linked else name
+
+    assert f"{location!r}, which {why}" in refusal(adding(tmp_path, location, length=16))
+
+
+def test_a_hard_link_does_not_make_a_file_the_models_own(tmp_path: Path) -> None:
+    (tmp_path / "rows.xlsx").write_bytes(bytes(17))
+    (tmp_path / "model.onnx.data").hardlink_to(tmp_path / "rows.xlsx")
+
+    assert "holds more" in refusal(adding(tmp_path, "model.onnx.data", length=16))
+    (tmp_path / "rows.xlsx").write_bytes(WEIGHTS.tobytes())
+    assert computed(adding(tmp_path, "model.onnx.data", length=16)) == [2, 3, 4, 5]
+
+
+def test_leaving_out_a_length_does_not_replace_knowing_it(tmp_path: Path) -> None:
+    (tmp_path / "dump.bin").write_bytes(bytes(100))
+    with pytest.raises(ExecutionFault, match="holds 100 bytes"):
+        computed(adding(tmp_path, "dump.bin"))
+
+    tensors = {"w": external("dump.bin", length=16), "unused": external("dump.bin", "unused")}
+    (tmp_path / "model.onnx").write_bytes(model([node("Add", ["x", "w"], ["y"])], tensors))
+    assert "holds more" in refusal(tmp_path / "model.onnx")
+
+
+def test_any_file_of_the_same_hub_repository_is_read(tmp_path: Path) -> None:
+    snapshot = tmp_path / "models--org--name" / "snapshots" / "c0ffee"
+    path = adding(snapshot, "model.safetensors", length=16)
+    (snapshot / "model.safetensors").write_bytes(WEIGHTS.tobytes() + b"more")
+
+    assert computed(path) == [2, 3, 4, 5]
+
+
 @pytest.mark.parametrize("store", ["models--org--name/blobs", "blobs/ab"])
 def test_the_links_of_the_hubs_cache_are_followed_to_its_blobs_only(
     tmp_path: Path, store: str
