@@ -161,10 +161,11 @@ class NodeConfig(_PlainKeys, frozen=True):
 
     @property
     def upnp_mode(self) -> Literal["auto", "on", "off"]:
-        """Whether ports are mapped. "auto" needs an owner who was told, and a real network."""
+        """Whether ports are mapped. "auto" needs an owner who was told, and an open network."""
         if self.upnp != "auto":
             return "on" if self.upnp else "off"
-        return "auto" if self.upnp_told and not self.network.parameters.testnet else "off"
+        kind = self.network.parameters
+        return "auto" if self.upnp_told and not (kind.testnet or kind.closed) else "off"
 
     @property
     def in_browser(self) -> bool:

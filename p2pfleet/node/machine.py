@@ -177,10 +177,12 @@ class Machine:
         )
         advice = "Remove it. Today's traffic is then counted from zero."
         counts = JsonFile(config.data_dir / TRAFFIC_FILE, DayCount(), advice)
-        self.traffic = traffic = TrafficBudget(counts, clock, config.energy)
-        self.sources = sources = OpenSources(
+        route = (lambda: self.sources.route_is_mobile()) if config.slots else None  # noqa: PLW0108
+        self.traffic = traffic = TrafficBudget(counts, clock, config.energy, route)
+        self.sources: OpenSources = OpenSources(
             config, clock, self.metering, lambda: traffic.total_bytes
         )
+        sources = self.sources
         heard: Recording | None = None
         if config.heard_days and sources.telemetry and sources.rate == 1:
             heard = Recording(config.data_dir / FOLDER, clock.wall_ms, config.heard_days)

@@ -170,6 +170,10 @@ class OpenSources:
         self.telemetry += added
         return added
 
+    def route_is_mobile(self) -> bool:
+        """Whether this machine is one of the sources, and may be on a mobile network now."""
+        return any(type(one) is MachineTelemetry and one.may_be_mobile() for one in self.telemetry)
+
     def _wants_tariff(self) -> bool:
         """Whether a limit depends on the tariff. Otherwise the service is not contacted."""
         energy = self._config.energy

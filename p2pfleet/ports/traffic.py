@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 
 import trio
@@ -34,9 +34,23 @@ class TrafficLimit:
         """Whether the node must have no connections."""
         return False
 
+    def may_connect(self) -> bool:
+        """Whether to open a connection. Unlike :attr:`offline`, this reads the current route."""
+        return not self.offline
+
     async def changed(self) -> None:
         """Wait until :attr:`offline` may have changed."""
         await trio.sleep_forever()
+
+    async def while_online(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Run ``work`` anew whenever the node is online, and cancel it when it goes offline."""
+        while True:
+            offline = self.offline
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(trio.sleep_forever if offline else work)
+                while self.offline == offline:
+                    await self.changed()
+                nursery.cancel_scope.cancel()
 
     def count(self, wire_bytes: int) -> None:
         """Count bytes that have moved or are about to, including their headers."""

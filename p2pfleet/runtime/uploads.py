@@ -93,6 +93,9 @@ class UploadMeter(TrafficLimit):
     def offline(self) -> bool:
         return self._limit.offline
 
+    def may_connect(self) -> bool:
+        return self._limit.may_connect()
+
     async def changed(self) -> None:
         await self._limit.changed()
 

@@ -29,7 +29,7 @@ from p2pfleet.adapters.network.discovery.address_filter import AddressFilter
 from p2pfleet.adapters.network.discovery.connection_manager import ConnectionManager
 from p2pfleet.adapters.network.discovery.dht import Rendezvous
 from p2pfleet.adapters.network.discovery.dialer import Dialler
-from p2pfleet.adapters.network.discovery.mdns import Lan
+from p2pfleet.adapters.network.discovery.mdns import Lan, identity_at
 from p2pfleet.adapters.network.discovery.no_dht import NoRendezvous
 from p2pfleet.adapters.network.discovery.peerstore import BoundedPeerStore
 from p2pfleet.adapters.network.gossip.announcements import Announcements
@@ -205,7 +205,7 @@ class Assembly:
         self.copies = CopyDetector(
             self.libp2p, network, pair, exchange.public_key.to_bytes(), tasks
         )
-        self.lan = Lan(network, self.own.full, self.heard_on_lan)
+        self.lan = Lan(network, self.own.full, self._identify)
         self.gossip = Announcements(
             config,
             self.libp2p,
@@ -323,8 +323,13 @@ class Assembly:
                 serve_page_channel, Path(place), self.config, self._traffic, self.admission.inbound
             )
 
+    async def _identify(self, addresses: list[str]) -> None:
+        """Find out who has announced ``addresses`` on the LAN, unless they are known."""
+        if not self.dialler.knows(addresses) and (peer := await identity_at(self.swarm, addresses)):
+            self.heard_on_lan(peer, addresses)
+
     def heard_on_lan(self, peer: PeerId, addresses: list[str]) -> None:
-        """Handle an mDNS record. One with this node's own id may come from a copy."""
+        """Handle a node on the LAN. One with this node's own id may be a copy."""
         if peer == self.peer:
             self.copies.heard_at(addresses)
         else:
@@ -381,14 +386,14 @@ class Assembly:
             await stack.enter_async_context(self.gossip.running())
             await stack.enter_async_context(self.rendezvous.running())
             self.use_pages(self.config.pages)
-            self.tasks.start_soon(self._dial_on)
+            self.tasks.start_soon(self._traffic.while_online, self._dial_on)
             self.tasks.start_soon(self._follow_traffic_limit)
             self.tasks.start_soon(self.dialler.save_again)
             self.tasks.start_soon(self.connection_manager.run)
             self.tasks.start_soon(watch_addresses, self._moved)
             self.nat.start(self.blobs.port)
             if self.config.mdns:
-                self.tasks.start_soon(self.lan.run)
+                self.tasks.start_soon(self._traffic.while_online, self.lan.run)
             self._started = True
             started()
             await stop.wait()
@@ -432,7 +437,7 @@ class Assembly:
         await self.libp2p._push_identify_to_all_peers()
 
     async def _follow_traffic_limit(self) -> None:
-        """Close every connection at the daily traffic limit, and dial again when there is room."""
+        """Close every connection when the node goes offline, and dial again when it is back."""
         offline = self._traffic.offline
         while True:
             await self._traffic.changed()

@@ -25,6 +25,7 @@ from p2pfleet.ports.telemetry import Listener, SourceState
 from p2pfleet.system import readings
 from p2pfleet.system.batteries import POWER_SUPPLY
 from p2pfleet.system.clocks import elapsed_ns
+from p2pfleet.system.sysfs import text
 
 NETWORK_S = 30.0
 """Seconds for which a program's answer about the network is reused."""
@@ -74,6 +75,7 @@ class MachineTelemetry:
         self._load = OthersLoad(own_cpu_s)
         self._metered: tuple[str, float, bool | None] | None = None
         self._asked: tuple[float, readings.Connection | None] | None = None
+        self._last_route: tuple[str, bool] | None = None
         self._told: set[str] = set()
         self._unknown: dict[str, str] = {}
 
@@ -111,9 +113,20 @@ class MachineTelemetry:
         said["idle_s"], unknown["idle_s"] = (
             self._idle.look_s(time.time()) if readings.KERNEL_FILES else readings.idle_s()
         )
+        routes = self._routes()
         said |= self._network(unknown)
+        self._last_route = routes, said["is_on_wifi"] is False
         self._unknown = {k: why for k, why in unknown.items() if why and k not in self._elsewhere}
         return {k: v for k, v in said.items() if v is not None or k not in self._elsewhere}
+
+    def may_be_mobile(self) -> bool:
+        """Whether the network was mobile at the last look, or the routes have changed since."""
+        return self._last_route != (self._routes(), False)
+
+    def _routes(self) -> str:
+        """Return a text that changes with the network. Only Linux has one that is cheap to read."""
+        proc = self._places.proc
+        return f"{network.default_interface(proc)} {text(proc / 'net' / 'route')}"
 
     def _battery(self) -> Said:
         supply = power_supplies.read(self._places.sys / "class" / "power_supply")
@@ -136,7 +149,8 @@ class MachineTelemetry:
             unknown["is_on_wifi"] = "The connection is a tunnel or of an unknown type."
         if found.metered is None:
             unknown["is_metered"] = "It is not known whether the network is metered."
-        is_on_wifi = None if found.kind == "unknown" else found.kind != "mobile"
+        is_mobile = found.kind == "mobile" or found.metered  # as behind a phone's hotspot
+        is_on_wifi = None if found.kind == "unknown" else not is_mobile
         return {"is_on_wifi": is_on_wifi, "is_metered": found.metered}
 
     def _from_kernel_files(self) -> readings.Connection | None:
@@ -144,11 +158,11 @@ class MachineTelemetry:
         if interface is None:
             return None
         kind = network.kind_of(interface, self._places.sys)
-        now = time.monotonic()
+        now, routes = time.monotonic(), self._routes()
         known = self._metered
-        if known is None or known[0] != interface or now - known[1] > NETWORK_S:
+        if known is None or known[0] != routes or now - known[1] > NETWORK_S:
             said = network.metered(interface, kind, self._places.nmcli)
-            known = self._metered = (interface, now, said)
+            known = self._metered = (routes, now, said)
         return readings.Connection(kind, known[2])
 
     def _from_system(self) -> readings.Connection | None:

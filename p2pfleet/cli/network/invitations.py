@@ -81,7 +81,10 @@ def _uses(default: int) -> Callable[[Any], Any]:
     "--port", type=click.IntRange(1, 65535),
     help=f"The TCP port that other machines dial (default: the first free one from {FIRST_PORT}).",
 )  # fmt: skip
-@click.option("--no-upnp", is_flag=True, help="Do not ask the router to forward ports.")
+@click.option(
+    "--upnp/--no-upnp", default=False,
+    help="Ask the router to forward ports, so that machines outside this LAN can join.",
+)  # fmt: skip
 @_uses(10)
 @_hours
 @_target
@@ -93,7 +96,7 @@ def new(
     profile: str,
     agree: bool,
     port: int | None,
-    no_upnp: bool,
+    upnp: bool,
     uses: int,
     hours: float,
     target: Path | None,
@@ -121,7 +124,7 @@ def new(
         swarm_key=secrets.token_bytes(SWARM_KEY_BYTES),
     )
     listen = [f"/ip4/0.0.0.0/tcp/{port}", f"/ip6/::/tcp/{port}"]
-    settings = {"listen": listen, "upnp": not no_upnp}
+    settings = {"listen": listen, "upnp": upnp}
     if configured:
         profile = resume_setup(output, folder, profile, settings)
     else:

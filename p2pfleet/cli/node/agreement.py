@@ -185,6 +185,8 @@ def with_upnp_consent(output: Output, config: NodeConfig) -> NodeConfig:
         return config
     if upnp_told(config):
         return msgspec.structs.replace(config, upnp_told=True)
+    if config.network.parameters.closed:
+        return config
     output.note(
         "UPnP is off, because this folder was set up without a notice about it. To have your "
         "router forward ports to this node, set 'upnp = true' in node.toml; 'upnp = false' hides "

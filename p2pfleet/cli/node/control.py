@@ -167,7 +167,8 @@ def _burden_lines(found: Status) -> list[str]:
     lines = []
     if traffic := found.get("traffic_today"):
         most = "" if traffic["limit_mb"] is None else f" of {traffic['limit_mb']:,.10g}"
-        offline = "; offline until midnight" if traffic["offline"] else ""
+        until = "while on a mobile network" if traffic.get("mobile") else "until midnight"
+        offline = f"; offline {until}" if traffic["offline"] else ""
         lines.append(f"{'traffic':<10}{traffic['used_mb']:,.1f}{most} MB today{offline}")
     lines += _labelled(
         ("heat", found.get("heat_warning")), ("programs", found.get("programs_warning"))

@@ -84,7 +84,8 @@ node_options = stacked(
         help=f"The page's TCP port (default: the first free one from {DEFAULT_PAGE_PORT}).",
     ),
     click.option(
-        "--no-upnp", is_flag=True, help="Do not ask the router to forward ports."
+        "--upnp/--no-upnp", default=None,
+        help="Ask the router to forward ports (default: only in an open project).",
     ),
     click.option(
         "--profile", type=click.Choice(PROFILES), default="publisher", show_default=True,
@@ -152,7 +153,7 @@ def new(
     visitors: bool | None,
     port: int | None,
     page_port: int | None,
-    no_upnp: bool,
+    upnp: bool | None,
     profile: str,
     recovery_file: Path | None,
     agree: bool,
@@ -191,7 +192,8 @@ def new(
     if wanted:
         settings = hosting.hosted_settings(port)
     else:
-        settings |= hosting.first_settings(port, page_port, no_upnp, host, fields.get("page"))
+        upnp = not closed if upnp is None else upnp
+        settings |= hosting.first_settings(port, page_port, upnp, host, fields.get("page"))
 
     with servers.generating(output, "the project's key", slow=not closed):
         founding = Founding(fields, closed)

@@ -136,7 +136,7 @@ def recover(
     no_collect: bool,
     port: int | None,
     page_port: int | None,
-    no_upnp: bool,
+    upnp: bool | None,
     profile: str,
     agree: bool,
     **given: Any,
@@ -164,7 +164,7 @@ def recover(
         collect_first(output, folder, no_collect, _HOSTS_DELETE, ends_jobs=True)
     else:
         give_up_without_key(output, folder, no_collect, _HOSTS_DELETE)
-    asked = NodeOptions(host, port, page_port, no_upnp)
+    asked = NodeOptions(host, port, page_port, upnp)
     plan = recovering.plan(place, vouched, asked, output.note)
     project, members = recovering.apply(plan, profile, partial(make_identity, output))
 

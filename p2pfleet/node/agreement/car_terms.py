@@ -32,6 +32,7 @@ def all_terms(config: NodeConfig) -> dict[str, str]:
     return {
         "Car": f"{_when(energy)} A rule whose value the car does not report pauses it too, until "
         "you switch that rule off. The node sends the car no commands.",
+        "Presence": _presence(energy),
         "Battery": _battery(config),
         "Range": _range(energy),
         "Cost": _cost(config),
@@ -50,6 +51,13 @@ def _when(energy: Preferences) -> str:
     text += "" if states["parked"] else " It also computes while the car is driven."
     text += "" if states["awake"] else " It may keep the car awake, which takes far more power."
     return text.strip()
+
+
+def _presence(energy: Preferences) -> str:
+    text = "A parked car is a full peer, so other peers can tell when it arrives and leaves. "
+    if energy.wifi_only:
+        return f"{text}On a mobile network the node has no connection to any peer."
+    return f"{text}It also stays connected on a mobile network, so they see its address change."
 
 
 def _battery(config: NodeConfig) -> str:

@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 
 IP_NOTE: Final = "Other peers see this machine's IP address."
 UPNP_NOTE: Final = (
-    "The node may ask your router to forward two ports for each project while it runs (UPnP); "
-    "'upnp = false' in node.toml prevents that."
+    "The node may ask your router to forward two ports for each open project while it runs "
+    "(UPnP); 'upnp = false' in node.toml prevents that."
 )
 _ROUTER: Final = "Your router may be asked to forward ports (UPnP). "
 _NAMED: Final = "A closed project's owner sees this machine's name. "
@@ -60,7 +60,7 @@ def summary_rows(config: NodeConfig, trusts: bool = False) -> dict[str, str]:
         f"{config.units_memory_mb + config.browser_mb:,} of {usable_memory().total // 2**20:,} "
         f"MiB of memory for models, and {config.disk_mb:,} MiB of disk.",
         **(car_terms.short_terms(config, watts) if config.based_on == VEHICLE else power),
-        "Network": f"Peers and a project's web server see your IP address. {notes}"
+        "Network": f"Peers see your IP address and when this machine works. {notes}"
         + (f"At most {daily:,.10g} MB a day." if daily else "No daily traffic limit."),
         "To stop": "'p2pfleet pause' pauses. 'p2pfleet leave' or 'p2pfleet agreement withdraw' "
         "ends it." + (" Add your --data-dir to each." if folder_option(config.data_dir) else ""),
@@ -94,7 +94,8 @@ def agreement_rows(config: NodeConfig) -> dict[str, str]:
         "Network": _traffic_text(config),
         "Ports": UPNP_NOTE if config.upnp else "The node does not ask your router to forward any.",
         "Privacy": "Other peers, and the web server of a project's page, see this machine's IP "
-        "address and that it takes part. "
+        "address and that it takes part. Peers also see when it is online and when it works, and "
+        "can infer your habits from that. "
         f"'p2pfleet privacy{where}' lists everything that leaves this machine.",
         "To change": f"p2pfleet ui{where}   sets cores, memory, heat and traffic; node.toml has "
         "every limit. They apply to all projects on this machine together.",

@@ -83,7 +83,7 @@ async def load_services(
         config.page,
         driver,
         lambda: keeper.project,
-        lambda: machine.traffic.offline,
+        lambda: not machine.traffic.may_connect(),
     )
     jobs.host_trouble = hosts.trouble
     service = NodeService(

@@ -78,6 +78,7 @@ def project_configs(config: NodeConfig) -> list[NodeConfig]:
                 listen=tuple(listen),
                 announce=(),
                 bulk_port=0,
+                upnp=False if network.parameters.closed else config.upnp,
                 visitors=False,
                 roles=("volunteer",) if config.slots else ("publisher",),
             )

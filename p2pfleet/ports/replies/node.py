@@ -157,9 +157,12 @@ class ClockView(TypedDict):
 
 
 class TrafficToday(TypedDict):
+    """The node is ``offline`` at its daily limit, or because its network is ``mobile``."""
+
     used_mb: float
     limit_mb: int | float | None
     offline: bool
+    mobile: NotRequired[bool]
 
 
 class Grants(TypedDict):

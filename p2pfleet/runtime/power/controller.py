@@ -367,7 +367,8 @@ class PowerController:
         readings = Readings(self.sensors, round(self.preferences.stale_after_s * 1000), clock.now)
         self._peak_w = max(self._peak_w, readings.number("own_power_w") or 0.0)
         if self._traffic is not None:
-            self._traffic.follow(self.preferences, readings.flag("is_metered"))
+            network = readings.flag("is_metered"), readings.flag("is_on_wifi")
+            self._traffic.follow(self.preferences, *network)
         plan = self._plan(clock)
         self.decision = self._energy.decide(
             self.sensors,

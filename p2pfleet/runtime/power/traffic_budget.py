@@ -7,6 +7,9 @@ for messages that release claims and reveal commitments. At the second mark ever
 closes; the rest covers the bytes in flight.
 
 Under a limit, the stored count runs ahead of the true one, so a crash cannot reset any of it.
+
+With ``wifi_only``, a mobile network allows no traffic at all. Peers would otherwise see one key
+move between addresses.
 """
 
 from __future__ import annotations
@@ -91,13 +94,22 @@ class _Cap(NamedTuple):
 class TrafficBudget:
     """The day's traffic of a machine. Thread-safe; :meth:`run` must be running.
 
-    ``total_bytes`` counts from the start of the process.
+    ``total_bytes`` counts from the start of the process. ``route_is_mobile`` says whether the
+    current route may be a mobile one; without it, the machine stays online on a mobile network.
 
     Raises:
         P2pfleetError: The stored count is damaged.
     """
 
-    def __init__(self, store: CountStore, clock: Clock, preferences: Preferences) -> None:
+    def __init__(
+        self,
+        store: CountStore,
+        clock: Clock,
+        preferences: Preferences,
+        route_is_mobile: Callable[[], bool] | None = None,
+    ) -> None:
+        self._route_is_mobile = route_is_mobile
+        self._wifi_only, self._on_wifi = preferences.wifi_only, True
         self.total_bytes = 0
         self._store = store
         self._clock = clock
@@ -122,12 +134,27 @@ class TrafficBudget:
         """Whether the owner has set a limit."""
         return self._limits != (None, None)
 
+    @property
+    def on_mobile(self) -> bool:
+        """Whether the machine is offline because it was last seen on a mobile network."""
+        return self._wifi_only and not self._on_wifi and self._route_is_mobile is not None
+
+    def may_connect(self) -> bool:
+        """See the port. The sensor lags, and a single handshake would show the node's key."""
+        is_mobile = self._wifi_only and self._route_is_mobile and self._route_is_mobile()
+        return not (self.offline or is_mobile)
+
     def for_node(self, publishing: Callable[[], bool]) -> TrafficLimit:
         """Return the view of a node, which is counted but not held back while ``publishing``."""
         return _NodeTraffic(self, publishing)
 
-    def follow(self, preferences: Preferences, metered: bool | None) -> None:
-        """Adopt the owner's limits and the kind of network; an unknown one counts as metered."""
+    def follow(
+        self, preferences: Preferences, metered: bool | None, on_wifi: bool | None = None
+    ) -> None:
+        """Adopt the owner's limits and the kind of network.
+
+        An unknown network counts as metered, and as mobile if the last known one was.
+        """
         limits = preferences.daily_mb, preferences.metered_daily_mb
         with self._lock:
             if limits != self._limits and not self.offline:
@@ -135,6 +162,8 @@ class TrafficBudget:
                 self._grace = until, self.total_bytes + GRACE_BYTES
                 self._notify()
             self._limits, self._metered = limits, metered is not False
+            self._wifi_only = preferences.wifi_only
+            self._on_wifi = self._on_wifi if on_wifi is None else on_wifi
             self._review()
 
     def view(self) -> TrafficToday:
@@ -145,6 +174,7 @@ class TrafficBudget:
                 "used_mb": round(self._count.all_bytes / MB, 2),
                 "limit_mb": self._limits[0],
                 "offline": self.offline,
+                "mobile": self.on_mobile,
             }
 
     async def changed(self) -> None:
@@ -275,7 +305,7 @@ class TrafficBudget:
         until, most = self._grace
         grace = self.total_bytes < most and self._clock.monotonic_ms() < until
         spent = next((cap.code for cap in caps if cap.for_work <= 0), None)
-        offline = not grace and any(cap.until_offline <= 0 for cap in caps)
+        offline = self.on_mobile or (not grace and any(cap.until_offline <= 0 for cap in caps))
         if (spent, offline) != (self.spent, self.offline):
             self.spent, self.offline = spent, offline
             self._notify()
@@ -312,6 +342,9 @@ class _NodeTraffic(TrafficLimit):
     @property
     def offline(self) -> bool:
         return self._budget.offline and not self._publishing()
+
+    def may_connect(self) -> bool:
+        return self._budget.may_connect() or self._publishing()
 
     async def changed(self) -> None:
         # Nothing signals that an own job begins or ends.

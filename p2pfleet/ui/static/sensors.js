@@ -57,5 +57,6 @@ function traffic(today) {
   if (!today) return null;
   const { used_mb: used, limit_mb: limit } = today;
   const bar = limit != null && h("span.progress.thin", { "aria-hidden": "true" }, h("span.settled", { style: { width: `${Math.min(100, (100 * used) / limit)}%` } }));
-  return ["Data today", dataSize(used), [limit == null ? "no limit" : `of ${dataSize(limit)}`, bar]];
+  const most = limit == null ? "no limit" : `of ${dataSize(limit)}`;
+  return ["Data today", dataSize(used), [today.mobile ? "offline on a mobile network" : most, bar]];
 }

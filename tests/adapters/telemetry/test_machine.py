@@ -281,6 +281,23 @@ def test_networkmanager_tells_whether_traffic_costs(
     assert network.metered("wwan0", "mobile", nmcli) is True
 
 
+def test_a_phones_hotspot_is_mobile_and_a_new_route_is_doubtful_until_it_was_read(
+    tmp_path: Path,
+) -> None:
+    (tmp_path / "class" / "net" / "wlan0" / "wireless").mkdir(parents=True)
+    (tmp_path / "net").mkdir()
+    nmcli = str(tmp_path / "nmcli")
+    places = SystemPaths(sys=tmp_path, proc=tmp_path, dev=tmp_path, run=tmp_path, nmcli=nmcli)
+    machine = MachineTelemetry(MachineSource(), lambda: 0.0, places)
+    for gateway, answer, is_home in (("0102A8C0", "no", True), ("012BA8C0", "yes", False)):
+        program(tmp_path / "nmcli", f"echo '{answer} (guessed)'")
+        route = f"wlan0 00000000 {gateway} 0003 0 0 600 00000000 0 0 0"
+        (tmp_path / "net" / "route").write_text(f"{ROUTES.splitlines()[0]}\n{route}\n")
+        assert machine.may_be_mobile()
+        assert machine.look()["is_on_wifi"] is is_home
+        assert machine.may_be_mobile() is not is_home
+
+
 def test_this_machine_tells_what_it_can_and_says_what_it_cannot() -> None:
     @guarded()
     async def main() -> None:

@@ -7,6 +7,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from p2pfleet.adapters.store import SqliteStore
 from p2pfleet.config.node_file import load_config
@@ -40,14 +41,14 @@ def admit(owner: Path, folder: Path) -> None:
 
 
 def test_a_publisher_is_told_once_that_two_ports_are_forwarded(invoke: Invoke) -> None:
-    said = invoke("network", "new", "lab", "--profile", "publisher").stderr
+    said = invoke("network", "new", "lab", "--profile", "publisher", "--upnp").stderr
     assert (said.count("(UPnP)"), "a second port" in said) == (1, True)
 
 
 def test_a_new_network_is_ready_to_run_and_its_invitation_leads_to_it(
     done: Run, home: Path, tmp_path: Path, searches: list[str]
 ) -> None:
-    made = done("new", "lab", "--agree")
+    made = done("new", "lab", "--agree", "--upnp")
     config = load_config(None, data_dir=home)
     port = config.listen[0].rpartition("/")[2]
     assert config.network.parameters.closed
@@ -63,14 +64,20 @@ def test_a_new_network_is_ready_to_run_and_its_invitation_leads_to_it(
     assert done("show")["requirement"]["onnxruntime"] == "1.20.0"
 
 
-def test_without_upnp_no_router_is_searched_for_and_the_limit_is_named(
+def test_by_default_no_router_is_searched_for_and_the_limit_is_named(
     invoke: Invoke, home: Path, searches: list[str]
 ) -> None:
-    told = invoke("network", "new", "lab", "--no-upnp")
+    told = invoke("network", "new", "lab")
     assert read_invitation(told.stdout).invitation.uses == 10
     assert "outside this LAN" in told.stderr
     config = load_config(None, data_dir=home)
     assert (searches, config.upnp_mode, may_start(config)) == ([], "off", False)
+
+
+def test_a_member_of_a_closed_network_maps_no_port_by_default(done: Run, tmp_path: Path) -> None:
+    done("join", done("new", "lab")["invitation"], "--agree", "--data-dir", tmp_path / "second")
+    config = load_config(None, data_dir=tmp_path / "second")
+    assert (config.upnp, replace(config, upnp_told=True).upnp_mode) == ("auto", "off")
 
 
 def test_a_refused_new_network_changes_nothing(invoke: Invoke, done: Run, home: Path) -> None:

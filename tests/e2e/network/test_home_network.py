@@ -13,6 +13,8 @@ from typing import Any
 import numpy as np
 import pytest
 
+from p2pfleet.config.network_file import save_network
+from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node.project.owner.entry_points import published_endpoints
 from p2pfleet.resources import resource_path
 from p2pfleet.testnet.netns import Internet
@@ -82,7 +84,7 @@ def test_a_closed_network_of_three_machines_takes_two_commands_on_each(
         street.machine("second"),
         street.machine("third", behind=street.internet.router("mobile", "symmetric")),
     ]
-    made = first.type("network", "new", "lab", "--agree")
+    made = first.type("network", "new", "lab", "--agree", "--upnp")
     assert [one.partition("/p2p/")[0] for one in made["addresses"]] == [
         f"/ip4/{first.host.ip}/tcp/4741",
         f"/ip4/{street.router.ip}/tcp/4741",
@@ -127,6 +129,19 @@ def test_a_closed_network_of_three_machines_takes_two_commands_on_each(
     wait_until("the ports are closed", lambda: street.daemon.mappings() == {})
 
 
+def test_a_closed_project_opens_no_port_unless_it_is_asked_to(
+    street: Street, tmp_path: Path
+) -> None:
+    (tmp_path / "about.md").write_text("Ours.")
+    about = "--about", tmp_path / "about.md", "--contact", "a@example.org"
+    plain, asking = (street.machine(name, behind=street.router) for name in ("plain", "asking"))
+    for machine, options in ((plain, ()), (asking, ("--upnp",))):
+        machine.type("project", "new", "Lab", "--closed", *about, *options)
+        machine.run()
+    wait_until("the later one has its ports", lambda: len(street.daemon.mappings()) >= 2)
+    assert {host for host, _ in street.daemon.mappings().values()} == {asking.host.ip}
+
+
 def test_a_mapping_avoids_a_neighbours_port_is_renewed_and_outlives_a_reboot_of_the_router(
     street: Street,
 ) -> None:
@@ -163,11 +178,15 @@ def test_a_volunteer_that_peers_cannot_dial_maps_its_port_if_its_owner_allows(
     street: Street,
 ) -> None:
     first = street.machine("first")
-    invitation = first.type("network", "new", "lab", "--profile", "bootstrap")["invitation"]
-    first.run()
+    network = first.folder.with_name("network.toml")
+    parameters = NetworkParameters("street", puzzle_bits=0)
+    save_network(network, NetworkFile(parameters))
+    first.type("init", "--profile", "bootstrap", "--network", network)
+    entry = status(first.run())["addresses"][0]
+    save_network(network, NetworkFile(parameters, (entry,)))
     machines = [street.machine(name, behind=street.router) for name in ("off", "old", "new")]
     for machine in machines:
-        machine.type("network", "join", invitation, "--agree")
+        machine.type("init", "--profile", "volunteer", "--network", network, "--agree")
     off, old, new = machines
     config = off.folder / "node.toml"
     config.write_text("upnp = false\n" + config.read_text())

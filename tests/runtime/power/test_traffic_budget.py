@@ -11,7 +11,7 @@ import trio
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.effects import Execute, OpenJob
 from p2pfleet.core.events import JobUnavailable, UnitUnavailable
-from p2pfleet.core.model.energy import Preferences
+from p2pfleet.core.model.energy import VEHICLE, Preferences
 from p2pfleet.core.model.ids import cid_of
 from p2pfleet.ports.traffic import OverBudget
 from p2pfleet.runtime.power.traffic_budget import GRACE_MS, MB, PROMISE_MS, TrafficBudget
@@ -48,10 +48,10 @@ def test_work_ends_before_the_connections_and_both_return_at_midnight() -> None:
     with budget.reserve(64 * 1024, MODEL):  # a storage challenge is still answered
         pass
     budget.count(5 * MB)
-    assert budget.view() == {"used_mb": 95, "limit_mb": 100, "offline": True}
+    assert budget.view() == {"used_mb": 95, "limit_mb": 100, "offline": True, "mobile": False}
     assert not budget.for_node(lambda: True).offline, "the owner's own job goes on"
     host.ms += 25 * 3_600_000
-    assert budget.view() == {"used_mb": 0, "limit_mb": 100, "offline": False}
+    assert budget.view() == {"used_mb": 0, "limit_mb": 100, "offline": False, "mobile": False}
     assert budget.spent is None
 
 
@@ -76,7 +76,36 @@ def test_a_stop_saves_the_exact_count_also_without_a_limit() -> None:
     host = Host()
     trio.run(run, host.budget(None))
     trio.run(run, host.budget(100))
-    assert host.budget(None).view() == {"used_mb": 2.46, "limit_mb": None, "offline": False}
+    view = host.budget(None).view()
+    assert view == {"used_mb": 2.46, "limit_mb": None, "offline": False, "mobile": False}
+
+
+def test_a_car_is_offline_from_a_mobile_network_until_the_next_wifi() -> None:
+    budget = TrafficBudget(host := Host(), host, VEHICLE, lambda: False)
+    seen = []
+    for on_wifi in (None, True, False, None, True):
+        budget.follow(VEHICLE, None, on_wifi)
+        seen.append(budget.offline)
+    assert seen == [False, False, True, True, False]
+    budget.follow(VEHICLE, None, False)
+    assert (budget.view()["mobile"], budget.spent) == (True, None)
+    assert budget.for_node(lambda: True).may_connect(), "its owner has published a job"
+    budget.follow(Preferences(), None, False)
+    assert not budget.offline
+
+
+def test_no_connection_is_opened_on_a_mobile_route_that_the_sensor_has_yet_to_see() -> None:
+    budget = TrafficBudget(host := Host(), host, VEHICLE, lambda: True)
+    budget.follow(VEHICLE, False, True)
+    assert not budget.for_node(lambda: False).may_connect()
+    budget.follow(Preferences(), False, True)
+    assert budget.may_connect()
+
+
+def test_a_node_that_only_publishes_stays_online_on_a_mobile_network() -> None:
+    budget = TrafficBudget(host := Host(), host, VEHICLE)
+    budget.follow(VEHICLE, True, False)
+    assert budget.may_connect()
 
 
 def test_a_lowered_limit_leaves_a_moment_to_release_claims() -> None:

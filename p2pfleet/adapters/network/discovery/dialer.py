@@ -209,6 +209,11 @@ class Dialler:
             self._learn(peer, addresses, DHT)
         self._wake.set()
 
+    def knows(self, addresses: list[str]) -> bool:
+        """Whether a connected peer is known at one of ``addresses``."""
+        connected = (one for one in self._known.values() if self._sessions.has(one.peer))
+        return any(address in one.addresses for one in connected for address in addresses)
+
     def learn(self, peer: PeerId, addresses: list[str], origin: Origin) -> None:
         """Add unverified addresses of ``peer``."""
         if self._learn(peer, addresses, origin):

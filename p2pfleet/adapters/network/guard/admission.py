@@ -369,6 +369,8 @@ class Admission:
         """Like :meth:`dial_address`, through the peer's page. Also raises :class:`OSError`."""
 
         async def dial() -> None:
+            if not self._gater.traffic.may_connect():
+                raise OSError(_NOBODY)
             raw = await self._pages.open(identity)
             try:
                 await self._swarm.upgrade_outbound_raw_conn(self._gater.protected(raw), identity)
@@ -427,6 +429,8 @@ def _limited(
     threads = trio.CapacityLimiter(_NAME_QUERIES)
 
     async def limited(address: Any) -> Any:
+        if not gater.traffic.may_connect():
+            raise OpenConnectionError(_NOBODY)
         try:
             ways = await resolve_host(str(address), threads)
         except OSError as error:

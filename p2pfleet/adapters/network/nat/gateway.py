@@ -60,12 +60,16 @@ class Refused(NoMapping):
 
 @dataclass(frozen=True, slots=True)
 class WanConnection:
-    """One connection service of a router. ``lan_host`` is this machine's address towards it."""
+    """One connection service of the router whose unique name is ``device``.
+
+    ``lan_host`` is this machine's address towards it.
+    """
 
     host: str
     url: str
     service: str
     lan_host: str
+    device: str = ""
 
     def invoke(self, action: str, **arguments: object) -> dict[str, str]:
         """Return the results of an action, or raise :class:`NoMapping`. Blocks.
@@ -157,12 +161,12 @@ def _services(host: str, location: str) -> list[WanConnection]:
         if name == "service":
             services.append({})
         services[-1].setdefault(name, text)
-    found = []
+    found, device = [], dict(elements).get("UDN", "")
     for one in services:
         if _SERVICE.fullmatch(one.get("serviceType", "")) and (url := one.get("controlURL")):
             # As in miniupnpc, for which routers are made, a relative URL starts at the root.
             url = url if url.startswith("http://") else f"{origin}/{url.removeprefix('/')}"
-            found.append(WanConnection(host, url, one["serviceType"], lan_host))
+            found.append(WanConnection(host, url, one["serviceType"], lan_host, device))
     return found[:_MAX_SERVICES]
 
 

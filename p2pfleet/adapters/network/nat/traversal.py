@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from multiaddr import Multiaddr
@@ -49,7 +50,7 @@ class Nat:
         published: Published,
         publishes: Callable[[PeerId], bool],
     ) -> None:
-        self._config = config
+        self._config, self._traffic = config, traffic
         self._host = host
         self._sessions = sessions
         self._tasks = tasks
@@ -84,7 +85,7 @@ class Nat:
             return  # loopback has no NAT
         self._tasks.start_soon(self.reachability.run)
         if self._config.upnp != "off" and not self._config.announce:
-            self._tasks.start_soon(self._map_ports, bulk_port)
+            self._tasks.start_soon(self._traffic.while_online, partial(self._map_ports, bulk_port))
         if self.circuits is not None:
             self._tasks.start_soon(self.circuits.keep_places)
 

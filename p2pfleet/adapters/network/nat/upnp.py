@@ -16,6 +16,7 @@ import trio
 
 from p2pfleet.adapters.network.addresses import endpoint
 from p2pfleet.adapters.network.nat.gateway import NoMapping, Refused, find_connection
+from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.rules.rates.backoff import backoff
 
 __all__ = ["NoMapping", "PortMapper", "Published", "Router"]
@@ -41,12 +42,13 @@ def _ports_from(first: int) -> range:
 class Router:
     """The LAN's UPnP router. Every method blocks, and raises :class:`NoMapping`.
 
-    The constructor searches by multicast. ``owner`` labels this node's mappings in the router.
+    The constructor searches by multicast. This node's mappings are labelled with a hash of
+    ``owner`` and the router: everybody on a LAN can read the label, so it differs between LANs.
     """
 
     def __init__(self, owner: str) -> None:
-        self._label = f"p2pfleet {owner[-8:]}"
         self._connection = find_connection()
+        self._label = f"p2pfleet {sha256((owner + self._connection.device).encode()).hex()[:8]}"
 
     @property
     def lan_host(self) -> str:

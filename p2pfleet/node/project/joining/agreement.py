@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 VERSION: Final = 1
 """Increase when a node may do more than before: every volunteer then stops until it agrees again.
 
-Describing limits that have always applied, as the terms for a car do, is no such change.
+Describing what has always applied, such as a car's limits or what peers see, is no such change.
 """
 How = Literal["terminal", "--agree", "node.toml"]
 

@@ -21,13 +21,13 @@ from p2pfleet.node.project.owner.entry_points import free_port
 
 
 def first_settings(
-    port: int | None, page_port: int | None, no_upnp: bool, host: str | None, page: str | None
+    port: int | None, page_port: int | None, upnp: bool, host: str | None, page: str | None
 ) -> dict[str, Any]:
     """Return the keys of ``node.toml`` for a new owner's node."""
     port = free_port(port)
     settings: dict[str, Any] = {
         "listen": [f"/ip4/0.0.0.0/tcp/{port}", f"/ip6/::/tcp/{port}"],
-        "upnp": not no_upnp,
+        "upnp": upnp,
         "page_port": _page_port(page_port, page, port),
     }
     if host is not None:

@@ -46,12 +46,12 @@ from p2pfleet.runtime.crypto.signing import Signer
 
 
 class NodeOptions(NamedTuple):
-    """What the owner has given for its node: a public name, the ports, and no UPnP."""
+    """What the owner has given for its node: a public name, the ports, and UPnP."""
 
     host: str | None
     port: int | None
     page_port: int | None
-    no_upnp: bool
+    upnp: bool | None
 
 
 class Plan(NamedTuple):
@@ -123,7 +123,8 @@ class Recovering:
         unknown = [one for one in kept if one.entry not in own]
         fresh = not (folder / NODE_FILE).exists()
         away = asked.host is None and any(one.page == page for one in kept)
-        settings = _recovered_settings(folder, asked, page, fresh, away)
+        closed = self._recovery.network.parameters.closed
+        settings = _recovered_settings(folder, asked, page, fresh, away, closed)
         return Plan(seen, hosted, unknown, left, required, about_required, fresh, away, settings)
 
     def apply(self, plan: Plan, profile: str, make: MakeKey) -> tuple[Project, int]:
@@ -181,7 +182,7 @@ def _seen(
 
 
 def _recovered_settings(
-    folder: Path, asked: NodeOptions, page: str, fresh: bool, away: bool
+    folder: Path, asked: NodeOptions, page: str, fresh: bool, away: bool, closed: bool
 ) -> dict[str, Any]:
     """Return a node's settings after a recovery. With ``away``, a host serves the ``page``.
 
@@ -189,8 +190,9 @@ def _recovered_settings(
     """
     if away:
         return hosted_settings(asked.port) if fresh or asked.port else {}
-    if fresh or asked.port or asked.page_port or asked.no_upnp:
-        return first_settings(asked.port, asked.page_port, asked.no_upnp, asked.host, page)
+    if fresh or asked.port or asked.page_port or asked.upnp is not None:
+        upnp = not closed if asked.upnp is None else asked.upnp
+        return first_settings(asked.port, asked.page_port, upnp, asked.host, page)
     return new_settings(folder, asked.host, first=True, page=page)
 
 

@@ -3,16 +3,25 @@
 from __future__ import annotations
 
 import ipaddress
+from typing import Any
 
-from p2pfleet.adapters.network.discovery.mdns import MAX_ADDRESSES, announced, service_type, texts
+import pytest
+
+from p2pfleet.adapters.network.discovery.mdns import (
+    MAX_ADDRESSES,
+    SERVICE,
+    announced,
+    identity_at,
+    instance_name,
+    texts,
+)
 from p2pfleet.adapters.network.interfaces import on_own_lan, own_interfaces
-from p2pfleet.core.model.ids import PeerId, peer_text
-from tests.adapters.network.harness import NETWORK, seed_of
+from p2pfleet.core.model.ids import NetworkId, PeerId, peer_text
+from tests.adapters.network.harness import NETWORK, node, parts, seed_of, trio_test
 
 HERE = frozenset({ipaddress.ip_interface("192.168.7.2/24"), ipaddress.ip_interface("fd00::2/64")})
-PEER = PeerId(seed_of(1))
-NAME = peer_text(PEER)
-NEAR = f"/ip4/192.168.7.9/tcp/4001/p2p/{NAME}"
+NAME = peer_text(PeerId(seed_of(1)))
+NEAR = "/ip4/192.168.7.9/tcp/4001"
 
 
 def record(*addresses: str) -> dict[bytes, bytes | None]:
@@ -23,37 +32,48 @@ def record(*addresses: str) -> dict[bytes, bytes | None]:
 
 
 def test_a_txt_record_round_trips() -> None:
-    near = [NEAR, f"/ip6/fd00::9/tcp/4001/p2p/{NAME}"]
+    near = [NEAR, "/ip6/fd00::9/tcp/4001"]
     told = {key.encode(): value.encode() for key, value in texts(near).items()}
-    assert announced(dict(told), HERE) == (PEER, [one.partition("/p2p/")[0] for one in near])
-    assert set(texts([NEAR])) == {"dnsaddr"}, "as libp2p has it"
+    assert announced(dict(told), HERE) == near
     assert len(texts([NEAR] * 50)) == MAX_ADDRESSES
 
 
-def test_the_service_name_is_valid_and_depends_on_the_network() -> None:
-    name = service_type(NETWORK)
-    assert NETWORK.hex()[:10] in name
-    assert len(name.split(".")[0].removeprefix("_")) <= 15
+def test_a_name_depends_on_the_network_and_the_nonce() -> None:
+    first, second = (instance_name(NETWORK, digit * 16) for digit in "01")
+    assert first.endswith(f".{SERVICE}")
+    assert first[16:32] != second[16:32]
+    assert first != instance_name(NetworkId(bytes(32)), "0" * 16)
 
 
 def test_only_addresses_on_an_own_lan_are_dialled() -> None:
-    far = f"/ip4/203.0.113.5/tcp/22/p2p/{NAME}"
-    local = f"/ip4/127.0.0.1/tcp/4001/p2p/{NAME}"
-    named = f"/dns4/victim.example/tcp/4001/p2p/{NAME}"
-    relayed = f"{NEAR}/p2p-circuit/p2p/{NAME}"
-    assert announced(record(far, local, named, relayed), HERE) is None
-    assert announced(record(far, NEAR), HERE) == (PEER, ["/ip4/192.168.7.9/tcp/4001"])
+    far, local = "/ip4/203.0.113.5/tcp/22", "/ip4/127.0.0.1/tcp/4001"
+    named = "/dns4/victim.example/tcp/4001"
+    relayed = f"{NEAR}/p2p/{NAME}/p2p-circuit"
+    assert announced(record(far, local, named, relayed), HERE) == []
+    assert announced(record(far, NEAR), HERE) == [NEAR]
 
 
 def test_garbage_in_a_record_is_skipped() -> None:
-    other = f"/ip4/192.168.7.9/tcp/4002/p2p/{peer_text(PeerId(seed_of(2)))}"
-    found = announced(record("\x00", "/ip4/x", "é" * 300, NEAR, other), HERE)
-    assert found == (PEER, ["/ip4/192.168.7.9/tcp/4001"]), "and one record speaks for one peer"
-    assert announced({b"dnsaddr": None, b"id": b"x"}, HERE) is None
-    many = [f"/ip4/192.168.7.{number}/tcp/4001/p2p/{NAME}" for number in range(1, 60)]
-    found = announced(record(*many), HERE)
-    assert found is not None
-    assert len(found[1]) == MAX_ADDRESSES
+    assert announced(record("\x00", "/ip4/x", "é" * 300, NEAR), HERE) == [NEAR]
+    assert announced({b"dnsaddr": None, b"id": b"x"}, HERE) == []
+    many = [f"/ip4/192.168.7.{number}/tcp/4001" for number in range(1, 60)]
+    assert len(announced(record(*many), HERE)) == MAX_ADDRESSES
+
+
+@pytest.mark.parametrize(
+    ("theirs", "learnt"), [(None, True), (b"k" * 32, True), (b"x" * 32, False)]
+)
+@trio_test()
+async def test_a_peer_id_is_learnt_without_a_connection_and_only_with_the_swarm_key(
+    theirs: bytes | None, learnt: bool
+) -> None:
+    ours: Any = theirs and b"k" * 32
+    async with node(3) as gone:
+        dead = gone.addresses[0].partition("/p2p/")[0]
+    async with node(1, swarm_key=ours) as one, node(2, swarm_key=theirs) as other:
+        addresses = [dead, other.addresses[0].partition("/p2p/")[0]]
+        assert await identity_at(parts(one).swarm, addresses) == (other.peer if learnt else None)
+        assert not parts(other).swarm.connections
 
 
 def test_loopback_is_no_lan() -> None:

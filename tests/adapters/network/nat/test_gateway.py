@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 import socket
 import socketserver
@@ -16,7 +17,8 @@ from p2pfleet.adapters.network.nat import gateway, upnp
 
 URN = "urn:schemas-upnp-org:service:"
 # Not well-formed, with an unused IP service before the PPP one, and URLs that name another host.
-DESCRIPTION = f"""<?xml version="1.0"?><root><friendlyName>AT&T router</friendlyName>
+DESCRIPTION = f"""<?xml version="1.0"?><root><UDN>uuid:1</UDN>
+<friendlyName>AT&T router</friendlyName>
 <service><serviceType>{URN}Layer3Forwarding:1</serviceType><controlURL>/l3</controlURL></service>
 <service><serviceType>{URN}WANIPConnection:1</serviceType><controlURL>ip</controlURL></service>
 <service>
@@ -84,7 +86,7 @@ def test_the_connected_service_of_the_device_that_answered_gets_the_mapping(
     device: Device, target: str
 ) -> None:
     device.answers_to = target
-    router = upnp.Router("<&>")
+    router = upnp.Router("me")
     router.map(4742, 4741)
 
     assert (router.public_host(), router.lan_host) == ("11.0.0.1", "127.0.0.1")
@@ -97,7 +99,7 @@ def test_the_connected_service_of_the_device_that_answered_gets_the_mapping(
         ("InternalPort", "4741"),
         ("InternalClient", "127.0.0.1"),
         ("Enabled", "1"),
-        ("PortMappingDescription", "p2pfleet &lt;&amp;&gt;"),
+        ("PortMappingDescription", f"p2pfleet {hashlib.sha256(b'meuuid:1').hexdigest()[:8]}"),
         ("LeaseDuration", "3600"),
     ]
 

@@ -14,16 +14,19 @@ import trio.testing
 
 from p2pfleet.adapters.network.nat import upnp
 from p2pfleet.adapters.network.nat.gateway import Refused, WanConnection
+from p2pfleet.core.model.ids import sha256
 from tests.adapters.network.harness import QUICK, identity, node, parts, trio_test
 from tests.support.waiting import until
 
 ENTRY = "InternalClient", "InternalPort", "PortMappingDescription", "Enabled", "LeaseDuration"
+MINE = f"p2pfleet {sha256(b'meuuid:home').hex()[:8]}"
 
 
 class Router:
     """Stands in for a WanConnection."""
 
     lanaddr = "192.168.1.7"
+    device = "uuid:home"
 
     def __init__(self) -> None:
         self.public = "11.0.0.1"
@@ -85,16 +88,27 @@ def test_a_router_without_leases_gets_a_permanent_mapping(router: Router) -> Non
     assert [entry[4] for entry in router.entries.values()] == [upnp.LEASE_S, 0]
 
 
+def test_a_nodes_label_differs_between_routers(router: Router) -> None:
+    for port, device in enumerate(("uuid:home", "uuid:home", "uuid:cafe")):
+        router.device = device
+        upnp.Router("12D3KooWLastingKey").map(port, port)
+    home, again, cafe = (entry[2] for entry in router.entries.values())
+    assert home == again != cafe
+    assert "stingKey" not in home + cafe
+
+
 def test_only_the_nodes_own_mappings_are_replaced_or_removed(router: Router) -> None:
     theirs = "192.168.1.9", 1, "game console", True, 0
-    router.entries = {1: theirs, 2: ("192.168.1.8", 2, "p2pfleet me", True, 0)}
+    router.lanaddr = "192.168.1.8"
+    upnp.Router("me").map(2, 2)
+    router.entries[1], router.lanaddr = theirs, Router.lanaddr
     client = upnp.Router("me")
     assert client.free_port(1) == 2
     with pytest.raises(upnp.NoMapping, match="elsewhere"):
         client.map(1, 1)
     client.unmap(1)
     client.map(2, 2)
-    assert router.entries == {1: theirs, 2: (router.lanaddr, 2, "p2pfleet me", True, upnp.LEASE_S)}
+    assert router.entries == {1: theirs, 2: (router.lanaddr, 2, MINE, True, upnp.LEASE_S)}
 
 
 @trio_test()
@@ -246,7 +260,7 @@ def test_a_spare_port_is_not_the_bulk_port_and_mappings_left_by_a_crash_are_remo
     router: Router, simulate: Any
 ) -> None:
     async def scenario() -> None:
-        router.entries = {4741: CONSOLE, 4745: (router.lanaddr, 4741, "p2pfleet me", True, 0)}
+        router.entries = {4741: CONSOLE, 4745: (router.lanaddr, 4741, MINE, True, 0)}
         async with mapping(bulk_port=4742):
             assert router.leads_here() == {4742: 4742, 4743: 4741}
 
