@@ -7,6 +7,7 @@ RELEASES = {
     "0.4.0": "150d2d1",
     "0.5.0": "bfcd60c",
     "0.6.0": "745e8d8",
+    "0.7.0": "68c8cb4",
 }
 PREVIOUS = list(RELEASES)[-1]
 

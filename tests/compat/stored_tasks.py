@@ -4,7 +4,7 @@
 
 The archive has a working folder for each of ``CASES``, with the model, the input, the user's cache,
 any data folders, and ``facts.json``. ``test_stored_tasks.py`` goes on there with today's code.
-The archive of 0.5.0 lacks the cases of ``SINCE_0_6``.
+An archive lacks the cases that were ``ADDED`` for a later release.
 """
 
 from __future__ import annotations
@@ -151,13 +151,19 @@ def interrupt(line: str, units: int) -> Facts:
     return {"command": line, "job": job["id"], "parts": len(job.get("parts", [job])), **counts}
 
 
-def hosted() -> Facts:
-    """Leave a detached task's results with the host alone."""
-    write_embedder()
+@contextmanager
+def hosted_project(closed: bool) -> Iterator[LocalProject]:
     with (
         patch("tests.e2e.hosted_locally.free_port", side_effect=PORTS),
-        LocalProject(Path.cwd(), page_listen='"127.0.0.1"', disk_mb=1024) as project,
+        LocalProject(Path.cwd(), 1, closed, page_listen='"127.0.0.1"', disk_mb=1024) as project,
     ):
+        yield project
+
+
+def hosted(closed: bool = False) -> Facts:
+    """Leave a detached task's results with the host alone."""
+    write_embedder()
+    with hosted_project(closed) as project:
         job = run(f"{EMBED} --detach --data-dir laptop")["job"]["id"]
         volunteers = [project.volunteer(name) for name in ("ann", "bob")]
 
@@ -171,10 +177,34 @@ def hosted() -> Facts:
     return {"job": job}
 
 
-SINCE_0_6: dict[str, Callable[[], Facts]] = {
-    "interrupted-described": partial(interrupted, f"--own-cores 1 {DESCRIBED}"),
-    "parts": partial(interrupted_parts, "--own-cores 1"),
-    "parts-described": partial(interrupted_parts, f"--own-cores 1 {DESCRIBED}"),
+def hosted_unfinished(closed: bool) -> Facts:
+    """Stop the host, ``ann`` and ``bob`` in the middle of a detached task."""
+    write_decoder(MANY_PROMPTS)
+    with hosted_project(closed) as project:
+        job = run(f"{GENERATE} --batch 1 --detach --data-dir laptop")["job"]["id"]
+        folders = [project.join(name, slots=1, cpu_percent=10) for name in ("ann", "bob")]
+        volunteers = list(map(project.run, folders))
+        view = partial(project.hosts[0].client.call, "job", job=job)
+        wait_until("a third is certified", lambda: 3 * view()["certified"] > len(MANY_PROMPTS))
+        for volunteer in volunteers:
+            volunteer.stop()
+            configure(volunteer.data_dir, cpu_percent=100)
+        finished = view()["certified"]
+    assert finished < len(MANY_PROMPTS)
+    return {"job": job, "finished": finished}
+
+
+ADDED: dict[str, dict[str, Callable[[], Facts]]] = {
+    "0.6.0": {
+        "interrupted-described": partial(interrupted, f"--own-cores 1 {DESCRIBED}"),
+        "parts": partial(interrupted_parts, "--own-cores 1"),
+        "parts-described": partial(interrupted_parts, f"--own-cores 1 {DESCRIBED}"),
+    },
+    "0.7.0": {
+        "closed": partial(hosted, closed=True),
+        "hosted-unfinished": partial(hosted_unfinished, closed=False),
+        "closed-unfinished": partial(hosted_unfinished, closed=True),
+    },
 }
 CASES: dict[str, Callable[[], Facts]] = {
     "local-embed": local_embed,
@@ -185,7 +215,7 @@ CASES: dict[str, Callable[[], Facts]] = {
     "interrupted-local": partial(interrupted, "--local"),
     "interrupted-project": partial(interrupted, "--own-cores 1"),
     "hosted": hosted,
-    **SINCE_0_6,
+    **{name: make for cases in ADDED.values() for name, make in cases.items()},
 }
 
 

@@ -9,7 +9,8 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from tests.compat.interrupted import COLOURS, PLACEHOLDER, computed_units, envir
 from tests.compat.released import DATA, check_scores, machine_paths, set_clock
 from tests.compat.releases import PREVIOUS, since
 from tests.compat.stored_tasks import (
+    ADDED,
     CASES,
     EMBED,
     ENDS,
@@ -31,7 +33,6 @@ from tests.compat.stored_tasks import (
     MAX_TOKENS,
     OUTPUT,
     PROMPTS,
-    SINCE_0_6,
     TEXTS,
     Facts,
     read_rows,
@@ -134,7 +135,7 @@ def column(name: str) -> list[Any]:
 def test_the_archive_names_no_path_of_the_machine_that_wrote_it(
     release: str, unpacked: Path
 ) -> None:
-    lacking = set(SINCE_0_6 if release == "0.5.0" else ())
+    lacking = {case for later in since(release)[1:] for case in ADDED.get(later, ())}
     assert {path.name for path in unpacked.iterdir()} == CASES.keys() - lacking
     assert machine_paths(unpacked) == []
 
@@ -194,25 +195,54 @@ def test_an_interrupted_task_in_parts_goes_on(enter: Enter, case: str) -> None:
 
 
 @contextmanager
-def running_host(folder: Path, now_ns: int) -> Iterator[None]:
+def running(folder: Path, now_ns: int) -> Iterator[None]:
     words = [sys.executable, "-c", AT_THAT_TIME, "run", "--data-dir", folder, str(now_ns)]
     with subprocess.Popen(words) as host:
         try:
-            wait_until("the host answers", lambda: host.poll() or ControlClient(folder).alive())
+            wait_until("the node answers", lambda: host.poll() or ControlClient(folder).alive())
             assert host.poll() is None
             yield
         finally:
             host.terminate()
 
 
-def test_an_upgraded_host_delivers_the_results_of_volunteers_who_have_left(enter: Enter) -> None:
-    facts = enter("hosted")
-    with running_host(Path("host-0").absolute(), facts["written_ns"] + DAY_NS):
+@pytest.mark.parametrize(
+    ("release", "case"),
+    [(one, "closed") for one in since("0.7.0")]
+    + [pytest.param(one, "hosted", marks=pytest.mark.long) for one in since("0.5.0")],
+    indirect=["release"],
+)
+def test_an_upgraded_host_delivers_the_results_of_volunteers_who_have_left(
+    enter: Enter, case: str
+) -> None:
+    facts = enter(case)
+    with running(Path("host-0").absolute(), facts["written_ns"] + DAY_NS):
         run(f"job results {facts['job']} {OUTPUT} --data-dir laptop")
     check_vectors(column("embedding"), TEXTS)
     checked = run("verify rows.jsonl --data-dir laptop")
     assert (checked["verified"], checked["voters"]) == (True, 2)
     assert (checked["basis"]["own"], checked["basis"]["wrong"]) == (0, 0)
+
+
+@pytest.mark.parametrize("release", since("0.7.0"), indirect=True)
+@pytest.mark.parametrize(
+    "case", ["closed-unfinished", pytest.param("hosted-unfinished", marks=pytest.mark.long)]
+)
+def test_upgraded_volunteers_finish_a_detached_task_and_repeat_no_certified_row(
+    enter: Enter, case: str
+) -> None:
+    facts = enter(case)
+    with ExitStack() as stack:
+        for name in ("host-0", "ann", "bob"):
+            stack.enter_context(running(Path(name).absolute(), facts["written_ns"] + DAY_NS))
+        view = partial(ControlClient(Path("host-0")).call, "job", job=facts["job"])
+        wait_until("all rows are certified", lambda: view()["certified"] == len(MANY_PROMPTS))
+        executed = [run(f"status --data-dir {name}")["executed"] for name in ("ann", "bob")]
+        run(f"job results {facts['job']} {OUTPUT} --data-dir laptop")
+    assert 0 < min(executed) <= max(executed) <= len(MANY_PROMPTS) - facts["finished"]
+    assert column("text") == MANY_PROMPTS
+    check_answers(read_rows()[::19])
+    assert run("verify rows.jsonl --data-dir laptop")["basis"]["own"] == 0
 
 
 def test_a_higher_limit_computes_only_the_cut_answers(enter: Enter) -> None:

@@ -34,10 +34,10 @@ def configure(folder: Path, **keys) -> None:
 class LocalProject(ExitStack):
     """The owner's ``laptop``, whose node runs only during its commands, and running ``hosts``."""
 
-    def __init__(self, folder: Path, hosts: int = 1, **host_keys) -> None:
+    def __init__(self, folder: Path, hosts: int = 1, closed: bool = False, **host_keys) -> None:
         super().__init__()
         self.folder, self.laptop = folder, folder / "laptop"
-        self._count, self._host_keys = hosts, host_keys
+        self._count, self._closed, self._host_keys = hosts, closed, host_keys
         self.hosts: list[NodeProcess] = []
         self._places = {}
 
@@ -46,7 +46,7 @@ class LocalProject(ExitStack):
         network = self.folder / "network.toml"
         self.owner(
             "network", "create", network, "--name", "birds", "--owned", "--puzzle-bits", "0",
-            "--votes-a-subnet", "0",
+            "--votes-a-subnet", "0", *["--closed"] * self._closed,
         )  # fmt: skip
         self.owner("init", "--profile", "publisher", "--network", network)
         configure(self.laptop)
@@ -60,8 +60,7 @@ class LocalProject(ExitStack):
 
     def _add_host(self, folder: Path, described) -> None:
         page, port, bulk = (str(free_port()) for _ in range(3))
-        # tests/compat also runs this with 0.5.0, which has no --add-host.
-        where = ("--server", f"http://127.0.0.1:{page}", "--server-port", port)
+        where = ("--add-host", f"http://127.0.0.1:{page}", "--add-host-port", port)
         self._set_up(folder, *described, *where, bulk=bulk)
         self._places[folder] = where, bulk
         self.hosts.append(self.run(folder))
@@ -97,9 +96,12 @@ class LocalProject(ExitStack):
         return node
 
     def join(self, name: str, *options: str, **keys) -> Path:
-        """Join by the link, and return the new data folder."""
+        """Join by the link or an invitation, and return the new data folder."""
         folder = self.folder / name
         source = self.laptop / "project.json"
+        if self._closed:
+            source = self.folder / f"{name}.invitation"
+            self.owner("network", "invite", "--name", name, "--output", source)
         document("join", source, *(options or ["--agree"]), "--data-dir", folder)
         configure(folder, **keys)
         return folder

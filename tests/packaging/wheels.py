@@ -1,6 +1,6 @@
 """A folder of the pinned packages, from which the tests of the release install without an index.
 
-It also has those of the releases that the tests install with an older Python and then upgrade.
+It also has those of the releases that the tests install and then upgrade.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ CACHE = CHECKOUT / ".cache" / "wheels"
 RELEASE, BUILD, DEV = (
     CHECKOUT / "requirements" / f"{name}.txt" for name in ("release", "build", "dev")
 )
-UPGRADED = ("0.5.0", PREVIOUS)
-"""0.5.0 is the last release whose installation has another layout."""
+UPGRADED = ("0.5.0", "0.6.0")
+"""The last releases with another layout of the installation, and with an older Python."""
 
 
 def folder() -> Path:
@@ -59,9 +59,11 @@ def fetch() -> None:
     earlier = [CACHE / f"{release}.txt" for release in UPGRADED if old_python.PYTHON]
     for file in earlier:
         file.write_text(_wheel_pins(file.stem))
+    (previous := CACHE / "previous.txt").write_text(_wheel_pins(PREVIOUS))
     exactly = ["--no-deps", "--require-hashes", "--no-build-isolation"]
     for python, *wanted in (
         [sys.executable, *exactly, "-r", RELEASE, "-r", BUILD],
+        [sys.executable, *exactly, "-r", previous],
         *([old_python.PYTHON, *exactly, "-r", file] for file in earlier),
         # pip builds the two source packages with setuptools and wheel.
         [sys.executable, "-c", versions, "scikit-learn", "skl2onnx", "wheel"],
