@@ -7,7 +7,7 @@ from typing import Any
 import msgpack
 from independent import KINDS, Refused, decode, need
 
-# How many elements the stream messages of version 1.2 have, the tag included.
+# How many elements the stream messages that the vectors use have, the tag included.
 LENGTHS = {
     "hello": 6, "goodbye": 5, "deliver": 2, "jobs": 3, "frames": 4, "wanted": 3, "proof": 3,
     "roster": 3, "excluded": 3, "ask": 1, "offer": 4,
@@ -30,7 +30,7 @@ def told(data: bytes) -> list[int] | None:
 
 
 def common(versions: list[int]) -> bool:
-    return versions[0] <= 1 <= versions[1]
+    return versions[0] <= 1 and versions[1:] >= [1, 9]
 
 
 def read_newer(data: bytes) -> Any:

@@ -376,9 +376,13 @@ class Report(_Effect, frozen=True, tag="Report"):
 
 
 class Leave(_Effect, frozen=True, tag="Leave"):
-    """Disconnect a peer without penalty once its messages are sent, and refuse it for a while."""
+    """Disconnect a peer without penalty once its messages are sent, and refuse it for a while.
+
+    One that may soon return upgraded is refused only ``briefly``.
+    """
 
     peer: PeerId
+    briefly: bool = False
 
 
 class Reconsider(_Effect, frozen=True, tag="Reconsider"):

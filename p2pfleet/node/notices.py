@@ -29,8 +29,6 @@ COPIED = (
     "another machine runs with the same identity, as happens when a data folder or a disk is "
     "copied; only one of them can take part"
 )
-REFUSALS = 3
-"""A member that is starting also hangs up without a reason, so fewer refusals are not reported."""
 UNREACHED = "this node has an invitation, but no member has admitted it yet"
 _FINAL = {
     "withdrawn": "the network's owner withdrew this node's invitation",
@@ -140,13 +138,7 @@ class Notices:
                 "by a member's clock, this node's invitation was issued in the future. Ask the "
                 "network's owner to check the clocks of the machines"
             )
-        if self.network.turned_away < REFUSALS:
-            return ""
-        return (
-            "members refuse this node without a reason, as those of 0.5.0 or earlier do: they are "
-            "full, a clock is wrong, or its invitation is used up or withdrawn. "
-            + join_remedy(self.folder)
-        )
+        return ""
 
     def _problem(self) -> str:
         node, causes = self.node, self.network.refusals().values()

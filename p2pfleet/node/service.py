@@ -56,7 +56,7 @@ from p2pfleet.system.processes import open_files
 
 
 class Ping(msgspec.Struct, frozen=True):
-    """The reply to ``ping``. Releases 0.1.0 and 0.2.0 send no ``version``.
+    """The reply to ``ping``.
 
     A ``temporary`` node runs inside a command or a Python program, and ends with it.
     """

@@ -131,7 +131,7 @@ class Network(Protocol):
         """Gossip one announcement (at most MAX_ANNOUNCEMENT_BYTES). Lossy."""
         ...
 
-    def leave(self, peer: PeerId) -> None:
+    def leave(self, peer: PeerId, briefly: bool = False) -> None:
         """Disconnect ``peer`` shortly and refuse it for a while, without penalty."""
         ...
 

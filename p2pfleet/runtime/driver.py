@@ -385,8 +385,8 @@ class Driver:
                 if not isinstance(verdict, Accept):
                     log.debug("from %s: %s", peer.hex()[:8], verdict.reason)
                 self._network.report(peer, verdict)
-            case ef.Leave(peer=peer):
-                self._network.leave(peer)
+            case ef.Leave(peer=peer, briefly=briefly):
+                self._network.leave(peer, briefly)
             case ef.Reconsider():
                 self._network.reconsider()
             case ef.SetPeerTargets(wants=wants):

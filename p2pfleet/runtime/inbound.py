@@ -30,9 +30,12 @@ from p2pfleet.core.model.puzzle import fits
 from p2pfleet.core.rules.admission import judge_manifest
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Deliver, Hello, Message
-from p2pfleet.core.wire.names import MAX_ANNOUNCEMENT_BYTES, MAX_MESSAGE_BYTES, PROTOCOL_VERSION
+from p2pfleet.core.wire.names import MAX_ANNOUNCEMENT_BYTES, MAX_MESSAGE_BYTES
 from p2pfleet.core.wire.verified import VerifiedClosure, VerifiedManifest
 from p2pfleet.core.wire.versions import (
+    OURS,
+    Versions,
+    is_ahead,
     read_newer,
     told_versions,
     unknown_body,
@@ -163,36 +166,41 @@ def _fault(reason: str, error: Malformed) -> Reject:
 
 
 def interpret(
-    event: NetworkEvent, network: NetworkId, newer: dict[PeerId, bool] | None = None
+    event: NetworkEvent, network: NetworkId, spoken: dict[PeerId, Versions] | None = None
 ) -> Interpreted:
     """Convert a network event to a core event, or to a verdict on its sender. Never raises.
 
-    ``newer`` records, across calls, which peers speak a newer minor version.
+    This is the only check of a peer's version: the core hears nothing else from one that shares
+    none with this node. ``spoken`` records the connected peers' versions across calls.
     """
-    newer = {} if newer is None else newer
+    spoken = {} if spoken is None else spoken
     match event:
         case Connected(peer=peer):
             return ev.PeerConnected(peer, event.address)
         case Disconnected(peer=peer):
-            newer.pop(peer, None)
+            spoken.pop(peer, None)
             return ev.PeerDisconnected(peer)
         case Refused(peer=peer):
             return ev.PeerRefused(peer, event.for_ms)
         case Moved(addresses=addresses):
             return ev.AddressesChanged(addresses)
-        case Announced(peer=peer, data=data):
-            try:
-                return _attributed(peer, body_event(peer, open_bytes(data), gossiped=True))
-            except Malformed as error:
-                return peer, _fault(f"malformed announcement: {error}", error)
-        case Received(peer=peer, data=data):
-            versions = told_versions(data)
-            if versions is not None:
-                if versions.goodbye or not versions.common:
-                    told = versions.goodbye
-                    return ev.VersionsDiffer(peer, versions.oldest, versions.newest, told)
-                newer[peer] = versions.newer
-            return _received(peer, data, network, newer.get(peer, False))
+        case Received(peer=peer, data=data) if told := told_versions(data):
+            spoken[peer] = told
+            if told.goodbye or not told.common:
+                return ev.VersionsDiffer(peer, told.oldest, told.newest, told.goodbye)
+    versions = spoken.get(event.peer, OURS)
+    if not versions.common:
+        return event.peer, Ignore("the peer shares no version with this node")
+    if isinstance(event, Announced):
+        return _announced(event.peer, event.data)
+    return _received(event.peer, event.data, network, versions.newer)
+
+
+def _announced(peer: PeerId, data: bytes) -> Interpreted:
+    try:
+        return _attributed(peer, body_event(peer, open_bytes(data), gossiped=True))
+    except Malformed as error:
+        return peer, _fault(f"malformed announcement: {error}", error)
 
 
 def _received(peer: PeerId, data: bytes, network: NetworkId, newer: bool) -> Interpreted:
@@ -227,7 +235,7 @@ async def receive(
     Both are reported against the peer, which makes the network read from it more slowly.
     """
     events = network.events
-    newer: dict[PeerId, bool] = {}
+    spoken: dict[PeerId, Versions] = {}
     behind = False
     control, bodies = MessageBudget(clock), MessageBudget(clock, BODIES_A_SECOND, BODIES_AT_ONCE)
     while True:
@@ -242,13 +250,13 @@ async def receive(
             for size in sizes:
                 traffic.count_received(size)
         if len(batch) <= INLINE_EVENTS and sum(sizes) <= INLINE_BYTES:
-            results = _interpret_all(batch, id_, newer)
+            results = _interpret_all(batch, id_, spoken)
         else:
-            results = await trio.to_thread.run_sync(_interpret_all, batch, id_, newer)
+            results = await trio.to_thread.run_sync(_interpret_all, batch, id_, spoken)
         for result in results:
-            if isinstance(result, ev.VersionsDiffer) and result.oldest > PROTOCOL_VERSION:
+            if isinstance(result, ev.VersionsDiffer) and is_ahead(result.oldest):
                 if not behind:  # log once; the status keeps showing it
-                    log.warning("%s", upgrade_sentence(result.oldest, 1))
+                    log.warning("%s", upgrade_sentence(1))
                 behind = True
             if isinstance(result, tuple):
                 network.report(*result)
@@ -263,6 +271,6 @@ async def receive(
 
 
 def _interpret_all(
-    batch: Sequence[NetworkEvent], network: NetworkId, newer: dict[PeerId, bool]
+    batch: Sequence[NetworkEvent], network: NetworkId, spoken: dict[PeerId, Versions]
 ) -> list[Interpreted]:
-    return [interpret(event, network, newer) for event in batch]
+    return [interpret(event, network, spoken) for event in batch]

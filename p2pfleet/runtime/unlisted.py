@@ -17,7 +17,7 @@ def forwards(node: Node, publisher: PeerId) -> bool:
 class UnlistedFilter:
     """Filters events. Outside a project it discards only the frames of unknown jobs.
 
-    A peer with an older release or another description holds such jobs, and would deliver them in
+    A peer with another description holds such jobs, and would deliver them in
     answer to every summary. So the filter remembers which ones each connected peer has delivered,
     and lists them as known in the summaries for that peer.
     """

@@ -23,12 +23,13 @@ def _parts(message: Any) -> list[Any]:
 
 
 def speaking() -> Iterable[Case]:
-    hello = _parts(Hello(ID, 1, 1, 0, SEALED_RECORD))
+    hello = _parts(Hello(ID, 1, 1, 9, SEALED_RECORD))
     head = hello[:2]
     for about, message in (
-        ("version 1.0", hello),
-        ("version 1.1", [*hello[:4], 1, hello[5]]),
-        ("a later minor version, with more fields", [*hello[:4], 7, hello[5], "more"]),
+        ("version 1.9", hello),
+        ("version 1.8", [*hello[:4], 8, hello[5]]),
+        ("version 1.0", [*hello[:4], 0, hello[5]]),
+        ("a later minor version, with more fields", [*hello[:4], 70, hello[5], "more"]),
         ("versions 1 to 3", [*head, 1, 3, 2, hello[5]]),
         ("version 2 alone, with another kind of record", [*head, 2, 2, 0, {"a": 1}, 5]),
         ("version 0 alone", [*head, 0, 0, 0]),

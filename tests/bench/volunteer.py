@@ -1,7 +1,7 @@
-"""Time a default volunteer of a laptop, here and in release 0.6.0, and llama.cpp beside them.
+"""Time a default volunteer of a laptop, and llama.cpp beside it.
 
     python -m tests.bench.volunteer smollm3|smollm2 [--works text,schema,choices,embed]
-        [--only ours,0.6.0,llama]
+        [--only ours,llama]
 
 The laptop has 8 cores and 16 GB, so its volunteer has 7 slots and 8 GiB. A volunteer with those
 settings computes a whole job, and the publisher computes none of it. On a machine with fewer cores,
@@ -17,11 +17,8 @@ import argparse
 import json
 import os
 import shutil
-import subprocess
 import sys
 import time
-from concurrent.futures import ProcessPoolExecutor
-from operator import eq
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -31,18 +28,16 @@ from p2pfleet import Client
 from p2pfleet.config.machine_share import share_of
 from p2pfleet.tasks.generate import Generate
 from p2pfleet.tasks.task import prepare_task
-from tests.archives import extract
 from tests.bench import embedders
 from tests.bench.accounting import cpu_s
 from tests.bench.generation import LLAMA, gguf, rival
 from tests.bench.quantised import MODELS, converted, rate
 from tests.bench.sandboxed import work_of
-from tests.compat.releases import RELEASES
 from tests.e2e.small_network import small_network
 from tests.foreground import sitecustomize
 from tests.generation.classes import TOPICS
 from tests.generation.exports import tools
-from tests.support.e2e.releases import CHECKOUT, released_volunteer
+from tests.support.e2e.releases import released_volunteer
 from tests.support.generation.reviews import PROMPT, SCHEMA, reviews
 
 LAPTOP = share_of(8, 16_384)
@@ -77,13 +72,13 @@ def compute(client, work, model):
 
 
 def on_volunteer(work, model, code, folder):
-    """Return the rows and the figures of a volunteer that runs the package in ``code``."""
+    """Return the figures of a volunteer that has ``code`` on its import path."""
     with small_network(folder) as net:
         volunteer = released_volunteer(net, code, **asdict(LAPTOP))
         pid, began = volunteer.process.pid, time.monotonic()
         before = sum(cpu_s(pid).values())
         with Client(data_dir=net.owner.data_dir) as client:
-            rows, count = compute(client, work, model)
+            _, count = compute(client, work, model)
         spent = sum(cpu_s(pid).values()) - before
         units = sum(job["units"] for job in net.owner.client.call("jobs"))
         executed = volunteer.status()["executed"]
@@ -94,7 +89,7 @@ def on_volunteer(work, model, code, folder):
     shutil.rmtree(folder)
     found = {"rate": count / spent, "count": count, "cpu_s": spent, "threads": threads}
     found |= {"executed": executed, "units": units}
-    return rows, found | {"wall_s": time.monotonic() - began}
+    return found | {"wall_s": time.monotonic() - began}
 
 
 def with_llama(name, model, scratch):
@@ -106,46 +101,23 @@ def with_llama(name, model, scratch):
 
 
 def measure(name, work, only, scratch):
-    """Run the volunteers of ``text`` in turn, since threads need the cores, and the others at once.
-
-    A change in the machine's speed then affects both.
-    """
     model, found = converted(name, "int4").resolve(), {}
-    reviews()  # downloaded once
-    codes = {who: code_of(who, scratch) for who in only if who != "llama"}
-    with ProcessPoolExecutor(1 if work == "text" else None) as pool:
-        runs = {
-            who: pool.submit(on_volunteer, work, model, code, scratch / f"net-{who}")
-            for who, code in codes.items()
-        }
-    for who, run in runs.items():
-        (rows, figures), (first, _) = run.result(), next(iter(runs.values())).result()
-        found[who] = figures | {"equal_rows": sum(map(eq, rows, first, strict=False))}
+    if "ours" in only:
+        # With this on its import path, a node's sandboxes run at llama.cpp's priority.
+        found["ours"] = on_volunteer(
+            work, model, Path(sitecustomize.__file__).parent, scratch / "net"
+        )
     if "llama" in only and work == "text":
         found["llama"] = with_llama(name, model, scratch)
     print(work, found, file=sys.stderr)
     return found
 
 
-def code_of(who, scratch):
-    """Return a folder for ``PYTHONPATH``, whose sandboxes run at llama.cpp's priority."""
-    if not (folder := scratch / who).exists():
-        folder.mkdir()
-        if who in RELEASES:
-            archive = ["git", "archive", RELEASES[who]]
-            extract(subprocess.check_output(archive, cwd=CHECKOUT), folder)
-            subprocess.run(
-                [sys.executable, "-m", "compileall", "-q", folder / "p2pfleet"], check=True
-            )
-        shutil.copy(sitecustomize.__file__, folder)
-    return folder
-
-
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("name", choices=MODELS)
     parser.add_argument("--works", default="text,schema,choices,embed")
-    parser.add_argument("--only", default="ours,0.6.0,llama")
+    parser.add_argument("--only", default="ours,llama")
     given = parser.parse_args()
     os.environ["ORT_DISABLE_TELEMETRY"] = "1"
     with TemporaryDirectory(prefix="p2pfleet-bench-") as temporary:

@@ -16,10 +16,8 @@ from p2pfleet.adapters.control import client as control
 from tests.compat.interrupted import environment
 from tests.compat.stored_tasks import EMBED, OUTPUT, TEXTS, read_rows, run, write_embedder
 from tests.e2e.local import finished
-from tests.masked_cpus.package import build
 from tests.sandbox.quantised_models import WIDTH, forms, tensors, unoptimised
 from tests.support.e2e.releases import net, released_volunteer  # noqa: F401
-from tests.support.waiting import wait_until
 from tests.tasks.tiny import tokens_of, unit
 
 pytestmark = [
@@ -49,10 +47,6 @@ def files(form: str) -> tuple[Path, list[Path]]:
     return model, [rows]
 
 
-def records(client) -> dict[str, tuple[bool, int]]:
-    return {r["peer"]: (r["agreed"] > 0, r["contradicted"]) for r in client.call("reputation")}
-
-
 def error_of(client, job: str) -> float:
     """Return how far the results of a job with the form MatMul are from the right ones."""
     assert finished(client, job)["settled"] == UNITS
@@ -62,41 +56,18 @@ def error_of(client, job: str) -> float:
     return np.abs(found - wanted).max() / np.abs(wanted).max()
 
 
-def test_two_classes_agree_and_a_release_takes_only_unaffected_jobs(net, old, tmp_path):  # noqa: F811
-    owner, released, current = net.owner.client, released_volunteer(net, old), net.volunteer()
-    assert finished(owner, net.submit(*files("transB"), **TERMS))["settled"] == UNITS
-    assert released.status()["executed"] == UNITS
-
-    paths = os.pathsep.join(map(str, (build("avx", tmp_path / "avx"), Path(__file__).parents[2])))
-    other = released_volunteer(net, paths)
-    classes = [one.status()["sandbox"]["numeric_class"] for one in (released, current, other)]
-    assert classes[0] == classes[1] != classes[2]
-    assert error_of(owner, net.submit(*files("MatMul"), **TERMS)) < 1e-5
-    assert [one.status()["executed"] for one in net.volunteers] == [UNITS, 2 * UNITS, UNITS]
-    assert records(owner) == {one.peer: (True, 0) for one in net.volunteers}
-
-
-def test_a_released_job_keeps_its_arithmetic_also_after_an_upgrade(net, old):  # noqa: F811
+def test_a_released_job_keeps_its_arithmetic_after_an_upgrade(net, old):  # noqa: F811
     publisher = released_volunteer(net, old, roles=["publisher"])
-    client, both = publisher.client, (released_volunteer(net, old), net.volunteer())
-    job = net.submit(*files("MatMul"), publisher.node, **TERMS)
-    wait_until("the job is done", lambda: client.call("job", job=job)["settled"] == UNITS)
-    assert records(client) == {one.peer: (True, 0) for one in both}
-
-    for one in both:
-        one.node.stop()
+    client = publisher.client
     begun = net.submit(*files("MatMul"), publisher.node, name="begun", **TERMS)
     publisher.node.stop()
     del publisher.node._arguments[:2]  # the release's import path
     publisher.node.start()
     anew = net.submit(*files("MatMul"), publisher.node, name="begun", **TERMS)
     assert anew != begun
-    for one in both:
-        one.node._arguments += ["--bootstrap", client.call("status")["addresses"][0]]
-        one.node.start()
-    assert error_of(client, begun) > 1e-3
-    assert both[0].status()["executed"] == UNITS
-    assert records(client) == {one.peer: (True, 0) for one in both}
+    for _ in range(2):
+        net.volunteer()
+    assert error_of(client, anew) < 1e-5 < 1e-3 < error_of(client, begun)
 
 
 @pytest.mark.parametrize(("axis", "reused"), [(0, len(TEXTS)), (1, 0)])

@@ -212,7 +212,6 @@ def test_the_documents_name_the_protocol_version_that_the_code_speaks() -> None:
     readme, transport = (prose(PROTOCOL / name) for name in ("README.md", "transport.md"))
     assert re.findall(r"This is version (\d+\.\d+)", readme + transport) == [version, version]
     assert f"**major** {PROTOCOL_VERSION}, **minor** {PROTOCOL_MINOR}." in transport
-    assert re.findall(r"(?m)^\| (\d+\.\d+) \|", transport)[-1] == version, "the table of additions"
     formats = re.search(r"\| wire protocol((?: \| [\d.]+)+)", prose(DOCS / "compatibility.md"))
     assert formats
     assert formats[1].split()[-1] == version

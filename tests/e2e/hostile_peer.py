@@ -248,8 +248,8 @@ class Hostile:
     async def _greeted(self, identity: Any) -> Any:
         """A stream of the frames protocol on which it has introduced itself as a volunteer."""
         from p2pfleet.core.wire.codec import encode
-        from p2pfleet.core.wire.messages import Capability, Hello, PeerRecord
-        from p2pfleet.core.wire.names import PROTOCOL_VERSION
+        from p2pfleet.core.wire.messages import Capability, PeerRecord
+        from p2pfleet.core.wire.versions import hello
 
         stream = await self._stream(identity, self.frames)
         now = time.time_ns() // 10**6
@@ -257,9 +257,7 @@ class Hostile:
             self.network, self.signer.peer, now, now, now + 3_600_000, "hostile", ("volunteer",), 1,
             (), Capability("A", bytes(32), "1.0.0"),
         )  # fmt: skip
-        version = PROTOCOL_VERSION
-        hello = Hello(self.network, version, version, 0, self.signer.seal(record))
-        await stream.write(framed(encode(hello)))
+        await stream.write(framed(encode(hello(self.network, self.signer.seal(record)))))
         return stream
 
     def forged(self) -> bytes:

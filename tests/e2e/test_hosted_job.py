@@ -15,11 +15,8 @@ from huggingface_hub import snapshot_download
 from playwright.sync_api import expect
 
 from tests.adapters.browser.real_tab import CACHE, needs_tabs
-from tests.compat.conftest import old, with_version  # noqa: F401 - a fixture
-from tests.compat.releases import since
 from tests.e2e.hosted import HostedInternet, hosted_internet, wants_pebble
-from tests.e2e.hosted_locally import assert_right
-from tests.e2e.local import COMMAND, affine_model, document, inputs
+from tests.e2e.local import document
 from tests.support.browser.pages import browser_of
 from tests.support.waiting import wait_until
 
@@ -124,26 +121,3 @@ def test_two_nodes_and_a_tab_embed_a_laptops_table_and_the_page_counts_it(tmp_pa
     np.testing.assert_allclose(
         np.stack(fleet["embedding"]), np.stack(local["embedding"]), atol=1e-4
     )
-
-
-@with_version(*since("0.4.0"))
-def test_a_volunteer_of_an_older_release_joins_and_computes(tmp_path, old, version):  # noqa: F811
-    model, files = (
-        affine_model(tmp_path / "m.onnx", width=256),
-        inputs(tmp_path / "in", 32, 64, 256),
-    )
-    with hosted_internet(tmp_path / "net") as net:
-        laptop, _, link = net.project()
-        terms = ("--batch", "1", "--shards", "2", "--detach", "--json")
-        job = json.loads(laptop.fleet("submit", model, *files, *terms).stdout)["job"]["id"]
-        released = volunteer(net, "ana", link, program=("env", f"PYTHONPATH={old}", *COMMAND))
-        assert released.client.call("status")["version"].startswith(version)
-        current = volunteer(net, "ben", link)
-        for one in (released, current):
-            wait_until(
-                "it computes all", lambda o=one: o.client.call("status")["executed"] >= 32, 400
-            )
-        laptop.fleet("job", "results", job, "--output", tmp_path / "out.npz")
-        assert_right(tmp_path / "out.npz", model, files)
-        wait_until("it has a receipt", lambda: released.client.call("credit")["publishers"])
-        assert not released.client.call("bans")

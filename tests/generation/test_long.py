@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import json
 import os
 import subprocess
@@ -13,14 +12,12 @@ import pytest
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.core.model.decoding import Decoding
-from tests.compat.conftest import old  # noqa: F401
 from tests.e2e.local import finished
 from tests.e2e.small_network import small_network
 from tests.generation import classes
 from tests.generation.exports import exported
 from tests.generation.networks import CHECKOUT, answers, publish, volunteer
-from tests.generation.tiny import LAYOUTS, VOCABULARY, Plain, decoder
-from tests.support.e2e.releases import released_volunteer
+from tests.generation.tiny import VOCABULARY, Plain, decoder
 from tests.support.models.processors import here, older_cpu
 from tests.support.waiting import wait_until
 
@@ -80,28 +77,6 @@ def test_volunteers_of_two_classes_are_never_penalised(net, older_cpu):
     volunteer(net)
     assert finished(net.owner.client, job)["settled"] == 2
     assert net.records()[older.peer] == (40, 0)
-
-
-def test_a_volunteer_of_the_first_release_passes_generation_by(net, old):  # noqa: F811
-    released = released_volunteer(net, old)
-    current = [volunteer(net), volunteer(net)]
-    job = publish(net, decoder(), [[n] for n in range(12)], Decoding(16))
-    assert finished(net.owner.client, job)["settled"] == 12
-    assert released.status()["executed"] == 0
-    assert released.peer not in net.records()
-    assert all(one.client.call("bans") == [] for one in (net.owner, released, *current))
-
-
-@pytest.mark.parametrize("old", ["0.2.0"], indirect=True)
-def test_a_volunteer_of_the_second_release_checks_groups_and_regenerates(net, old):  # noqa: F811
-    """Every answer needs both volunteers, and the exact job needs equal bytes from them."""
-    both = released_volunteer(net, old), volunteer(net)
-    prompts = [[7, 8, 9, *range(n)] for n in range(24)]
-    for layout, terms in itertools.product(LAYOUTS, ({}, {"tolerance": False})):
-        job = publish(net, decoder(layout), prompts, Decoding(16), audit=1.0, **terms)
-        assert finished(net.owner.client, job)["settled"] == 24
-        assert answers(net, job, 24) == [Plain(decoder(layout)).greedy(one, 16) for one in prompts]
-    assert [net.records()[one.peer] for one in both] == [(96, 0), (96, 0)]
 
 
 def test_the_builders_export_of_smollm2_gives_what_plain_onnxruntime_gives(net):

@@ -60,7 +60,7 @@ def test_a_common_beginning_earns_credit_once(draft):
     assert 0.1 * repeated < reused < 0.3 * repeated
 
 
-def test_a_unit_with_its_own_decoding_keeps_older_volunteers_away(publisher):  # noqa: F811
+def test_a_unit_with_its_own_decoding_declares_that_need(publisher):  # noqa: F811
     file = publisher.files / f"units{SUFFIX}"
     write_bundles(file, [prompt_bundle([5, 6], own=own) for own in (None, UnitDecoding(0, 1))])
     request = replace(publisher.request(decoder(), decoding=DECODING), inputs=(str(file),))

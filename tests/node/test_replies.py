@@ -20,8 +20,8 @@ from p2pfleet.ports.replies.energy import ENERGY
 from p2pfleet.ports.replies.node import STATUS, WORK
 from p2pfleet.ports.replies.peers import PEERS
 from tests.cli.fake_node import FakeNode
-from tests.compat.conftest import RELEASES
 from tests.compat.released import DATA
+from tests.compat.releases import PREVIOUS
 from tests.support.node.methods import METHODS, SERVICES
 
 PACKAGE = Path(p2pfleet.__file__).parent
@@ -82,12 +82,11 @@ def test_clients_decode_the_type_that_the_service_returns() -> None:
     assert declared - REPLIES.items() == set()
 
 
-@pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.parametrize("method", [STATUS, PEERS, WORK, ENERGY], ids=lambda one: one.name)
-def test_a_field_that_a_release_lacks_is_not_required(
-    method: ControlMethod[Any], release: str
+def test_a_field_that_the_previous_release_lacks_is_not_required(
+    method: ControlMethod[Any],
 ) -> None:
-    printed = json.loads((DATA / release / "fields.json").read_text())
+    printed = json.loads((DATA / PREVIOUS / "fields.json").read_text())
     lines = [
         fields
         for group in printed.values()

@@ -19,19 +19,24 @@ from tests.packaging import wheels
 from tests.support.waiting import wait_until
 
 # Borrows the dependencies and the bytecode of the tests' environment, which saves a minute.
-QUICK = f"""
+QUICK = """
 NEEDED_MB = 0
 def _fill(folder, scratch, base, index):
     run("Creating the environment", base, "-m", "venv", "--without-pip", folder)
     (packages,) = folder.glob("lib/*/site-packages")
-    (packages / "borrowed.pth").write_text({sysconfig.get_path("purelib")!r})
-    shutil.copytree({str(PACKAGE)!r}, packages / "p2pfleet")
+    (packages / "borrowed.pth").write_text({purelib!r})
+    shutil.copytree({package!r}, packages / "p2pfleet")
     for file in PACKAGE.rglob("*.py"):
         if (copy := packages / file.relative_to(PACKAGE.parent)).read_bytes() != file.read_bytes():
             copy.write_bytes(file.read_bytes())
     others = shutil.ignore_patterns("p2pfleet")
     shutil.copytree(PACKAGE.parent, packages / "p2pfleet/_data", ignore=others)
 """
+
+
+def quickly(package: Path = PACKAGE) -> str:
+    """Return the code that makes an installer copy ``package``, and install nothing else."""
+    return QUICK.format(purelib=sysconfig.get_path("purelib"), package=str(package))
 
 
 def release(folder: Path, version: str, quick: bool = True, **additions: str) -> Path:
@@ -41,7 +46,7 @@ def release(folder: Path, version: str, quick: bool = True, **additions: str) ->
     for file in (tree / "pyproject.toml", tree / "p2pfleet/__init__.py"):
         file.write_text(file.read_text().replace(f'"{__version__}"', f'"{version}"'))
     for module, code in (
-        additions | ({"installation__environment": QUICK} if quick else {})
+        additions | ({"installation__environment": quickly()} if quick else {})
     ).items():
         with (tree / "p2pfleet" / f"{module.replace('__', '/')}.py").open("a") as file:
             file.write(f"\n{code}\n")

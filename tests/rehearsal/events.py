@@ -185,8 +185,8 @@ def she_requires_an_upgrade(project: Project) -> None:
 
 def the_veteran_upgrades(project: Project) -> None:
     veteran = project.volunteers["veteran"]
-    project.work_until("the veteran has computed", veteran.executed)
-    assert veteran.ask("status")["version"].startswith("0.4.0")
+    project.work_until("the veteran is told", lambda: veteran.ask("status")["upgrade"])
+    assert not veteran.executed()
     peer = veteran.peer
     stop(veteran.node)
     veteran.use(project.programs)
@@ -212,4 +212,4 @@ AT_ANY_TIME = (
     a_disk_fills, she_bans_a_spammer,
 )  # fmt: skip
 WHILE_EMBEDDING = (the_veteran_upgrades, the_trusted_volunteer_lies)
-"""Release 0.4.0 cannot compute the labels, and the liar falsifies only vectors."""
+"""The veteran then helps with all tasks, and the liar falsifies only vectors."""

@@ -34,7 +34,7 @@ MODELS = {
 }
 _MAJOR, _MINOR, _PATCH = RELEASE.match(__version__).group(1, 2, 3)
 NEXT_VERSION = f"{_MAJOR}.{_MINOR}.{int(_PATCH) + 1}"
-"""The version that she requires. No release up to 0.5.0 obeys, so the checkout is the old one."""
+"""The version that she requires. The checkout is the old one."""
 PACKAGES = {
     "PIP_NO_INDEX": "1",
     "UV_OFFLINE": "1",

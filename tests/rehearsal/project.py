@@ -11,6 +11,7 @@ from pathlib import Path
 
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.testnet.netns import LinkConditions
+from tests.compat.releases import PREVIOUS
 from tests.e2e.hosted import NAME, HostedInternet, Machine
 from tests.rehearsal import materials
 from tests.rehearsal.computer import Computer, Worker, say, until
@@ -85,7 +86,7 @@ class Project:
         self.join("desktop", programs=self._outdated)
         self._set_up_car(self.join("car", "--profile", "vehicle"))
         self.join("browser", "--browser")
-        self.join("veteran", programs=materials.released("0.4.0"))
+        self.join("veteran", programs=materials.released(PREVIOUS))
         self.join("liar").use(self.programs, Path(__file__).with_name("liar.py"))
         for one in self.volunteers.values():
             one.run()

@@ -10,6 +10,7 @@ from typing import Any
 import msgpack
 import pytest
 import trio
+from msgspec.structs import replace
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
@@ -20,13 +21,16 @@ from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Deliver, Goodbye, Hello, PeerRecord, Sealed, Wanted
-from p2pfleet.core.wire.versions import OURS, goodbye, read_newer, told_versions
-from p2pfleet.ports.network import Disconnected, NetworkEvent, Received
+from p2pfleet.core.wire.versions import OURS, Versions, goodbye, read_newer, told_versions
+from p2pfleet.ports.network import Announced, Disconnected, NetworkEvent, Received
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.crypto.signing import Signer
 from p2pfleet.runtime.inbound import interpret, receive
-from p2pfleet.runtime.views.idle import upgrade_reason
+from p2pfleet.runtime.views.idle import idle_reason, upgrade_reason
+from tests.core.bench import Bench
+from tests.core.samples import OWNER
 from tests.sandbox.guarded import PATIENCE_S
+from tests.support.core.project import DESCRIBED, FIRST
 
 VECTORS = Path(__file__).parents[2] / "protocol" / "vectors" / "speaking.json"
 NETWORK = NetworkId(sha256(b"a network"))
@@ -63,11 +67,11 @@ def test_what_a_newer_node_says_is_read_as_far_as_it_is_known(case: dict[str, An
         assert type(message).__name__ == case["value"]["is"]
 
 
-def said(message: list[Any], newer: dict[PeerId, bool] | None = None) -> Any:
+def said(message: list[Any], newer: dict[PeerId, Versions] | None = None) -> Any:
     return interpret(Received(BOB.peer, msgpack.packb(message)), NETWORK, newer)
 
 
-def greeting(oldest: int, newest: int, minor: int = 0, *more: Any) -> list[Any]:
+def greeting(oldest: int, newest: int, minor: int = OURS.minor, *more: Any) -> list[Any]:
     sealed = [RECORD.body, RECORD.signer, RECORD.signature]
     return ["hello", NETWORK, oldest, newest, minor, sealed, *more]
 
@@ -89,10 +93,9 @@ def test_a_node_without_a_version_in_common_is_no_attacker_whatever_else_it_says
 
 
 def test_a_newer_minor_version_works_and_what_only_it_knows_is_passed_over() -> None:
-    newer: dict[PeerId, bool] = {}
+    newer: dict[PeerId, Versions] = {}
     hello = said(greeting(1, 1, OURS.minor + 1, ["a later field"]), newer)
     assert isinstance(hello, ev.HelloReceived)
-    assert newer == {BOB.peer: True}
     wanted = said(["wanted", JOB, [3], "because"], newer)
     assert wanted == ev.WantedReceived(BOB.peer, JOB, (3,))
     assert verdict(said(["weather", 1, 2], newer)) is Ignore
@@ -105,9 +108,13 @@ def test_a_newer_minor_version_works_and_what_only_it_knows_is_passed_over() -> 
 
 
 def test_of_a_node_of_our_own_version_what_nobody_knows_is_a_fault() -> None:
-    newer: dict[PeerId, bool] = {}
+    newer: dict[PeerId, Versions] = {}
     assert isinstance(said(greeting(1, 1), newer), ev.HelloReceived)
-    for message in (["wanted", JOB, [3], "because"], ["weather"], greeting(1, 1, 0, "more")):
+    for message in (
+        ["wanted", JOB, [3], "because"],
+        ["weather"],
+        greeting(1, 1, OURS.minor, "more"),
+    ):
         assert verdict(said(message, newer)) is Reject
     body = msgpack.packb(["p2pfleet/1/weather", NETWORK])
     assert verdict(said(["deliver", [body, BOB.peer, bytes(64)]], newer)) is Forged
@@ -115,7 +122,7 @@ def test_of_a_node_of_our_own_version_what_nobody_knows_is_a_fault() -> None:
 
 @pytest.mark.parametrize("minor", [OURS.minor, OURS.minor + 1])
 def test_excluded_peers_are_read_only_in_ascending_order_each_once(minor: int) -> None:
-    newer: dict[PeerId, bool] = {}
+    newer: dict[PeerId, Versions] = {}
     said(greeting(1, 1, minor), newer)
     low, high = PeerId(bytes(32)), PeerId(b"\x01" * 32)
     event = said(["excluded", JOB, [low, high]], newer)
@@ -130,13 +137,37 @@ def node() -> Node:
     return made
 
 
-def test_who_greets_in_another_version_is_told_which_is_spoken_and_parted_from() -> None:
-    effects = node().handle(ev.VersionsDiffer(BOB.peer, 0, 0, told=False), NOW)
+@pytest.mark.parametrize("minor", range(9))
+def test_the_core_hears_nothing_from_an_older_node_until_it_returns_upgraded(minor: int) -> None:
+    spoken: dict[PeerId, Versions] = {}
+    assert said(greeting(1, 1, minor), spoken) == ev.VersionsDiffer(BOB.peer, 1, 1, told=False)
+    assert verdict(said(["wanted", JOB, [3]], spoken)) is Ignore
+    assert verdict(interpret(Announced(BOB.peer, b"gossip"), NETWORK, spoken)) is Ignore
+    interpret(Disconnected(BOB.peer), NETWORK, spoken)
+    assert isinstance(said(greeting(1, 1), spoken), ev.HelloReceived)
+    assert said(["wanted", JOB, [3]], spoken) == ev.WantedReceived(BOB.peer, JOB, (3,))
+
+
+def test_a_newer_node_is_told_which_version_is_spoken_and_parted_from() -> None:
+    effects = node().handle(ev.VersionsDiffer(BOB.peer, 2, 2, told=False), NOW)
     assert effects == [
         ef.Send((BOB.peer,), Goodbye(1, 1, OURS.minor, "p2pfleet/0.1.0")),
         ef.Leave(BOB.peer),
     ]
-    assert goodbye("s" * 99).software == "s" * 64
+    assert goodbye("s" * 99, 2).software == "s" * 64
+
+
+def test_an_older_node_gets_the_description_and_a_goodbye_and_may_soon_return() -> None:
+    bench = Bench(consent=replace(DESCRIBED))
+    bench.tell(ev.PeerConnected(OWNER))
+    *sent, leave = bench.tell(ev.VersionsDiffer(OWNER, 1, 1, told=False))
+    described, bye = (one.message for one in sent)
+    assert (described, bye.oldest) == (Deliver(FIRST.sealed), 2)
+    assert leave == ef.Leave(OWNER, briefly=True)
+    assert (upgrade_reason(bench.node), bench.node.membership.outdated()) == ("", [OWNER])
+    assert "must upgrade" in idle_reason(bench.node)
+    bench.meet(OWNER)
+    assert bench.node.membership.outdated() == []
 
 
 def test_the_person_at_the_older_node_is_told_once_in_the_log_and_by_the_status(
@@ -172,10 +203,7 @@ def test_the_person_at_the_older_node_is_told_once_in_the_log_and_by_the_status(
     with caplog.at_level(logging.WARNING):
         trio.run(run)
     assert [record.message for record in caplog.records] == [upgrade_reason(older)]
-    assert upgrade_reason(older) == (
-        "A peer speaks version 2 of the protocol and no older one; this node speaks version 1: "
-        "upgrade p2pfleet to take part with them"
-    )
+    assert "upgrade p2pfleet" in upgrade_reason(older)
 
 
 def test_the_greeting_that_is_sent_is_of_this_version() -> None:

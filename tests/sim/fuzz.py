@@ -49,7 +49,7 @@ def scenario(seed):
         terms |= {"units": 1_000, "batch": chance.choice((8, 25)), "failing": 0.005}
     if kind == "detached":
         terms |= {"collected_ms": 20_000, "custodians": 3, "evicted": chance.choice((0, 0.5, 1, 1))}
-    elif kind == "quantised":  # not pinned where it needs volunteers of release 0.1.0
+    elif kind == "quantised":  # not pinned where the publisher's class is unknown
         terms |= {"tolerance": False, "divergent": 1.0, "pinned": chance.random() < 0.7}
     elif kind == "generation":
         terms |= {"generation": True}

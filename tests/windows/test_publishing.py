@@ -21,6 +21,7 @@ import pytest
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.adapters.control.socket_path import SOCKET_NAME
 from tests.compat.conftest import old  # noqa: F401
+from tests.compat.releases import PREVIOUS
 from tests.e2e import local as linux
 from tests.e2e.local import Testnet, affine_model, finished, inputs
 from tests.support.e2e.jobs import ledger
@@ -210,7 +211,7 @@ def test_a_publisher_that_is_killed_20_times_loses_nothing(net: Testnet, home: P
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("old", ["0.2.0"], indirect=True)
+@pytest.mark.parametrize("old", [PREVIOUS], indirect=True)
 def test_a_data_folder_of_an_earlier_release_on_linux_continues_its_job(
     old: Path,  # noqa: F811
     net: Testnet,
@@ -224,15 +225,11 @@ def test_a_data_folder_of_an_earlier_release_on_linux_continues_its_job(
     with subprocess.Popen(command, env=os.environ | {"PYTHONPATH": str(old)}) as node:
         try:
             wait_until("the old node answers", client.alive)
-            assert "version" not in client.call("ping")
-            data = ("--data-dir", folder, "--json")
-            tell(net, "pause")
+            assert client.call("ping")["version"] == PREVIOUS
+            data = ("--data-dir", folder, "--own-cores", "1", "--json")
             job = json.loads(run_release(old, "submit", model, home / "in", *data))["job"]["id"]
-            tell(net, "resume")
             with patch("p2pfleet.adapters.control.client.STABLE_METHODS", ["job"]):
-                wait_until(
-                    "units are decided", lambda: client.call("job", job=job)["certified"] > 3
-                )
+                wait_until("units are decided", lambda: client.call("job", job=job)["done"] > 3)
         finally:
             node.kill()
     shutil.copytree(folder, home / "windows", ignore=shutil.ignore_patterns(SOCKET_NAME))

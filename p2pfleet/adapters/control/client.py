@@ -50,7 +50,7 @@ STABLE_METHODS = (
     "unban",
     "work",
 )
-"""Methods that mean the same in every release, so an owner can control a node before upgrading it.
+"""Methods that keep their meaning, so an owner can control a node before upgrading it.
 Their replies may gain fields. Any other method is sent only to a node of this build."""
 _OWNERS_METHODS = (*STABLE_METHODS, "configure", "project_ban", "project_unban", "share")
 RESTART = (
@@ -187,7 +187,7 @@ class ControlClient:
         except ConnectionError:
             line = b""
         if method == "stop" and not line:
-            return {}  # up to 0.6.0, a node closes the connection before this reply is sent
+            return {}  # the node has ended before its reply was sent
         try:
             answer = msgspec.json.decode(line)
         except msgspec.DecodeError as error:

@@ -15,6 +15,7 @@ from p2pfleet.core.model.ids import PeerId
 from p2pfleet.ports.bulk import Bulk, InputPeers
 
 LEAVE_S = 1.0
+BRIEFLY_MS = 5_000
 
 
 class Host:
@@ -82,9 +83,9 @@ class Host:
         self._parts.address_filter.enter_at([one for one in addresses if not one.endswith(own)])
         self._parts.dialler.enter_at(addresses)
 
-    def leave(self, peer: PeerId) -> None:
+    def leave(self, peer: PeerId, briefly: bool = False) -> None:
         """Disconnect ``peer`` after a second for queued messages, and refuse it for a while."""
-        self._parts.bans.hold_off(peer)
+        self._parts.bans.hold_off(peer, BRIEFLY_MS if briefly else None)
         self._parts.tasks.start_soon(self._leave, library_id(peer))
 
     async def _leave(self, identity: Any) -> None:

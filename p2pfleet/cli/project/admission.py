@@ -33,7 +33,7 @@ def restart_node(output: Output, folder: Path) -> bool:
         return False
     try:
         restarted = bool(client.call("restart"))
-    except P2pfleetError:  # a node of an older release
+    except P2pfleetError:  # a node of another build
         restarted = False
     output.note(
         "The running node restarts." if restarted else "This applies once you restart the node."

@@ -57,8 +57,7 @@ def note_kept(output: Output, folder: Path, project: Project, before_ms: int) ->
         )
         output.note(
             "Dropped: all that arrived later, whatever date it bears, and so every task whose "
-            "figures changed later. A host of 0.5.0 keeps nothing until it is upgraded, and then "
-            "goes by the signed dates of its figures, which a thief can forge."
+            "figures changed later."
         )
     else:
         output.note(

@@ -26,7 +26,7 @@ MAX_RELATIVE = 10**7
 """1e-2. With more, an answer computed in eight bits would pass."""
 
 MAX_OUTPUTS = 64
-"""Outputs with a tolerance of their own. Release 0.1.0 rejects a manifest that names more."""
+"""The most outputs that have a tolerance of their own."""
 
 
 class OutputTolerance(Packed, frozen=True):

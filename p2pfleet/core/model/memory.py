@@ -15,13 +15,13 @@ No job declares it."""
 COPIED_CACHES: Final = 4
 """Reading a prompt takes about so many times its KV cache if each call copies that."""
 SMALL_CACHE_BYTES: Final = 256 * 2**20
-"""Up to this size a job allows for those copies, so that volunteers of release 0.5.0 can run it."""
+"""Up to this size a job allows for those copies, and does not need ``in_place``."""
 
 
 def stating_packed(limits: Limits, packed_bytes: int) -> Limits:
     """Return ``limits`` of whole MiB with one byte less for each MiB of packed weights in them.
 
-    A further field would make the manifest unreadable for older nodes.
+    A manifest is signed and stored, so it takes no further field.
     """
     return replace(limits, memory_bytes=limits.memory_bytes - (packed_bytes >> 20))
 

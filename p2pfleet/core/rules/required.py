@@ -60,6 +60,11 @@ class Required(msgspec.Struct, frozen=True):
         return Required("" if recent else self.release, "" if fits else self.onnxruntime)
 
 
+FLOOR = Required("0.8.0.dev0", "", "Earlier releases hand a job's inputs to anybody who asks.")
+"""The first release whose nodes take part. Each description states it, so that older nodes stop
+and notify their users. For all others it requires nothing."""
+
+
 @lru_cache(maxsize=32)
 def required_in(entries: tuple[str, ...]) -> Required:
     """Return what the entries require. A malformed field is empty, and the others still count."""
@@ -71,11 +76,12 @@ def required_in(entries: tuple[str, ...]) -> Required:
         reason = base64.b64decode(encoded, b"-_", validate=True).decode()
     except ValueError:
         reason = ""
-    return Required(
-        release if RELEASE.fullmatch(release) else "",
+    found = Required(
+        release if RELEASE.fullmatch(release) and release != FLOOR.release else "",
         runtime if RUNTIME.fullmatch(runtime) else "",
         reason if re.match(LINE, reason) else "",
     )
+    return found if found or release != FLOOR.release else Required()
 
 
 def is_any(onnxruntime: str) -> bool:

@@ -173,7 +173,7 @@ class Requirement(Packed, frozen=True, tag="p2pfleet/1/requirement"):
 
 
 class Description(Packed, frozen=True, tag="p2pfleet/1/description"):
-    """The owner's description of a project. A higher ``sequence`` wins. Since version 1.4.
+    """The owner's description of a project. A higher ``sequence`` wins.
 
     Volunteers run the jobs of ``publishers``, and find the network at ``addresses``. ``page`` is
     the URL of the public page. A job's model is at most ``download_mb`` MiB, and a unit needs at
@@ -201,7 +201,7 @@ class Description(Packed, frozen=True, tag="p2pfleet/1/description"):
 
 
 class KeyChange(Packed, frozen=True, tag="p2pfleet/1/key-change"):
-    """A step from a project's first key to its current one. Since version 1.5.
+    """A step from a project's first key to its current one.
 
     With ``replace`` the owner hands the project to ``key``, and with ``appoint`` it makes ``key``
     the recovery key. With ``recover`` the recovery key hands the project to ``key``. Only that kind
@@ -223,7 +223,7 @@ class KeyChange(Packed, frozen=True, tag="p2pfleet/1/key-change"):
 
 
 class BanList(Packed, frozen=True, tag="p2pfleet/1/bans"):
-    """The owner's bans, for hosts and publishers. A higher ``sequence`` wins. Since version 1.6.
+    """The owner's bans, for hosts and publishers. A higher ``sequence`` wins.
 
     ``visitors`` are keys that tabs of the banned address ``blocks`` have had.
     """
@@ -237,7 +237,7 @@ class BanList(Packed, frozen=True, tag="p2pfleet/1/bans"):
 
 
 class Visitor(Packed, frozen=True, tag="p2pfleet/1/visitor"):
-    """``peer`` is a browser tab for which ``gateway`` signs in ``job``. Since version 1.4."""
+    """``peer`` is a browser tab for which ``gateway`` signs in ``job``."""
 
     network: NetworkIdField
     job: JobIdField
@@ -246,7 +246,7 @@ class Visitor(Packed, frozen=True, tag="p2pfleet/1/visitor"):
 
 
 class BlockVisitor(Visitor, frozen=True, tag="p2pfleet/1/block-visitor"):
-    """A Visitor with a label that the visitors of one address block share. Since version 1.5."""
+    """A Visitor with a label that the visitors of one address block share."""
 
     block: Annotated[bytes, Meta(min_length=8, max_length=8)]
 
@@ -447,8 +447,8 @@ class Drop(_Blobs, frozen=True, tag=10):
 
 
 class Draft(Packed, frozen=True, tag=11):
-    """The tokens of the author's answer to ``unit``, for others to check. Since version 1.3, and
-    only in jobs that need ``drafts`` (``protocol/generation.md``)."""
+    """The tokens of the author's answer to ``unit``, for others to check. It
+    occurs only in jobs that need ``drafts`` (``protocol/generation.md``)."""
 
     unit: UnitIndex
     tokens: Annotated[bytes, Meta(min_length=1, max_length=DRAFT_BYTES_MAX)]
@@ -541,7 +541,7 @@ class PeerShare(Packed, frozen=True):
 
 
 class WorkStatement(Packed, frozen=True, tag="p2pfleet/1/work"):
-    """A publisher's figures of one public task, for the project's page. Since version 1.6.
+    """A publisher's figures of one public task, for the project's page.
 
     ``sequence`` rises over all its statements, and a higher one replaces a lower one of the task.
     ``settled`` counts each final result once, without those of other tasks. ``shares`` are those
@@ -681,7 +681,7 @@ class Hello(Packed, frozen=True, tag="hello"):
 
 
 class Goodbye(Packed, frozen=True, tag="goodbye"):
-    """The reply to a peer with no major version in common. All versions share its format."""
+    """The reply to a peer with no version in common. All versions share its format."""
 
     oldest: VersionNumber
     newest: VersionNumber
@@ -735,9 +735,7 @@ class FramesSummary(Packed, frozen=True, tag="frames"):
 
 
 class Follow(Packed, frozen=True, tag="follow"):
-    """Ask for these authors' frames to be relayed, replacing the last request for the shard. Since
-    version 1.3.
-    """
+    """Ask for these authors' frames to be relayed, replacing the last request for the shard."""
 
     job: JobIdField
     shard: ShardIndex
@@ -745,9 +743,7 @@ class Follow(Packed, frozen=True, tag="follow"):
 
 
 class Sync(Packed, frozen=True, tag="sync"):
-    """Ask for a :class:`Synced`, to learn when all the receiver's earlier claims have arrived.
-    Since version 1.3.
-    """
+    """Ask for a :class:`Synced`, to learn when all the receiver's earlier claims have arrived."""
 
     job: JobIdField
     shard: ShardIndex
@@ -756,7 +752,7 @@ class Sync(Packed, frozen=True, tag="sync"):
 
 class Synced(Packed, frozen=True, tag="synced"):
     """The answer to :class:`Sync` ``number``: the sender's claims so far lie below ``written``.
-    That is ``None`` if it does not volunteer in the shard. Since version 1.3.
+    That is ``None`` if it does not volunteer in the shard.
     """
 
     job: JobIdField
@@ -795,7 +791,7 @@ class Wanted(Packed, frozen=True, tag="wanted"):
 
 class Excluded(Packed, frozen=True, tag="excluded"):
     """From a job's publisher: its own executions contradicted these peers, so their claims, votes
-    and failure reports do not count in this job. Since version 1.1.
+    and failure reports do not count in this job.
 
     Exclusions accumulate. They affect no other job and no reputation.
     """
@@ -809,7 +805,7 @@ class Excluded(Packed, frozen=True, tag="excluded"):
 
 class Banned(Packed, frozen=True, tag="banned"):
     """From a job's publisher: all peers that its user has banned. They are excluded from the job
-    until a later list omits them. Since version 1.5.
+    until a later list omits them.
     """
 
     job: JobIdField
@@ -820,26 +816,25 @@ class Banned(Packed, frozen=True, tag="banned"):
 
 
 class Leaving(Packed, frozen=True, tag="leaving"):
-    """From a job's publisher: copy its inputs now, so that it can go offline. Since version 1.3."""
+    """From a job's publisher: copy its inputs now, so that it can go offline."""
 
     job: JobIdField
 
 
 class Halt(Packed, frozen=True, tag="halt"):
     """From a job's publisher or a host: start no more units, and keep the results until the
-    closure. Since version 1.8."""
+    closure."""
 
     job: JobIdField
 
 
 class OfferWanted(Packed, frozen=True, tag="ask"):
-    """From a publisher: answer with an :class:`Offer`. Since version 1.2."""
+    """From a publisher: answer with an :class:`Offer`."""
 
 
 class Offer(Packed, frozen=True, tag="offer"):
     """What the sender runs: units up to ``limits``, of jobs whose needs it ``accepts``.
     ``available`` says whether it would start a unit of the receiver now, and never why not.
-    Since version 1.2.
 
     An offer serves to plan, estimate and explain a job. It affects no vote, claim or reputation.
     """
@@ -858,7 +853,7 @@ class Skipped(Packed, frozen=True):
 
 class TabsOffer(Packed, frozen=True, tag="tabs"):
     """A gateway's answer to :class:`OfferWanted`: its ready ``tabs``, the most memory and download
-    that one of them allows, and the receiver's jobs that they skip. Since version 1.6.
+    that one of them allows, and the receiver's jobs that they skip.
 
     With no tabs, ``skipped`` has the jobs that the sender itself cannot compute.
     """
@@ -878,13 +873,13 @@ class BlockTabs(Packed, frozen=True):
 
 
 class Blocks(Packed, frozen=True, tag="blocks"):
-    """From a host to the project's owner: where its visitors come from. Since version 1.6."""
+    """From a host to the project's owner: where its visitors come from."""
 
     blocks: Annotated[tuple[BlockTabs, ...], Meta(max_length=BLOCKS_MAX)]
 
 
 class KeptBans(Packed, frozen=True, tag="kept-bans"):
-    """To the owner: an earlier key's list that reached a host ``before_ms``. Since version 1.7."""
+    """To the owner: an earlier key's list that reached a host ``before_ms``."""
 
     before_ms: Annotated[int, Meta(ge=1, lt=2**53)]
     bans: Sealed
@@ -908,7 +903,7 @@ class HostHealth(Packed, frozen=True):
 
 
 class HostState(Packed, frozen=True, tag="host"):
-    """From a host: its room for further blobs, its volunteers and its jobs. Since version 1.7."""
+    """From a host: its room for further blobs, its volunteers and its jobs."""
 
     room_bytes: Counter
     volunteers: Annotated[int, Meta(ge=0, le=65_535)]
@@ -925,7 +920,7 @@ class VersionCount(Packed, frozen=True):
 
 
 class Places(Packed, frozen=True, tag="places"):
-    """From a host: its places, and the volunteers at all hosts. Since version 1.7."""
+    """From a host: its places, and the volunteers at all hosts."""
 
     places: Annotated[int, Meta(ge=0, le=65_535)]
     taken: Annotated[int, Meta(ge=0, le=65_535)]
@@ -950,25 +945,25 @@ class Spent(Packed, frozen=True, tag="spent"):
 
 class Named(Packed, frozen=True, tag="name"):
     """To a project's owner, publishers and hosts: the name that the sender wants shown in public.
-    An empty one withdraws it. Since version 1.4.
+    An empty one withdraws it.
     """
 
     name: DisplayName
 
 
 class NameDropped(Packed, frozen=True, tag="unnamed"):
-    """The answer to an empty :class:`Named`: no name of the receiver is kept. Since version 1.6."""
+    """The answer to an empty :class:`Named`: no name of the receiver is kept."""
 
 
 class MachineNamed(Packed, frozen=True, tag="hostname"):
-    """To a closed network's owner: a worker's host name, not for the public. Since version 1.7."""
+    """To a closed network's owner: a worker's host name, not for the public."""
 
     name: DisplayName
 
 
 class Statements(Packed, frozen=True, tag="statements"):
     """To a project's owner and hosts: the sender's next WorkStatements above the sequence
-    ``after``, in order. Without any, it only asks for a StatementsHeld. Since version 1.6.
+    ``after``, in order. Without any, it only asks for a StatementsHeld.
     """
 
     after: Counter
@@ -976,13 +971,13 @@ class Statements(Packed, frozen=True, tag="statements"):
 
 
 class StatementsHeld(Packed, frozen=True, tag="held"):
-    """The answer to :class:`Statements`: all up to ``sequence`` are stored. Since version 1.6."""
+    """The answer to :class:`Statements`: all up to ``sequence`` are stored."""
 
     sequence: Counter
 
 
 class TaskProgress(Packed, frozen=True, tag="progress"):
-    """From a publisher: how far one of its tasks is. Since version 1.6."""
+    """From a publisher: how far one of its tasks is."""
 
     figures: TaskFigures
 
@@ -998,15 +993,15 @@ class JobAmount(Packed, frozen=True):
 
 
 class Amounts(Packed, frozen=True, tag="amounts"):
-    """From a publisher: what the receiver's receipts stand for. Since version 1.6."""
+    """From a publisher: what the receiver's receipts stand for."""
 
     jobs: Annotated[tuple[JobAmount, ...], Meta(min_length=1, max_length=AMOUNTS_MAX)]
 
 
 class Succession(Packed, frozen=True, tag="succession"):
-    """A project's key changes, and a description by the key that they end in. Since version 1.5.
+    """A project's key changes, and a description by the key that they end in.
 
-    ``parting`` is the first key's last description, for nodes that know no key changes.
+    ``parting`` is sent as nil, and ignored.
     """
 
     changes: Annotated[tuple[Sealed, ...], Meta(min_length=1, max_length=KEY_CHANGES_MAX)]

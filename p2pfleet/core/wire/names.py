@@ -8,6 +8,8 @@ from p2pfleet.core.model.ids import NetworkId, sha256
 PROTOCOL_OLDEST = 1
 PROTOCOL_VERSION = 1
 PROTOCOL_MINOR = 9
+PROTOCOL_OLDEST_MINOR = 9
+"""A node with an earlier minor version of ``PROTOCOL_OLDEST`` takes no part."""
 
 FRAME_PROTOCOL = "/p2pfleet/frames/1.0.0"
 BLOB_PROTOCOL = "/p2pfleet/blobs/1.0.0"

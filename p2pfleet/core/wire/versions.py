@@ -19,6 +19,7 @@ from p2pfleet.core.wire.names import (
     MAX_MESSAGE_BYTES,
     PROTOCOL_MINOR,
     PROTOCOL_OLDEST,
+    PROTOCOL_OLDEST_MINOR,
     PROTOCOL_VERSION,
 )
 
@@ -42,8 +43,9 @@ class Versions(msgspec.Struct, frozen=True):
 
     @property
     def common(self) -> bool:
-        """Whether this node shares a major version with such a node."""
-        return self.oldest <= PROTOCOL_VERSION and self.newest >= PROTOCOL_OLDEST
+        """Whether this node shares a version with such a node."""
+        is_recent = (self.newest, self.minor) >= (PROTOCOL_OLDEST, PROTOCOL_OLDEST_MINOR)
+        return is_recent and self.oldest <= PROTOCOL_VERSION
 
     @property
     def newer(self) -> bool:
@@ -101,14 +103,23 @@ def hello(network: Any, record: Any) -> Hello:
     return Hello(network, OURS.oldest, OURS.newest, OURS.minor, record)
 
 
-def goodbye(software: str) -> Goodbye:
-    return Goodbye(OURS.oldest, OURS.newest, OURS.minor, software[:64])
+def is_ahead(oldest: int) -> bool:
+    """Whether a peer without a common version is too new for this node, rather than too old."""
+    return oldest > PROTOCOL_VERSION
 
 
-def upgrade_sentence(newest_needed: int, peers: int) -> str:
+def goodbye(software: str, oldest: int) -> Goodbye:
+    """Return the Goodbye for a peer whose oldest major version is ``oldest``.
+
+    A peer that is too old is told the next major version, since only that makes it ask its owner
+    for an upgrade.
+    """
+    if is_ahead(oldest):
+        return Goodbye(OURS.oldest, OURS.newest, OURS.minor, software[:64])
+    return Goodbye(OURS.newest + 1, OURS.newest + 1, 0, software[:64])
+
+
+def upgrade_sentence(peers: int) -> str:
     """Return the warning for a user whose node is too old for ``peers`` of its peers."""
-    many = "A peer speaks" if peers == 1 else f"{peers} peers speak"
-    return (
-        f"{many} version {newest_needed} of the protocol and no older one; this node speaks "
-        f"version {PROTOCOL_VERSION}: upgrade p2pfleet to take part with them"
-    )
+    many = "A peer needs" if peers == 1 else f"{peers} peers need"
+    return f"{many} a newer version of the protocol: upgrade p2pfleet to take part with them"

@@ -1,7 +1,4 @@
-"""Prepare a text decoder for a job with drafts (``protocol/generation.md``, *Prepared models*).
-
-Volunteers of release 0.2.0 run the prepared model like any other, unless it has few logits.
-"""
+"""Prepare a text decoder for a job with drafts (``protocol/generation.md``, *Prepared models*)."""
 
 from __future__ import annotations
 
@@ -46,7 +43,7 @@ from p2pfleet.sandbox.quantisation import is_quantised
 
 FEW_LOGITS_ENTRY = metadata(FEW_LOGITS, "1")
 FEW_LOGITS_BYTES = 3 * 2**29
-"""Default volunteers of 0.2.0 and 0.3.0 cannot load larger weights, so the need excludes few."""
+"""A model with larger weights is prepared to return few logits."""
 _OPSET_IMPORT = 8
 _AFTER_HEAD = ("Cast", "Identity")
 _TILED_HEAD = "p2pfleet/head_input"

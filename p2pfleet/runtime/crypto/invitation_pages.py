@@ -1,7 +1,6 @@
 """Write a project's pages as addresses of an invitation (``protocol/closed-networks.md``).
 
-Releases up to 0.5.0 refuse an invitation with a further field, or with another kind of address.
-They accept a name under ``.invalid``, which never resolves.
+An invitation is signed and stored, so a page is a name under ``.invalid``, which never resolves.
 """
 
 from __future__ import annotations

@@ -5,16 +5,15 @@ from __future__ import annotations
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.state.node.job_registry import JOBS_A_PUBLISHER, JOBS_MAX
 from p2pfleet.core.state.node.node import Node
-from p2pfleet.core.wire.names import PROTOCOL_VERSION
-from p2pfleet.core.wire.versions import upgrade_sentence
+from p2pfleet.core.wire.versions import is_ahead, upgrade_sentence
 from p2pfleet.ports.replies.node import MORE_DISK
 from p2pfleet.runtime.activity import NO_UNIT
 
 
 def upgrade_reason(node: Node) -> str:
     """Return advice to upgrade if some peers speak only a newer protocol, else an empty string."""
-    ahead = [oldest for oldest in node.membership.foreign.values() if oldest > PROTOCOL_VERSION]
-    return upgrade_sentence(max(ahead), len(ahead)) if ahead else ""
+    ahead = sum(map(is_ahead, node.membership.foreign.values()))
+    return upgrade_sentence(ahead) if ahead else ""
 
 
 def _host_text(node: Node) -> str:
@@ -60,6 +59,8 @@ def idle_reason(node: Node) -> str:
     refused = node.consent.strangers()
     if refused and not any(job.volunteer is not None for job in node.jobs.values()):
         return refused
+    if not node.membership.present() and node.membership.outdated():
+        return "the peers that it has found must upgrade p2pfleet first"
     if not node.membership.present():
         return "no peer until the clocks agree" if node.clock_fault else "no peer is connected yet"
     active = [job for job in node.jobs.values() if job.volunteer is not None]

@@ -20,7 +20,7 @@ LEFT_OUT = (
     "TCP's slow start, packet loss, queues in routers, and other traffic on the line",
     "the bytes and processor time of the DHT and of pings",
     "the processor time of the other nodes, memory and disk limits, and energy policies",
-    "wrong or hostile volunteers, older releases and browser tabs",
+    "wrong or hostile volunteers, and browser tabs",
     "rows of unequal cost, and writing the results after the last row has settled",
 )
 

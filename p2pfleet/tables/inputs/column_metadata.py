@@ -39,7 +39,7 @@ def index_columns(schema: pa.Schema) -> list[object]:
     """Return pandas' description of each level of the index: a column's name, or a range."""
     metadata = schema.metadata or {}
     with suppress(*_MALFORMED):
-        if b"index_columns" in metadata:  # from a client of release 0.5.0 or earlier
+        if b"index_columns" in metadata:  # stored by release 0.5.0 or earlier
             return list(json.loads(metadata[b"index_columns"]))
         return list(json.loads(metadata[PANDAS])["index_columns"])
     return []

@@ -71,7 +71,7 @@ class UnitWriter:
     """Writes one row for each answer. ``max_tokens``, ``seed`` and ``hint`` are the task's options.
 
     The job samples like its first unit. A unit that differs or has stop strings carries its own
-    decoding, which older volunteers cannot run. Each part has the token limit and the masks of all
+    decoding. Each part has the token limit and the masks of all
     prompts so far, so a retry can use those of the last one. ``remark`` adds the task's notes to
     each part, given whether any unit has a temperature above 0.
     """

@@ -7,7 +7,6 @@ import { FOUND, HEARD } from "./peers.js";
 
 const NAMES_SHOWN = 8;
 
-/** A node of release 0.6.0 does not say how it found a peer. */
 export const foundBy = (seen) => [FOUND[seen.found_by] ?? "unknown", seen.found_through && [": ", peerName(seen.found_through)]];
 
 export function discoveryCard(peers, { newest_job: job }) {

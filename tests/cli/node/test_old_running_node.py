@@ -1,4 +1,4 @@
-"""This release's commands against a running node of each earlier release."""
+"""This release's commands against a running node of the previous release."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.core.errors import ExitCode
 from tests.cli.conftest import Invoke
 from tests.cli.fake_node import JOB, OTHER
-from tests.compat.conftest import RELEASES, old  # noqa: F401
+from tests.compat.conftest import old  # noqa: F401
+from tests.compat.releases import PREVIOUS
 from tests.e2e.local import affine_model, inputs
 from tests.support.e2e.releases import run
 from tests.support.waiting import wait_until
@@ -26,7 +27,7 @@ WORKING = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize("old", RELEASES, indirect=True)
+@pytest.mark.parametrize("old", [PREVIOUS], indirect=True)
 def test_the_owner_can_inspect_and_stop_it_but_job_commands_ask_for_a_restart(
     old: Path,  # noqa: F811
     invoke: Invoke,

@@ -396,7 +396,7 @@ const HEADER = fields(tag('have'), boolean, size)
 
 export const readMessage = (message) => read(MESSAGE, message, MESSAGE_MAX)
 export const hello = (network, sealedRecord) => encode(
-  ['hello', network.id, 1, 1, 1, sealedRecord]
+  ['hello', network.id, 1, 1, 9, sealedRecord]
 )
 export const jobsSummary = (open, closed) => encode(['jobs', open, closed])
 export const blobRequest = (network, cid, offset, length) => (

@@ -57,7 +57,6 @@ def test_only_the_owner_and_the_publishers_get_a_hosts_health():
         (__version__, WELL, ""),
         ("99.0.0", WELL, ""),
         ("0.5.1", WELL, "sudo p2pfleet upgrade"),
-        ("0.5.0", None, "install.py"),
         (__version__, replace(WELL, disk="low"), "nearly full"),
         (__version__, replace(WELL, disk="full"), "disk is full"),
         (__version__, replace(WELL, quota_percent=90), "--disk-mb"),
@@ -129,7 +128,7 @@ def test_a_failed_request_is_blamed_on_the_host_only_with_evidence(monkeypatch, 
     assert host_probe.failure(ExceptionGroup("", errors), "https://a.example").state == state
 
 
-@pytest.mark.parametrize(("status", "words"), [(521, "is down"), (404, "0.5.0 or older")])
+@pytest.mark.parametrize(("status", "words"), [(521, "is down"), (404, "HTTP 404")])
 def test_doctor_asks_the_page_without_a_node(site, tmp_path, monkeypatch, status, words):
     project = signed(tmp_path, Host(HOST, site.url).entry, page=site.url)
     site.answer = lambda one: reply(one, project.document, status if "health" in one.path else 200)

@@ -15,7 +15,7 @@ from p2pfleet import __version__
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import PeerId, peer_text
-from p2pfleet.core.rules.required import is_newer
+from p2pfleet.core.rules.required import FLOOR, Required, is_newer, required_in
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.wire.messages import Offer
 from p2pfleet.node.project.description import (
@@ -24,7 +24,7 @@ from p2pfleet.node.project.description import (
     read_project,
     sign_project,
 )
-from p2pfleet.node.project.description.release import release_in
+from p2pfleet.node.project.description.release import release_in, with_release
 from p2pfleet.node.project.owner import names
 from p2pfleet.node.project.web.project_keeper import LOST_S, moved
 from p2pfleet.publisher.project_terms import check_listed, project_warnings
@@ -92,6 +92,20 @@ def test_an_upgraded_owner_signs_its_release_once(tmp_path: Path, monkeypatch: A
     assert (before.release, after.release) == ("0.3.9", __version__)
     assert after.addresses == before.addresses == (LAN, "/dnsaddr/a.org")
     assert after.description.sequence == before.description.sequence + 1
+
+
+@pytest.mark.parametrize(
+    ("required", "stated"),
+    [
+        (Required(), FLOOR),
+        (Required("", "1.40", "A hole"), Required(FLOOR.release, "1.40", "A hole")),
+        (Required("9.0.0", "", "A hole"), Required("9.0.0", "", "A hole")),
+    ],
+)
+def test_each_description_stops_the_releases_that_take_no_part(required, stated) -> None:
+    entries = with_release([LAN], "1.0.0", required)
+    assert entries == (LAN, *stated.entries, "/p2pfleet/1.0.0")
+    assert required_in(entries) == required
 
 
 def test_the_release_takes_no_address_away(tmp_path: Path) -> None:

@@ -8,9 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import onnx
 import pytest
-from onnx import TensorProto, helper
 
 from tests.e2e import small_network as small
 from tests.e2e.local import COMMAND
@@ -29,18 +27,6 @@ def run(code: Path, *arguments, codes=(0,)) -> str:
     )
     assert done.returncode in codes, done.stdout + done.stderr
     return done.stdout
-
-
-def model(path: Path, operator: str, domain: str = "", outputs: int = 1) -> Path:
-    def value(name: str) -> onnx.ValueInfoProto:
-        return helper.make_tensor_value_info(name, TensorProto.FLOAT, ["n", 16])
-
-    names = [f"y{number}" for number in range(outputs)]
-    nodes = [helper.make_node(operator, ["x"], [name], domain=domain) for name in names]
-    graph = helper.make_graph(nodes, "g", [value("x")], [value(name) for name in names])
-    opsets = [helper.make_opsetid("", 17), *([helper.make_opsetid(domain, 1)] if domain else [])]
-    onnx.save(helper.make_model(graph, opset_imports=opsets, ir_version=8), path)
-    return path
 
 
 @pytest.fixture

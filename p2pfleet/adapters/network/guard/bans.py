@@ -146,10 +146,10 @@ class Bans:
             return False
         return place not in {address_group(one) for one in self._own_addresses()}
 
-    def hold_off(self, peer: PeerId) -> None:
-        """Refuse ``peer`` for as long as a first ban, but without blame: this is not listed or
-        saved, and makes no later ban longer."""
-        until = self._clock.monotonic_ms() + self._first_ms
+    def hold_off(self, peer: PeerId, for_ms: int | None = None) -> None:
+        """Refuse ``peer``, by default for as long as a first ban, but without blame: this is not
+        listed or saved, and makes no later ban longer."""
+        until = self._clock.monotonic_ms() + (for_ms or self._first_ms)
         remember(self._held_off, peer, until, MAX_TRACKED_PEERS)
 
     def _ban(self, who: PeerId | str, reason: str, now: int) -> None:

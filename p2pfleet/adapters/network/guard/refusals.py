@@ -1,6 +1,6 @@
 """Tell a peer why it is refused (``protocol/transport.md``).
 
-The reason is the name of a protocol that both sides negotiate, so an older peer reads nothing new.
+The reason is the name of a protocol that both sides negotiate.
 A non-member is then sent a more exact cause, and the evidence for it.
 """
 
@@ -124,7 +124,7 @@ async def _read(secured: Any, limit: int) -> bytes:
 
 
 async def _tell(secured: Any, reason: str, messages: Sequence[bytes] = ()) -> None:
-    # An older peer hangs up, which is no failed handshake.
+    # A peer may hang up, which is no failed handshake.
     with trio.move_on_after(2 * TELL_S), suppress(Exception):
         offer: Any = {reason: None}
         await Multiselect(offer).negotiate(MultiselectCommunicator(secured), TELL_S)

@@ -14,7 +14,7 @@ from p2pfleet.core.rules.consent import STRANGERS_GRADES
 from p2pfleet.core.rules.subnets import crowded, subnet
 from p2pfleet.core.wire.messages import Offer, PeerRecord, TabsOffer
 from p2pfleet.core.wire.verified import VerifiedRecord
-from p2pfleet.core.wire.versions import hello
+from p2pfleet.core.wire.versions import hello, is_ahead
 
 RECORDS_MAX = 4096
 FOREIGN_MAX = 256
@@ -89,6 +89,10 @@ class Membership(msgspec.Struct):
             self.foreign.pop(next(iter(self.foreign)))
         self.foreign[peer] = oldest
 
+    def outdated(self) -> list[PeerId]:
+        """Return the peers that were too old when they last connected."""
+        return [peer for peer, oldest in self.foreign.items() if not is_ahead(oldest)]
+
     def _changed(self) -> None:
         self.listed = self.listed_volunteers = self.listed_slotless = None
         self.listed_after.clear()
@@ -97,6 +101,7 @@ class Membership(msgspec.Struct):
         """Record a hello and return whether it is the first of this connection."""
         if peer not in self.connected:
             return False
+        self.foreign.pop(peer, None)
         self._changed()
         known = self.records.get(peer)
         # A peer that ran with its clock ahead restarts with a lower sequence, but a later time.

@@ -1,14 +1,16 @@
 """The release that a project's owner runs, as an entry of the description's ``addresses``.
 
-Release 0.3.0 refuses a description with a further field, but skips an address that it cannot dial.
+A description is signed and stored, so it takes no further field.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
+from msgspec.structs import replace
+
 from p2pfleet.core.rules.hosts import HOST_PREFIX
-from p2pfleet.core.rules.required import RELEASE, Required
+from p2pfleet.core.rules.required import FLOOR, RELEASE, Required, is_newer
 from p2pfleet.core.wire.messages import PROJECT_ADDRESSES_MAX
 
 _PREFIX = "/p2pfleet/"
@@ -22,9 +24,14 @@ def without_release(entries: Iterable[str]) -> tuple[str, ...]:
 
 
 def with_release(entries: Iterable[str], release: str, required: Required) -> tuple[str, ...]:
-    """Return the entries with this requirement, and with ``release`` unless the list is full."""
-    found = (*without_release(entries), *required.entries)
-    return (*found, _PREFIX + release) if len(found) < PROJECT_ADDRESSES_MAX else found
+    """Return the entries with this requirement, and with ``FLOOR`` and ``release`` if they fit."""
+    found, raised = without_release(entries), required or FLOOR
+    if not is_newer(required.release, FLOOR.release):
+        raised = replace(raised, release=FLOOR.release)
+    for more in (*raised.entries, _PREFIX + release), raised.entries:
+        if len(found) + len(more) <= PROJECT_ADDRESSES_MAX:
+            return (*found, *more)
+    return (*found, *required.entries)
 
 
 def release_in(entries: Iterable[str]) -> str:

@@ -1,4 +1,4 @@
-"""Tell a machine's user that a requirement stops it, and apply the requirement to its tabs."""
+"""Tell a machine's user that it or its peers are too old, and apply a requirement to its tabs."""
 
 from __future__ import annotations
 
@@ -51,6 +51,22 @@ class RequirementWatch:
 
     def notices(self) -> list[ProjectNotice]:
         """Return this network's part of ``project_notices`` in ``status``."""
+        return [*self._stopped(), *self._outdated_peers()]
+
+    def _outdated_peers(self) -> list[ProjectNotice]:
+        """Name the peers that are too old for this node, if it cannot do without them."""
+        members, name = self._node.membership, self._name
+        if not self._node.consent.name_readers.isdisjoint(members.outdated()):
+            who = f"The owner, a publisher or a host of {name!r} runs"
+        elif members.outdated() and not members.present():
+            who = f"Every peer that this node has found in {name!r} runs"
+        else:
+            return []
+        text = f"{who} a p2pfleet that is too old for this node."
+        remedy = "They connect again once 'p2pfleet upgrade' has run there; nothing is lost."
+        return [{"kind": "lost", "project": name, "text": text, "remedy": remedy}]
+
+    def _stopped(self) -> list[ProjectNotice]:
         consent, name = self._node.consent, self._name
         if self._node.slots and (why := consent.stopped()):
             some = "" if consent.stopped(wholly=True) else "some of "
@@ -73,8 +89,9 @@ class RequirementWatch:
                     applied = self._node.consent.required
                     self._on_changed()
                 before, said = said, self.notices()
-                if said and said != before:
-                    log.warning("%s %s", said[0]["text"], said[0]["remedy"])
+                for one in said:
+                    if one not in before:
+                        log.warning("%s %s", one["text"], one["remedy"])
                 await trio.sleep(LOOK_S)
 
     async def _notify(self) -> None:

@@ -32,7 +32,7 @@ def parse_version(option: str, text: str) -> str:
 
 
 def in_force(folder: Path, project: Project) -> Required:
-    """Return the project's requirement, with what an earlier release put into the network file."""
+    """Return the project's requirement, with that of its network file."""
     signed = load_network(folder / NETWORK_FILE).requirement
     return project.required.with_runtime(signed.onnxruntime if signed else "")
 
@@ -40,7 +40,7 @@ def in_force(folder: Path, project: Project) -> Required:
 def sign_required(
     folder: Path, known: Project, signer: Signer, required: Required, now_ms: int
 ) -> Project:
-    """Sign ``required`` in the description, and for released nodes in the network file.
+    """Sign ``required`` in the description, and in the network file, which may have another.
 
     Raises:
         P2pfleetError: ``signer`` is not the owner, or the description has no room.

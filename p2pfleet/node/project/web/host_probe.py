@@ -16,7 +16,7 @@ import msgspec
 import trio
 
 from p2pfleet import __version__
-from p2pfleet.node.project.description.page_fetch import fetch_offers, is_local, is_public
+from p2pfleet.node.project.description.page_fetch import is_local, is_public
 from p2pfleet.node.project.web.health import HEALTH_PATH, Summary
 from p2pfleet.ports.network import PageRoute
 from p2pfleet.system.proxy import configured_proxy
@@ -30,7 +30,7 @@ _EXPIRED: Final = 10  # OpenSSL's X509_V_ERR_CERT_HAS_EXPIRED
 
 
 class Probe(NamedTuple):
-    """What a request has shown. A host that is ``up`` without a ``summary`` has an old release."""
+    """What a request has shown. A host that is ``up`` has a ``summary``."""
 
     state: Literal["up", "down", "unreachable", "unknown"]
     why: str = ""
@@ -40,9 +40,6 @@ class Probe(NamedTuple):
 async def probe(route: PageRoute) -> Probe:
     """Request a host's health URL. Never raises."""
     import httpx
-
-    async def is_its(url: str) -> bool:
-        return url.startswith(f"{route.url}/")
 
     if not (route.trusted or await is_public(route.url)):  # a description must not reach the LAN
         return Probe("unknown", "this machine finds no public address for it")
@@ -57,8 +54,6 @@ async def probe(route: PageRoute) -> Probe:
         if "node" in summary.problems:
             return Probe("down", "its page answers, but its node does not")
         return Probe("up", summary=summary)
-    if status == 404 and await fetch_offers(route.url, is_its):
-        return Probe("up")
     is_down = status >= 500 and status != 511  # that one is a captive portal's
     return Probe("down" if is_down else "unreachable", f"its page answers with HTTP {status}")
 

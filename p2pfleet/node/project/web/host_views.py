@@ -16,8 +16,6 @@ from p2pfleet.node.project.web.host_probe import Probe
 from p2pfleet.ports.replies.node import HostProblem, HostStatus
 from p2pfleet.system.clocks import utc_text
 
-LAST_SILENT_RELEASE: Final = "0.5.0"
-"""Up to this one, a host reports nothing and has no ``upgrade`` command."""
 _START: Final = (
     "On that server, run 'sudo p2pfleet project host', which starts it and names the ports to open."
 )
@@ -27,17 +25,13 @@ _UPGRADE: Final = (
     "On that server, run 'sudo p2pfleet upgrade'; if that finds nothing newer, add --source with "
     "the URL, folder or zip file of a newer copy. It needs no new key."
 )
-_INSTALL: Final = (
-    "That release has no 'p2pfleet upgrade'. In a newer copy on that server, run 'sudo python3 "
-    "install.py --prefix /usr/local', then 'sudo p2pfleet project host'. It needs no new key."
-)
 _Problem = tuple[str, str, str]
 
 
 def connected(project: Project, host: Host, version: str, health: HostHealth | None) -> HostStatus:
     """Describe a host by what it has told this node."""
     names = () if health is None else problems_of(health)
-    found = [*_reported(names, health), *(_outdated(project, version) if version else ())]
+    found = [*_reported(names, health), *_outdated(project, version)]
     view = _view(host, "connected", f"connected, p2pfleet {version or 'unknown'}", version, found)
     if health is not None:
         view["free_bytes"] = health.free_bytes
@@ -52,10 +46,9 @@ def probed(project: Project, host: Host, probe: Probe, online: bool) -> HostStat
     """Describe a host by its page. ``online`` says that this machine reaches another host."""
     if probe.state == "unknown":
         return _view(host, "unknown", f"not connected: {probe.why}", "", [])
-    if probe.state == "up":
-        said = probe.summary
-        names, version = (said.problems, said.version) if said else ((), "")
-        found = [*_reported(names, None), *_outdated(project, version)]
+    if probe.summary is not None:
+        version = probe.summary.version
+        found = [*_reported(probe.summary.problems, None), *_outdated(project, version)]
         return _view(host, "up", "its page answers", version, found)
     text, remedy = f"is down: {probe.why}", f"{_START} {_LOST}"
     if probe.state == "unreachable":
@@ -100,11 +93,6 @@ def _reported(names: tuple[str, ...], health: HostHealth | None) -> Iterator[_Pr
 
 
 def _outdated(project: Project, version: str) -> Iterator[_Problem]:
-    if version in ("", LAST_SILENT_RELEASE) or is_newer(LAST_SILENT_RELEASE, version):
-        runs = version or f"{LAST_SILENT_RELEASE} or older"
-        text = f"is outdated: it runs p2pfleet {runs}, which reports neither disk nor certificate"
-        yield "outdated", text, _INSTALL
-        return
     wanted = {
         "the project requires": project.required.release,
         "this machine has": __version__,

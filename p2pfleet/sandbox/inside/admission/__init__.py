@@ -26,8 +26,8 @@ AN_ONNX_MODEL = "an ONNX model"
 
 _ORT_FORMAT = b"ORTM"
 _PRODUCTS = frozenset(("FusedGemm", "FusedMatMul", "Gemm", "MatMul", "MatMulNBits"))
-_RELEASED_MAX_TENSORS = 64
-"""The inputs, and the outputs, that release 0.1.0 admits."""
+_FEW_TENSORS = 64
+"""A model with more inputs, or more outputs, has the need ``many_tensors``."""
 
 
 class Admitted(NamedTuple):
@@ -109,7 +109,7 @@ def needs_of(admitted: Admitted, tensors: int) -> tuple[str, ...]:
         "all_contrib_ops": not admitted.contrib_used <= REVIEWED,
         "contrib_ops": bool(admitted.contrib_used),
         FLOAT_PRODUCTS: admitted.mode == FLOAT_PRODUCTS,
-        "many_tensors": tensors > _RELEASED_MAX_TENSORS,
+        "many_tensors": tensors > _FEW_TENSORS,
         "state_ops": bool(admitted.contrib_used & STATE_OPERATORS),
         UNFUSED: admitted.mode == UNFUSED,
     }

@@ -27,7 +27,7 @@ STATE_OPERATORS = frozenset((
     "CausalConvWithState", "GatedRMSNorm", "LinearAttention", "LinearAttentionGate",
     "MRotaryEmbedding",
 ))  # fmt: skip
-"""Release 0.5.0 refuses these, so a model with one of them has the need ``state_ops``."""
+"""A model with one of these has the need ``state_ops``."""
 
 REVIEWED = frozenset((
     *_ATTENTION, *_NORMALISATION, *_ACTIVATIONS, *_FUSED_PRODUCTS, *_QUANTISED_WEIGHTS,

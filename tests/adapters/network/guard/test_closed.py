@@ -259,6 +259,16 @@ async def test_leave_delivers_queued_messages_and_then_refuses_the_peer() -> Non
 
 
 @trio_test()
+async def test_a_peer_that_is_left_briefly_soon_connects_again(monkeypatch) -> None:
+    monkeypatch.setattr("p2pfleet.adapters.network.host.BRIEFLY_MS", 1_500)
+    async with node(1) as a, node(2, a.addresses) as b:
+        await meet(a, b)
+        a.leave(b.peer, briefly=True)
+        await part(a, b.peer)
+        await meet(a, b)
+
+
+@trio_test()
 async def test_a_new_member_is_dialled_when_the_gate_says_so() -> None:
     gate = Gate(1)
     async with node(2, gate=Gate(1, 2)) as b:

@@ -13,7 +13,7 @@ from p2pfleet.core.state.node.handlers.departures import gone
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.peers.clock_skew import FRESH_MS
 from p2pfleet.core.wire.messages import Deliver
-from p2pfleet.core.wire.versions import goodbye
+from p2pfleet.core.wire.versions import goodbye, is_ahead
 
 PROOFS_TOLD = 8
 
@@ -114,6 +114,13 @@ def on_record_signed(node: NodeState, event: ev.RecordSigned, now: Millis) -> li
 
 
 def on_versions_differ(node: NodeState, event: ev.VersionsDiffer, now: Millis) -> list[Effect]:
-    node.membership.differ(event.peer, event.oldest)
-    bye = [] if event.told else [Send((event.peer,), goodbye(node.software))]
-    return [*bye, Leave(event.peer)]
+    """Part from a peer. One that is too old learns so, and what the project now requires."""
+    peer, known = event.peer, node.consent.description
+    node.membership.differ(peer, event.oldest)
+    if event.told:
+        return [Leave(peer)]
+    bye = Send((peer,), goodbye(node.software, event.oldest))
+    if is_ahead(event.oldest):
+        return [bye, Leave(peer)]
+    described = [Send((peer,), known.message)] if known and node.roster.knows(peer) else []
+    return [*described, bye, Leave(peer, briefly=True)]  # the Goodbye makes it stay away
