@@ -63,7 +63,7 @@ def script_of(folder: Path) -> Script:
 
 def car_view(status: Status) -> CarView | None:
     """Return what a node's energy policy knows of its car; ``None`` without one."""
-    read = {name: one["value"] for name, one in status.get("readings", {}).items()}
+    read = {name: one["value"] for name, one in status["readings"].items()}
     if not {"is_moving", "is_on_wifi", "state_of_charge_pct"} <= read.keys():
         return None
     standing: Place = "parked" if read["is_on_wifi"] else "away"

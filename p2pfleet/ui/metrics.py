@@ -89,7 +89,7 @@ def _samples(member: Member) -> Iterator[tuple[Any, ...]]:
     yield from (("energy_joules_total", value, method) for method, value in joules.items())
     yield "message_bytes_total", status["traffic"].sent_bytes, "sent"
     yield "message_bytes_total", status["traffic"].received_bytes, "received"
-    for name, reading in status.get("readings", {}).items():
+    for name, reading in status["readings"].items():
         yield "sensor", reading["value"], name
         if reading["age_s"] is not None:
             yield "sensor_age_seconds", reading["age_s"], name

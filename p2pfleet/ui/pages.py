@@ -139,13 +139,13 @@ def machine_page(fleet: Fleet, member: Member) -> dict[str, Any]:
 def _projects(group: list[Member], warnings: list[str]) -> dict[str, Any]:
     """Merge the views that each project's node has of its own network."""
     running = [(one, status) for one in group if (status := status_of(one)[0]) is not None]
-    uses = {row["network"]: row for _, status in running[:1] for row in status.get("projects", ())}
+    uses = {row["network"]: row for _, status in running[:1] for row in status["projects"]}
     projects, works_on, publishers = [], [], []
     credit: list[PublisherCredit] = []
     names: dict[str, Any] = {}
     warned: dict[str, list[str]] = {}
     for member, status in running:
-        reader, network, project = member.reader, status["network"], status.get("project")
+        reader, network, project = member.reader, status["network"], status["project"]
         name = project["name"] if project else network["name"]
         use = uses.get(network["id"], {"network": network["id"], "share": 1, "peers": 0})
         about = elements(project["purpose"], name) if project else []
@@ -175,7 +175,7 @@ def _projects(group: list[Member], warnings: list[str]) -> dict[str, Any]:
 
 
 def _is_outdated(status: Status) -> bool:
-    kinds = {one["kind"] for one in status.get("project_notices", ())}
+    kinds = {one["kind"] for one in status["project_notices"]}
     return bool(status["upgrade"] or kinds & {"required", "release"})
 
 
@@ -202,12 +202,12 @@ def _done(credit: list[PublisherCredit]) -> dict[str, Any]:
 
 def _warnings(status: Status) -> Iterator[str]:
     network = status["network"]
-    copied = status["identity"]["warning"] if "identity" in status else ""
+    copied = status["identity"]["warning"]
     yield from filter(
         None, (copied, network["outside"], status["upgrade"], status["clock"]["warning"])
     )
-    yield from (f"{one['text']} {one['remedy']}" for one in status.get("project_notices", ()))
-    trust = able["trust"] if (able := status.get("abilities")) else None
+    yield from (f"{one['text']} {one['remedy']}" for one in status["project_notices"])
+    trust = able["trust"] if (able := status["abilities"]) else None
     if trust and trust["trusted"] and trust["untrusted"]:
         yield "The project has publishers that you have not trusted; see Trust in Settings."
     if network["id"] == DEFAULT_NETWORK.id.hex() and not status["peers"]:
@@ -251,7 +251,7 @@ def network_page(fleet: Fleet, chosen: Member, status: Status | None) -> dict[st
         for job in jobs
         if newest and job["id"] == newest["id"]
     }
-    reader, project = chosen.reader, status.get("project") if status else None
+    reader, project = chosen.reader, status["project"] if status else None
     publishes = status and project and status["peer"] in (project["owner"], *project["publishers"])
     return {
         "volunteers": reader.read(VOLUNTEERS, 2) if publishes else None,
@@ -306,7 +306,7 @@ def peer_names(reader: NodeReader, status: Status) -> dict[str, dict[str, Any]]:
     A name is ``ambiguous`` if several peers have it, or if the peer chose it and so could pass for
     another. The page then adds the end of the peer id.
     """
-    network, project = status["network"], status.get("project")
+    network, project = status["network"], status["project"]
     rows = (reader.read(MEMBERS, 2) if network["closed"] else None) or []
     title = project["name"] if project else network["name"]
     given = {row["peer"]: f"the owner of {title}" for row in rows if row["how"] == "owner"}

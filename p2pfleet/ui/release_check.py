@@ -27,7 +27,7 @@ _SSH: Final = re.compile(r"ssh://|[\w.-]+@")
 
 def is_metered(status: Status | None) -> bool:
     """Return whether the node knows that its connection is paid by the byte."""
-    reading = status.get("readings", {}).get("is_metered") if status else None
+    reading = status["readings"].get("is_metered") if status else None
     return bool(reading and reading["value"])
 
 

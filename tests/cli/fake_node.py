@@ -163,11 +163,17 @@ class FakeNode:
             "limits": {
                 "threads": 1, "cpu_percent": 100, "memory_mb": 2048, "unit_cpu_s": 3600,
                 "disk_mb": 10240, "disk_used_mb": 0, "custody_mb": 1024, "custody_used_mb": 0,
+                "total_memory_mb": 4096,
             },
             "works_on": [], "upgrade": "", "clock": {"ahead_ms": 0, "warning": ""},
             "energy": RUNNING, "heard_s": {}, "meter": "calibrated", "reachable": None,
             "unwritten": 0, "traffic": {}, "uptime_s": 61.0, "memory_mb": 90.0, "open_files": 30,
-            "tasks": 20,
+            "tasks": 20, "project": None, "hosts": [], "host_places": [], "project_notices": [],
+            "display_name": "", "identity": {"copied": False, "warning": ""}, "readings": {},
+            "state": {"kind": "computing", "code": "", "sentence": "computing", "setting": ""},
+            "heat_warning": "", "programs_warning": "", "priority": None, "accepts": [],
+            "traffic_today": {"used_mb": 0.0, "limit_mb": None, "offline": False},
+            "abilities": None, "projects": [],
             "data_dir": str(self.data_dir), "pid": 1,
         }  # fmt: skip
 

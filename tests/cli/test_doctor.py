@@ -280,7 +280,7 @@ def test_nobody_answers_is_worse_for_a_newcomer_than_for_who_knows_the_network(
 def test_reachability_is_what_the_peers_found(
     tmp_path: Path, reachable: bool | None, address: str, level: str
 ) -> None:
-    status = {"addresses": [address], "reachable": reachable}
+    status = {"addresses": [address], "reachable": reachable, "projects": []}
     assert network.reachability(CheckContext(tmp_path, status=status)).level == level
 
 

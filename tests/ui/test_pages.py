@@ -30,7 +30,8 @@ def status(name, outside="", copied="", works_on=(), project=None):
     return {
         "network": {"name": name, "id": name, "closed": True, "outside": outside},
         "identity": {"warning": copied}, "upgrade": "", "clock": {"warning": "wrong clock"},
-        "works_on": list(works_on), "project": project,
+        "works_on": list(works_on), "project": project, "projects": [], "project_notices": [],
+        "abilities": None,
     }  # fmt: skip
 
 

@@ -43,9 +43,7 @@ def _state(process: ProcessState, answer: Status | None) -> str:
         return "starting" if process == "running" else process
     if (car := car_view(answer)) and car["place"] != "parked":
         return car["place"]
-    if "state" in answer:
-        return answer["state"]["kind"]
-    return "paused" if answer["paused"] else "idle" if answer["reason"] else "computing"
+    return answer["state"]["kind"]
 
 
 def node_table(rows: Sequence[dict[str, Any]]) -> list[str]:

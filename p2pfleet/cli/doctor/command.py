@@ -143,7 +143,6 @@ async def _examine(context: CheckContext, frozen: bool) -> tuple[SandboxView, li
     obstacles = await _obstacles(context, folder) if context.status is None and not frozen else []
     return sandbox, [
         _sandbox(sandbox, context),
-        # A running node of an older release does not name its back end.
         *([_backend(sandbox["backend"], context)] if "backend" in sandbox else ()),
         *(tabs.tabs(context) if context.volunteers else ()),
         folder,

@@ -26,7 +26,7 @@ async def hosts(context: CheckContext) -> list[Finding]:
         return []
     if parse_peer(me) not in (project.description.owner, *project.description.publishers):
         return []
-    known = context.status.get("hosts", []) if context.status else []
+    known = context.status["hosts"] if context.status else []
     views = {one["peer"]: one for one in known if one["state"] == "connected"}
     probes: dict[str, Probe] = {}
 

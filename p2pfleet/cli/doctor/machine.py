@@ -96,7 +96,7 @@ def cores(context: CheckContext) -> Finding:
 
 def priority(context: CheckContext) -> list[Finding]:
     """Check that a running volunteer gives way. This shell's control group says nothing of that."""
-    if not (context.status and (found := context.status.get("priority"))):
+    if not (context.status and (found := context.status["priority"])):
         return []
     if found["standing"] != "competes" or found["pauses"]:
         return [Finding("priority", "ok", found["text"])]

@@ -177,7 +177,7 @@ def _pages_in_use(context: CheckContext) -> list[str]:
     """The pages through which the running node of this project is connected."""
     if (status := context.status) is None:
         return []
-    own = (one for one in status.get("projects", []) if one["network"] == status["network"]["id"])
+    own = (one for one in status["projects"] if one["network"] == status["network"]["id"])
     return [url for one in own for url in one.get("through_pages", [])]
 
 
@@ -201,7 +201,7 @@ def peers(context: CheckContext) -> Finding:
     if not context.status["peers"] and context.status["clock"]["warning"]:
         return Finding("peers", "warning", "none until the clocks agree", "See the 'clock' check.")
     outside = context.status["network"]["outside"]
-    notices = context.status.get("project_notices", [])
+    notices = context.status["project_notices"]
     refused = any(one["kind"] == "places" for one in notices)
     if outside == UNREACHED:
         check = "places" if refused else "bootstrap"
@@ -233,10 +233,11 @@ def peers(context: CheckContext) -> Finding:
 
 def project_notices(context: CheckContext) -> list[Finding]:
     """What the running node says about the pages and releases of all its projects."""
-    notices = [] if context.status is None else context.status.get("project_notices", [])
-    hosts = [] if context.status is None else context.status.get("hosts", [])
+    notices = [] if context.status is None else context.status["project_notices"]
+    hosts = [] if context.status is None else context.status["hosts"]
     checked = {one["text"] for host in hosts for one in host["problems"]}  # by ``doctor.hosts``
-    names = {"release": "versions", "required": "versions", "places": "places", "host": "host"}
+    names = {"release": "versions", "required": "versions", "peers": "versions"}
+    names |= {"places": "places", "host": "host"}
     return [
         Finding(names.get(one["kind"], "page"), "warning", one["text"], one["remedy"])
         for one in notices

@@ -59,7 +59,7 @@ def _silent(context: CheckContext) -> list[Finding]:
 
 def _heard(status: Status) -> dict[str, float]:
     """Return the age of each value. One from the tariff is always current."""
-    tariff = {name: 0.0 for name, one in status.get("readings", {}).items() if one["age_s"] is None}
+    tariff = {name: 0.0 for name, one in status["readings"].items() if one["age_s"] is None}
     return {**status["heard_s"], **tariff}
 
 

@@ -42,6 +42,7 @@ from p2pfleet.ports.replies.sandbox import (
 NEEDS_NODE = exit_codes(ExitCode.NO_NODE)
 _NOTICE_LABELS = {
     "required": "stopped", "release": "upgrade", "name": "name", "host": "host", "places": "host",
+    "peers": "peers",
 }  # fmt: skip
 _FOUND_BY = {"dht": "DHT", "mdns": "mDNS", "inbound": "it dialled us", "page": "project's page"}
 
@@ -75,7 +76,7 @@ def _labelled(*rows: tuple[str, object]) -> list[str]:
 
 
 def _status_lines(found: Status) -> list[str]:
-    """Describe a node. One of an older release leaves out the keys that are optional."""
+    """Describe a node."""
     from p2pfleet.core.model.network import plain_name
     from p2pfleet.evidence.row_text import counted
 
@@ -109,7 +110,7 @@ def _status_lines(found: Status) -> list[str]:
 
 def _must_upgrade(found: Status) -> bool:
     """Whether a notice already has the advice to upgrade, which is then given only once."""
-    return any(one["kind"] == "required" for one in found.get("project_notices", []))
+    return any(one["kind"] == "required" for one in found["project_notices"])
 
 
 def _alert_lines(found: Status) -> list[str]:
@@ -117,12 +118,12 @@ def _alert_lines(found: Status) -> list[str]:
     from p2pfleet.node.project.description.document import key_change_text
     from p2pfleet.node.project.owner.recovery_file import left_behind
 
-    network, project = found["network"], found.get("project")
+    network, project = found["network"], found["project"]
     left = left_behind(Path(found["data_dir"]), network["name"], bytes.fromhex(network["id"]))
     changed = key_change_text(project) if project else None
     notices = [
         (_NOTICE_LABELS.get(one["kind"], "page"), f"{one['text']} {one['remedy']}")
-        for one in reversed(found.get("project_notices", []))
+        for one in reversed(found["project_notices"])
         if not (one["kind"] == "release" and _must_upgrade(found))
     ]
     is_other_build = described(found) != described()
@@ -130,7 +131,7 @@ def _alert_lines(found: Status) -> list[str]:
         ("clock", found["clock"]["warning"]),
         ("recovery", left and f"the recovery key protects nothing here: move {left}"),
         ("key", changed and f"the project's key was {changed}"),
-        ("identity", found["identity"]["warning"] if "identity" in found else None),
+        ("identity", found["identity"]["warning"]),
         ("member", network["outside"] and f"no: {network['outside']}"),
         ("upgrade", found["upgrade"]),
         *notices,
@@ -140,13 +141,13 @@ def _alert_lines(found: Status) -> list[str]:
 
 def _state_lines(found: Status) -> list[str]:
     """Say what the node does. For a pause, add the setting behind it and the remedies."""
-    state = found["state"]["sentence"] if "state" in found else _state_of_older_node(found)
+    state = found["state"]["sentence"]
     if found["paused"] and found["resumes_ms"] is not None:
         state += f" (in {duration(found['resumes_ms'] / 1000)})"
     if _must_upgrade(found):
         state = state.replace("; run 'p2pfleet upgrade'", "")
     lines = [f"{'state':<10}{state}"]
-    if "state" in found and (setting := found["state"]["setting"]) and MORE_DISK not in state:
+    if (setting := found["state"]["setting"]) and MORE_DISK not in state:
         name = rule_name(setting) if setting in RULES else setting
         lines.append(f"{'setting':<10}{name}; change it with 'p2pfleet ui'")
     if found["paused"] and state != MEASURING:
@@ -154,26 +155,15 @@ def _state_lines(found: Status) -> list[str]:
     return lines
 
 
-def _state_of_older_node(found: Status) -> str:
-    if found["paused"]:
-        return found["reason"] or "paused"
-    if found["reason"]:
-        return f"idle: {found['reason']}"
-    return "computing" if found["energy"]["code"] == "free" else found["energy"]["sentence"]
-
-
 def _burden_lines(found: Status) -> list[str]:
     """Give today's traffic, and each way in which the node cannot spare its machine."""
-    lines = []
-    if traffic := found.get("traffic_today"):
-        most = "" if traffic["limit_mb"] is None else f" of {traffic['limit_mb']:,.10g}"
-        until = "while on a mobile network" if traffic.get("mobile") else "until midnight"
-        offline = f"; offline {until}" if traffic["offline"] else ""
-        lines.append(f"{'traffic':<10}{traffic['used_mb']:,.1f}{most} MB today{offline}")
-    lines += _labelled(
-        ("heat", found.get("heat_warning")), ("programs", found.get("programs_warning"))
-    )
-    if (priority := found.get("priority")) and priority["standing"] == "competes":
+    traffic = found["traffic_today"]
+    most = "" if traffic["limit_mb"] is None else f" of {traffic['limit_mb']:,.10g}"
+    until = "while on a mobile network" if traffic.get("mobile") else "until midnight"
+    offline = f"; offline {until}" if traffic["offline"] else ""
+    lines = [f"{'traffic':<10}{traffic['used_mb']:,.1f}{most} MB today{offline}"]
+    lines += _labelled(("heat", found["heat_warning"]), ("programs", found["programs_warning"]))
+    if (priority := found["priority"]) and priority["standing"] == "competes":
         lines.append(f"{'priority':<10}{priority['text']}")
     return lines
 
@@ -191,7 +181,7 @@ def _device_lines(found: Status) -> list[str]:
         if one
     ]
     lines += _labelled(("device", tabs["problem"]))
-    browser, able = tabs["gpu"] or tabs["browser"], found.get("abilities")
+    browser, able = tabs["gpu"] or tabs["browser"], found["abilities"]
     if browser and able and able["gpu"]["on"] and (work := browser.get("gpu_work")):
         where = "in the browser: " if tabs.get("native_gpus") else ""
         lines.append(f"{'GPU':<10}{where}{probe_text(browser.get('probe'))}")
@@ -202,7 +192,7 @@ def _device_lines(found: Status) -> list[str]:
 def _project_lines(found: Status) -> list[str]:
     from p2pfleet.evidence.row_text import counted
 
-    helped, lines = found.get("projects", []), []
+    helped, lines = found["projects"], []
     for use in helped:
         if len(helped) > 1:
             lines.append(
@@ -216,10 +206,10 @@ def _project_lines(found: Status) -> list[str]:
         for one in helped
         for url in one.get("through_pages", [])
     ]
-    lines += [f"{'server':<10}{one['page']}: {one['summary']}" for one in found.get("hosts", [])]
+    lines += [f"{'server':<10}{one['page']}: {one['summary']}" for one in found["hosts"]]
     return lines + [
         f"{'places':<10}{one['taken']:,} of {one['places']:,} taken at {one['page']}"
-        for one in found.get("host_places", [])
+        for one in found["host_places"]
     ]
 
 
@@ -313,8 +303,7 @@ def probe_text(probe: ProbeView | None) -> str:
 
 def limits_text(limits: Grants) -> str:
     """Describe the resources that the owner grants."""
-    total_mb = limits.get("total_memory_mb")  # a running node of an older release has none
-    within = f" within {total_mb} MiB" if total_mb else ""
+    within = f" within {limits['total_memory_mb']} MiB"
     return (
         f"{limits['memory_mb']} MiB and {limits['unit_cpu_s']} s per unit, {limits['threads']} at "
         f"a time{within}, {limits['cpu_percent']} % of the time, {limits['disk_mb']} MiB of disk "
@@ -426,7 +415,7 @@ def peers(output: Output, place: DataDir, banned: bool, unban: str | None) -> No
 
 
 def found_text(peer: PeerView) -> str | None:
-    """Name the source that led to a peer. A running node of an older release does not know it."""
+    """Name the source that led to a peer."""
     if through := peer.get("found_through"):
         return f"relay of {short_peer(parse_peer(through))}"
     source = peer.get("found_by")

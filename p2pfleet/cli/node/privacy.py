@@ -69,7 +69,7 @@ def _values(place: DataDir) -> dict[str, Any]:
         return {}
     sandbox = status["sandbox"]
     return {
-        "name": status.get("display_name") or "none",
+        "name": status["display_name"] or "none",
         "peer-id": status["peer"],
         "addresses": status["told"],
         "software": f"p2pfleet {status['version']}",
@@ -77,7 +77,7 @@ def _values(place: DataDir) -> dict[str, Any]:
         "limits": [
             f"{status['limits']['memory_mb']} MiB",
             f"{status['limits']['unit_cpu_s']} s",
-            *status.get("accepts", ()),
+            *status["accepts"],
         ],
         "machine": [
             f"grade {sandbox['grade']}",

@@ -14,7 +14,6 @@ from typing import Any, TypedDict
 import click
 import msgspec
 
-from p2pfleet.adapters.control.client import RESTART
 from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.options import FILE, located, machines_folder, parse_duration
 from p2pfleet.cli.output import Output, can_ask, duration, exit_codes, table
@@ -174,8 +173,6 @@ def _follow(output: Output, place: DataDir) -> None:
 def _view(place: DataDir) -> Snapshot:
     """Ask the node for its decision, its limits and its sources."""
     energy = STATUS.call_sync(client_of(place))["energy"]
-    if "limits" not in energy:
-        raise usage_error("The running node is of release 0.1.0, which reports no values.", RESTART)
     return msgspec.convert({"utc_ms": time.time_ns() // 1_000_000, **energy}, Snapshot)
 
 

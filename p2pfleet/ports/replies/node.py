@@ -11,7 +11,9 @@ from p2pfleet.ports.replies.sandbox import SandboxView, TabsView
 
 Work = Literal["all", "inference", "generation", "special", "largest"]
 Remedy = Literal["gpu", "trust", "memory"]
-NoticeKind = Literal["places", "name", "release", "required", "lost", "export", "link", "host"]
+NoticeKind = Literal[
+    "places", "name", "release", "required", "peers", "lost", "export", "link", "host"
+]
 UPGRADE = "Run 'p2pfleet upgrade', or press Upgrade in the dashboard."
 MEASURING = "starting: measuring the CPU use of other programs, which takes a few seconds"
 MORE_DISK = "to raise the quota, run 'p2pfleet project host --disk-mb N'"
@@ -55,12 +57,12 @@ class ProjectView(DescriptionView):
     fingerprint: str
     owner: str
     closed: bool
-    recovery: NotRequired[str | None]
-    retired_keys: NotRequired[list[str]]
-    key_changes: NotRequired[list[KeyChangeView]]
-    release: NotRequired[str]
-    requirement: NotRequired[dict[str, str] | None]
-    hosts: NotRequired[list[HostView]]
+    recovery: str | None
+    retired_keys: list[str]
+    key_changes: list[KeyChangeView]
+    release: str
+    requirement: dict[str, str] | None
+    hosts: list[HostView]
 
 
 class ProjectNotice(TypedDict):
@@ -168,7 +170,7 @@ class TrafficToday(TypedDict):
 class Grants(TypedDict):
     threads: int
     memory_mb: int
-    total_memory_mb: NotRequired[int]
+    total_memory_mb: int
     cpu_percent: int
     disk_mb: int
     custody_mb: int
@@ -226,18 +228,18 @@ class StateView(TypedDict):
 
 
 class Status(TypedDict):
-    """What the node is doing, or why it is idle. Older releases lack the optional fields."""
+    """What the node is doing, or why it is idle."""
 
     peer: str
     network: NetworkView
-    project: NotRequired[ProjectView | None]
-    hosts: NotRequired[list[HostStatus]]
-    host_places: NotRequired[list[HostPlacesView]]
-    project_notices: NotRequired[list[ProjectNotice]]
-    display_name: NotRequired[str]
-    identity: NotRequired[IdentityView]
+    project: ProjectView | None
+    hosts: list[HostStatus]
+    host_places: list[HostPlacesView]
+    project_notices: list[ProjectNotice]
+    display_name: str
+    identity: IdentityView
     version: str
-    build: NotRequired[str]
+    build: str
     upgrade: str
     clock: ClockView
     addresses: list[str]
@@ -245,16 +247,16 @@ class Status(TypedDict):
     told: list[str]
     roles: list[str]
     slots: int
-    state: NotRequired[StateView]
+    state: StateView
     paused: bool
     reason: str
     resumes_ms: int | None
     energy: DecisionView
     heard_s: dict[str, float]
-    readings: NotRequired[dict[str, ReadingView]]
-    heat_warning: NotRequired[str]
-    programs_warning: NotRequired[str]
-    priority: NotRequired[PriorityView | None]
+    readings: dict[str, ReadingView]
+    heat_warning: str
+    programs_warning: str
+    priority: PriorityView | None
     meter: Method
     peers: int
     works_on: list[WorkedJob]
@@ -262,12 +264,12 @@ class Status(TypedDict):
     executed: int
     unwritten: int
     traffic: Traffic
-    traffic_today: NotRequired[TrafficToday]
+    traffic_today: TrafficToday
     sandbox: SandboxView
-    accepts: NotRequired[list[str]]
-    abilities: NotRequired[AbilitiesView | None]
+    accepts: list[str]
+    abilities: AbilitiesView | None
     limits: Grants
-    projects: NotRequired[list[ProjectUse]]
+    projects: list[ProjectUse]
     devices: NotRequired[TabsView]
     uptime_s: float
     memory_mb: float

@@ -8,35 +8,28 @@ import { upgradeButton } from "./upkeep.js";
 
 const PAUSES = [["1 hour", 1], ["4 hours", 4], ["8 hours", 8], ["1 day", 24], ["1 week", 168]];
 
-/** The node's state. A running node of an older release states only a reason. */
-function stateOf({ state, paused, reason, energy }) {
-  if (state) return state;
-  if (paused) return { kind: "paused", code: energy.code, sentence: reason || "paused", setting: energy.preference };
-  return reason ? { kind: "idle", sentence: `idle: ${reason}` } : { kind: "computing", sentence: "computing" };
-}
-
 /** The other limits that are against computing now. */
-const otherLimits = (status) => status.energy.limits.filter(({ preference }) => preference && preference !== stateOf(status).setting);
+const otherLimits = (status) => status.energy.limits.filter(({ preference }) => preference && preference !== status.state.setting);
 
 /** What the sources advise about the readings that the node waits for. */
 const remedies = (status) => [...new Set(status.energy.sources.flatMap(({ hints }) => Object.values(hints ?? {})))];
 
 /** Why the setting with this key holds the machine back now, if it does. */
 export function heldBy(status, key) {
-  const state = stateOf(status);
+  const state = status.state;
   return state.setting === key ? state.sentence : otherLimits(status).find(({ preference }) => preference === key)?.text;
 }
 
 /** The state as a page's headline. */
 export function stateHero(status, more, reword = (text) => text) {
   if (!status.slots && !status.paused) return hero("idle", "This node does not compute for others.", more);
-  const state = stateOf(status);
+  const state = status.state;
   return hero(state.kind === "computing" ? "busy" : state.kind, foreign(sentence(reword(state.sentence))), more);
 }
 
 export function stateCard(data) {
   const { status, works_on: [job, ...others] } = data;
-  const state = stateOf(status);
+  const state = status.state;
   const reword = (text) => text.replace("run 'p2pfleet resume'", "press Resume").replace("; run 'p2pfleet upgrade'", "");
   if (state.kind !== "computing" || !job) return stateHero(status, details(data), reword);
   const publisher = [nameOf(job.publisher) ? "" : "publisher ", peerName(job.publisher)];
@@ -67,7 +60,7 @@ function details({ status, settings, timeline, warnings, doctor, upkeep, outdate
   ];
   if (!status.slots && !status.paused) return [notices, h("p", h("a", { href: link({ page: "jobs" }) }, "Show its jobs"))];
   const change = (selector, setting, text) => Object.hasOwn(settings?.values ?? {}, setting) && h(selector, { "data-key": setting, href: link({ page: "settings", setting }) }, text);
-  const { kind, setting } = stateOf(status);
+  const { kind, setting } = status.state;
   const { order } = status.energy;
   const held = order && order.kind !== "auto" && (order.until_ms ?? Infinity) > (timeline?.now_ms ?? Date.now());
   const pauseFor = (event) => {

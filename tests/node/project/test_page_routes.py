@@ -59,6 +59,7 @@ def test_only_a_server_that_the_user_has_named_may_be_private(tmp_path: Path) ->
 def test_doctor_names_the_page_in_use_and_gives_no_advice_on_routers(tmp_path: Path) -> None:
     status = {
         "network": {"id": "a", "outside": ""}, "peers": 2, "reachable": None,
+        "project_notices": [],
         "addresses": ["/dns/a.org/tcp/4741/p2p/A/p2p-circuit/p2p/B"],
         "projects": [
             {"network": "a", "through_pages": [PAGE]}, {"network": "b", "through_pages": [OTHER]},

@@ -64,7 +64,7 @@ class RequirementWatch:
             return []
         text = f"{who} a p2pfleet that is too old for this node."
         remedy = "They connect again once 'p2pfleet upgrade' has run there; nothing is lost."
-        return [{"kind": "lost", "project": name, "text": text, "remedy": remedy}]
+        return [{"kind": "peers", "project": name, "text": text, "remedy": remedy}]
 
     def _stopped(self) -> list[ProjectNotice]:
         consent, name = self._node.consent, self._name
