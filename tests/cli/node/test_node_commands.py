@@ -34,12 +34,14 @@ from tests.cli.fake_node import (
 
 def test_status_shows_the_node_and_why_it_is_idle(invoke: Invoke, node: FakeNode) -> None:
     assert document(invoke("status", "--json")) == node.status()
-    node.answers["status"] = lambda _: {**node.status(), "reason": "there is no job"}
+    state = {"kind": "idle", "code": "", "sentence": "idle: there is no job", "setting": ""}
+    node.answers["status"] = lambda _: {**node.status(), "state": state}
     shown = invoke("status")
     assert shown.exit_code == 0
     assert "idle: there is no job" in shown.stdout
     assert PEER in shown.stdout
-    node.answers["status"] = lambda _: {**node.status(), "paused": True, "resumes_ms": 90_000}
+    paused = {"state": state | {"sentence": "paused"}, "paused": True, "resumes_ms": 90_000}
+    node.answers["status"] = lambda _: node.status() | paused
     assert "paused (in 1 min 30 s)" in invoke("status").stdout
 
 
@@ -373,7 +375,7 @@ def test_status_advises_an_upgrade_once(invoke: Invoke, node: FakeNode, kinds) -
 
 
 def test_peers_says_in_words_how_each_was_found(invoke: Invoke, node: FakeNode) -> None:
-    (old,) = node.answers["peers"]({})  # as from a node of 0.6.0, without the field
+    (old,) = node.answers["peers"]({})
     found = [{"found_by": by} for by in ("mdns", "inbound")]
     found += [{"found_by": "peer", "found_through": OTHER}, {}]
     node.answers["peers"] = lambda _: [old | one for one in found]
