@@ -342,10 +342,11 @@ def test_nothing_that_nodes_send_in_a_whole_job_tells_who_their_owners_are(
     assert b"weather" in told["/p2pfleet/frames/1.0.0"]
     assert model.read_bytes()[-64:] in told["/p2pfleet/compressed-blobs/1.0.0"] + told["bulk"]
 
-    # On the LAN everybody hears who is there, and no more.
+    # On the LAN everybody hears where a node is, and no more.
     lan = b"".join(neighbour.heard)
     for one in (car, desk):
-        assert ids[one.host.name].encode() in lan
+        assert f"=/ip4/{one.host.ip}/".encode() in lan
+        assert ids[one.host.name].encode() not in lan
         signs = telltales(one)
         del signs["address at home"]
         assert [what for what, forms in signs.items() if any(form in lan for form in forms)] == []
