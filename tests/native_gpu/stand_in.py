@@ -1,19 +1,17 @@
-"""``python stand_in.py FOLDER -B boot.py ...``: a GPU's child whose model answers at once.
+"""``python stand_in.py -B boot.py ...``: a GPU's child whose model answers at once.
 
 It finds the limit that the processor sets for a fast card. The model's logits must depend only on
 the last token, so that each row of them is computed once. The decoding loop is the real one, and
-the cache's copies are launched on tensors without values. ``FOLDER/calls`` gets a line for each
-call: the time, its tokens and its rows.
+the cache's copies are launched on tensors without values.
 """
 
 import importlib
 import sys
-import time
 from functools import cache
 from pathlib import Path
 from types import ModuleType
 
-folder, _, boot, mode, *libraries = sys.argv[1:]
+_, boot, mode, *libraries = sys.argv[1:]
 sys.path[:] = [*sys.path[1:], *libraries]
 package = sys.modules["inside"] = ModuleType("inside")
 package.__path__ = [str(Path(boot).parent)]
@@ -25,7 +23,6 @@ loading, logits, stacks, terms, names = (
     importlib.import_module(f"inside.{name}")
     for name in ("device.loading", "device.logits", "device.stacks", "terms", "generation.names")
 )
-calls = Path(folder, "calls").open("a", buffering=1)  # noqa: SIM115
 
 
 class Nowhere(loading.Device):
@@ -39,7 +36,6 @@ class Instant(loading.DeviceEngine):
 
     def _step(self, _, feeds):
         tokens = feeds["input_ids"]
-        print(time.time(), tokens.size, len(tokens), file=calls)
         tokens = tokens[:, feeds.get(names.LOGITS_AT, slice(None))]
         tokens = tokens[:, int(feeds.get(names.LOGITS_FROM, [0])[0]) :]
         rows = np.arange(tokens.size).reshape(tokens.shape)
@@ -56,7 +52,7 @@ class Remembered(logits.CallLogits):
     answers = {}  # noqa: RUF012
 
     def __init__(self, engine, tokens):
-        super().__init__(None, engine.after(tokens[-1] * 0)[None])
+        super().__init__(None, engine.after(0)[None])
         self.engine, self.tokens = engine, tokens
 
     def answer(self, row, query):

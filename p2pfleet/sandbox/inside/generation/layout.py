@@ -226,9 +226,8 @@ class Layout:
         """Return the values that the model takes, in its types and shapes."""
         if self.has_planes:
             values["position_ids"] = np.stack([values["position_ids"]] * 3)
-        return {
-            name: values[name].astype(to) for name, to in self._dtypes.items() if name in values
-        }
+        taken = (name for name in self._dtypes if name in values)
+        return {name: np.asarray(values[name], self._dtypes[name], "C") for name in taken}
 
 
 def _state(spec: Spec) -> Cache:

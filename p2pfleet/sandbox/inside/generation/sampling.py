@@ -40,7 +40,8 @@ class Sampling(NamedTuple):
         """Return the token at ``position`` of the answer; of equal scores, the lowest."""
         if not self.temperature:
             return int(logits.argmax())
-        bits = _mixed(noise_keys([self], [position]) + increments(len(logits)))
+        # The last round leaves the high bits as they are, and only a few tokens need the others.
+        bits = _mixed(noise_keys([self], [position]) + increments(len(logits)), MIXERS[:-1])
         token = self._winner(logits, bits)
         return token if self.top_p >= 1 else self._winner_in_nucleus(logits, bits, token)
 
@@ -48,7 +49,9 @@ class Sampling(NamedTuple):
         """Return the token with the highest score, from the logarithms of about a thousand."""
 
         def scores(tokens: Array) -> Array:
-            found: Array = logits[tokens] + self.temperature * _gumbel(bits[tokens])
+            found: Array = logits[tokens] + self.temperature * _gumbel(
+                _mixed(bits[tokens], MIXERS[-1:])
+            )
             return found
 
         is_rare = bits >= _RARE_BITS
@@ -173,8 +176,8 @@ def increments(count: int) -> Array:
     return np.arange(1, count + 1, dtype=np.uint64) * np.uint64(_GOLDEN)
 
 
-def _mixed(states: Array) -> Array:
-    for shift, multiplier in MIXERS:
+def _mixed(states: Array, rounds: Sequence[tuple[int, int]] = MIXERS) -> Array:
+    for shift, multiplier in rounds:
         states ^= states >> shift
         if multiplier > 1:
             states *= np.uint64(multiplier)

@@ -53,6 +53,7 @@ class ChoiceScores:
         self._frontier: dict[Tokens, float] = {(): 0.0}
         self._found = np.full(len(mask.choices), -np.inf)
         self.first_sketch: dict[int, Array] = {}
+        self._unread: list[list[Tokens]] | None = None
 
     def query(self, node: Tokens) -> Branch:
         """Return what :meth:`see` asks of the logits after ``node``."""
@@ -62,7 +63,7 @@ class ChoiceScores:
         """Record the logits after ``node``, if its parent's were recorded and its own were not."""
         if node not in self._frontier:
             return
-        query = self.query(node)
+        query, self._unread = self.query(node), None
         found: Weights = ask(logits, query)
         own = dict(zip(query.children, found.children, strict=True))
         base = self._frontier.pop(node) - float(found.maxima.max()) - found.spread
@@ -78,6 +79,11 @@ class ChoiceScores:
 
         A chain ends at a branch or a whole spelling.
         """
+        if self._unread is None:
+            self._unread = self._chains()
+        return self._unread
+
+    def _chains(self) -> list[list[Tokens]]:
         nodes = sorted(self._frontier, key=lambda node: (self._frontier[node], node))
         if self._prunes and nodes:
             sums = np.logaddexp.accumulate([self._frontier[node] for node in nodes])
