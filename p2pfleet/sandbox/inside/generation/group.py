@@ -79,7 +79,7 @@ class Group:
 
     def advance(self) -> None:
         """Read the first waiting units if they have room; otherwise add a token to every row."""
-        began_ns = self._engine.clock_ns()
+        began_ns, was_long = self._engine.clock_ns(), self._long
         number, first = next(iter(self._waiting.items()), (0, None))
         packs, owed = first is not None and self._packs(first), 0.0
         if packs and not (self._rows and self._owed_us > 0):
@@ -98,11 +98,11 @@ class Group:
             if self.used_us[number] > 1000 * self._cpu_ms and number in self._waiting:
                 del self._waiting[number]
                 self.finished[number] = None
-        self._release(shares)
+        self._release(shares if self._long == was_long else dict(self._rows))
 
-    def _release(self, advanced: Collection[int]) -> None:
-        """Take those ``advanced`` rows out that have ended, or that must be read again."""
-        for row in reversed([row for row, one in enumerate(self._rows) if one[0] in advanced]):
+    def _release(self, affected: Collection[int]) -> None:
+        """Take those ``affected`` rows out that have ended, or that must be read again."""
+        for row in reversed([row for row, one in enumerate(self._rows) if one[0] in affected]):
             number, answer = self._rows[row]
             done = answer.complete and number not in self.finished and not answer.wanted(1)
             if done or self.used_us[number] > 1000 * self._cpu_ms:
