@@ -87,10 +87,10 @@ async def open_link(place: DataDir) -> AsyncIterator[Link]:
         yield SocketLink(place.folder)
         return
     from p2pfleet.api.job import warn_caller
-    from p2pfleet.node.renewal import missing_key_warning
+    from p2pfleet.node.renewal import other_key_warning
 
     config = await trio.to_thread.run_sync(publisher_config, place)
-    if warning := missing_key_warning(config.data_dir):
+    if warning := other_key_warning(config.data_dir):
         warn_caller([warning])
     with logged_aside(config.data_dir / LOG_FILE, config.log_level):
         async with open_embedded(config) as link:

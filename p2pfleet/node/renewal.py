@@ -13,7 +13,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from p2pfleet.adapters.store.identity import Moved, load_identity, peer_of
+from p2pfleet.adapters.store import identity
+from p2pfleet.adapters.store.identity import Moved, load_identity, mark_identity, peer_of
 from p2pfleet.adapters.store.sqlite_store import SqliteStore, open_own_manifests
 from p2pfleet.config.network_file import NETWORK_FILE, load_network, save_network
 from p2pfleet.config.node_file import NODE_FILE
@@ -25,7 +26,7 @@ from p2pfleet.durable_file import os_errors_explained, replace_file, sync_folder
 from p2pfleet.jobs.earlier_keys import FOLDER_PREFIX
 from p2pfleet.node.data_dir import folder_option
 
-IDENTITY_FILE: Final = "identity.key"
+IDENTITY_FILE: Final = identity.IDENTITY_FILE
 NEXT_FILE: Final = "identity.next"
 _RECORDS: Final = (
     "node.sqlite-wal", "node.sqlite-shm", "node.sqlite", "packs", "submitted", "invitations.json",
@@ -75,17 +76,15 @@ def jobs_without_key(folder: Path) -> dict[JobId, Sealed]:
     return {job: one for job, one in manifests.items() if peer_text(one.signer) != peer}
 
 
-def missing_key_warning(folder: Path) -> str:
-    """Return the warning for a folder that lacks the key of its store; otherwise ``""``."""
+def other_key_warning(folder: Path) -> str:
+    """Return the warning for a folder whose key is not that of its store; otherwise ``""``."""
     key, store = folder / IDENTITY_FILE, folder / "node.sqlite"
     is_archive = folder.name.startswith(FOLDER_PREFIX) and (folder.parent / IDENTITY_FILE).exists()
-    if is_archive or (folder / NEXT_FILE).exists() or not store.exists():
+    if is_archive or (folder / NEXT_FILE).exists() or not (store.exists() and key.exists()):
         return ""
-    if key.exists() and (has_damaged_key(folder) or not jobs_without_key(folder)):
+    if has_damaged_key(folder) or not jobs_without_key(folder):
         return ""
-    problem = "is missing, so this folder gets a new identity"
-    if key.exists():
-        problem = "is not the key that published this folder's unfinished jobs"
+    problem = "is not the key that published this folder's unfinished jobs"
     return (
         f"{key} {problem}. Only the old key can finish its jobs or own its project. If you have a "
         "copy of it, stop the node and put it in that file's place. Without one, a project's owner "
@@ -126,6 +125,7 @@ def finish_renewal(folder: Path) -> None:
         aside = archive_identity(folder)
         with os_errors_explained(folder):
             (folder / NEXT_FILE).replace(folder / IDENTITY_FILE)
+            mark_identity(folder / IDENTITY_FILE)
             sync_folder(folder)
         if aside is not None and (folder / NETWORK_FILE).exists():
             with os_errors_explained(folder), suppress(P2pfleetError):

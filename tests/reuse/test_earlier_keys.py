@@ -247,8 +247,12 @@ def test_a_new_key_does_not_replace_the_evidence_that_a_lost_one_signed(node):
     done = embed(TEXTS[:10], output="folder")["job"]
     node.stop()
     Path("data/identity.key").unlink()
+    assert invoke("job", "results", done["id"], "--output", "folder").exit_code == 6
+    command("identity", "renew")
+    (aside,) = Path("data").glob("identity-lost-*")
+    place = "--data-dir", aside, "--network", "data/network.toml"
     for results, code in ("folder.table.parquet", 0), ("folder", 2):
-        saved = invoke("job", "results", done["id"], "--output", results)
+        saved = invoke("job", "results", done["id"], "--output", results, *place)
         assert (saved.exit_code, "no other key can sign" in saved.output) == (code, True)
         assert "their proof" not in saved.output
         command("verify", results, "--publisher", done["publisher"])

@@ -17,7 +17,8 @@ from p2pfleet.runtime.crypto.roster_gate import RosterGate
 from p2pfleet.runtime.crypto.signing import Signer, open_sealed
 from tests.core.samples import CONSENT, WALL_MS
 
-OWNER, GUEST, OTHER, KEY = (Signer(bytes([n]) * 32) for n in range(4))
+OWNER, GUEST, OTHER = (Signer(bytes([n]) * 32) for n in range(3))
+KEY = Signer(membership.checked_seed(bytes([3]) * 32, None))
 LAB = NetworkFile(NetworkParameters("lab", owner=OWNER.peer, puzzle_bits=0, closed=True))
 HOUR_MS = 3_600_000
 

@@ -2,6 +2,9 @@
 
 It has three lines: a label with the format version, the 32-byte seed in base64, and the peer id,
 which also detects a mistyped or truncated seed.
+
+A data folder gets a key unasked only once. After that a missing file is a loss, and only its user
+knows whether to restore the key or to give up what it owned.
 """
 
 from __future__ import annotations
@@ -42,6 +45,9 @@ _MOVED_LABEL = f"{_LABEL_START}{_MOVED}: its secret key was taken to another mac
 _VERSION = "1"
 _MAX_FILE_BYTES = 4096
 _DRAWS_A_STEP = 1000
+IDENTITY_FILE = "identity.key"
+MADE_FILE = "identity.made"
+"""An empty file which says that its folder has had a key. A node's store says so too."""
 
 Progress = Callable[[int, float], None]
 
@@ -62,6 +68,29 @@ class Moved(P2pfleetError):
         self.peer = peer
 
 
+def is_lost(path: Path) -> bool:
+    """Whether ``path`` is a data folder's key, and has gone missing."""
+    folder = path.parent
+    # The archive of a lost key's records needs some key to be read, and publishes nothing.
+    if path.name != IDENTITY_FILE or folder.name.startswith("identity-lost-"):
+        return False
+    # In this order, since another process that makes the first key writes the others after it.
+    had_key = any((folder / one).exists() for one in (MADE_FILE, "node.sqlite"))
+    return had_key and not os.path.lexists(path)
+
+
+def refuse_lost_identity(path: Path) -> None:
+    """Raise :class:`P2pfleetError` if the key :func:`is_lost`."""
+    if is_lost(path):
+        raise _unusable(f"the identity file {path} is missing, and no new key was made.")
+
+
+def mark_identity(path: Path) -> None:
+    """Note that the folder has had a key, if ``path`` is its identity. Raises OSError."""
+    if path.name == IDENTITY_FILE:
+        path.with_name(MADE_FILE).touch(0o600)
+
+
 def peer_of(seed: bytes) -> PeerId:
     """The peer (its Ed25519 public key) whose secret seed, 32 bytes, this is."""
     return PeerId(bytes(SigningKey(seed).verify_key))
@@ -70,19 +99,21 @@ def peer_of(seed: bytes) -> PeerId:
 def load_or_create_identity(
     path: Path, terms: NetworkTerms | None = None, progress: Progress | None = None
 ) -> bytes:
-    """The 32-byte seed in the identity file ``path``; a new one is drawn if there is no file.
+    """The 32-byte seed in the identity file ``path``; a folder's first one is drawn.
 
     With ``terms`` its key fits that network, which may take seconds to find. Until it is found
     nothing is written, and an exception out of ``progress`` (seeds drawn so far, seconds since the
     first) ends the search. When several processes create the file at once, all get the same seed.
-    Raises :class:`P2pfleetError` when others may read the file, it is damaged, it cannot be used,
-    or the key in it does not fit.
+    Raises :class:`P2pfleetError` when others may read the file, it is damaged or lost, it cannot be
+    used, or the key in it does not fit.
     """
     with os_errors_explained(path):
         make_folder(path.parent)
+        refuse_lost_identity(path)
         # A dangling link counts as a file: its target may be a disk that is not mounted today.
         if not os.path.lexists(path):
             _create(path, _fitting_seed(terms, progress))
+            mark_identity(path)
         seed = _load(path)
     if terms is not None and not fits(terms, peer_of(seed)):
         raise usage_error(
@@ -97,6 +128,7 @@ def load_identity(path: Path) -> bytes:
     """The 32-byte seed in the identity file ``path``. Raises :class:`P2pfleetError` as
     :func:`load_or_create_identity` does, :class:`Moved`, and when there is no file."""
     with os_errors_explained(path):
+        refuse_lost_identity(path)
         if not os.path.lexists(path):
             raise usage_error(
                 f"there is no identity in {path.parent}.",
@@ -114,6 +146,7 @@ def put_identity(path: Path, seed: bytes) -> None:
     """Make ``seed`` the identity in ``path``, whatever was there before; durable."""
     with os_errors_explained(path):
         replace_file(path, _text(seed))
+        mark_identity(path)
 
 
 def give_up_identity(path: Path) -> None:
@@ -174,9 +207,9 @@ def _load(path: Path) -> bytes:
         if why := exposure(path):
             raise P2pfleetError(
                 f"others may read or change the identity file {path} ({why}).",
-                f"Run: {restrict_command(path)} If it may have been read already, move it away to "
-                f"get a new identity. If that command has no effect, as on a shared folder, choose "
-                f"another {option('data_dir')}.",
+                f"Run: {restrict_command(path)} If it may have been read already, get a new one "
+                f"with 'p2pfleet identity renew'. If the first command has no effect, as on a "
+                f"shared folder, choose another {option('data_dir')}.",
             )
         data = os.read(descriptor, _MAX_FILE_BYTES + 1)
     return _parse(path, data)
@@ -213,14 +246,19 @@ def _parse(path: Path, data: bytes) -> bytes:
 
 
 def _damaged(path: Path, reason: str) -> P2pfleetError:
+    return _unusable(f"the identity file {path} is damaged: {reason}.")
+
+
+def _unusable(message: str) -> P2pfleetError:
     return P2pfleetError(
-        f"the identity file {path} is damaged: {reason}.",
+        message,
         suggest(
-            "Restore it from a backup, or from an export with '{}'. Without either, move it away "
-            "and start again: the node gets a new identity, without the old one's credit. If the "
-            "key owned a project, use '{}' instead.",
+            "Restore it from a backup, or from an export with '{}'. Without either, a project's "
+            "owner runs '{}'. Anybody else gets a new identity with '{}', without the old one's "
+            "credit and jobs.",
             "identity import FILE",
             "project recover",
+            "identity renew",
         ),
         ExitCode.DAMAGED,
     )

@@ -90,7 +90,7 @@ def _requirements() -> list[str]:
 
 def folder(context: CheckContext) -> Finding:
     """Whether the data folder and the key in it are their owner's only."""
-    from p2pfleet.adapters.store.identity import load_identity
+    from p2pfleet.adapters.store.identity import load_identity, refuse_lost_identity
 
     name, place = "data folder", context.folder
     begin = "It is made when the folder gets a project, or at the node's first start."
@@ -103,9 +103,10 @@ def folder(context: CheckContext) -> Finding:
                 "Run this as the user that runs the node.",
             )  # fmt: skip
         key = place / IDENTITY_FILE
-        if not key.exists():
-            return Finding(name, "warning", f"{place} has no identity yet", begin)
         try:
+            refuse_lost_identity(key)
+            if not key.exists():
+                return Finding(name, "warning", f"{place} has no identity yet", begin)
             load_identity(key)
         except P2pfleetError as error:
             return Finding(name, "problem", error.message, error.suggestion)

@@ -39,15 +39,20 @@ def renew(output: Output, place: DataDir, invitations: tuple[str, ...], owner: b
     reputation and jobs stay with the old identity, whose files are moved into a subfolder. Each
     closed network needs a new INVITATION: its text, or a file containing it. A running node
     restarts by itself.
+
+    If keys are missing or damaged, only those are replaced.
     """
     from p2pfleet.adapters.store import lock_data_dir, peer_of
-    from p2pfleet.node.renewal import NEXT_FILE, current_peer, finish_renewal
+    from p2pfleet.adapters.store.identity import IDENTITY_FILE, is_lost
+    from p2pfleet.node.renewal import NEXT_FILE, current_peer, finish_renewal, has_damaged_key
 
     home = place.folder
     networks = {one: load_network(one / NETWORK_FILE) for one in project_folders(home)}
     if not networks:
         raise usage_error(f"{home} has no project.", "Give the copy's folder with --data-dir.")
-    before = {folder: current_peer(folder) for folder in networks}
+    lost = [one for one in networks if is_lost(one / IDENTITY_FILE) or has_damaged_key(one)]
+    networks = {one: networks[one] for one in lost} or networks
+    before = {one: None if lost else current_peer(one) for one in networks}
     for folder, network in networks.items():
         key = network.owner
         if not owner and key is not None and peer_text(key) == before[folder]:

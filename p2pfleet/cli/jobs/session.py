@@ -107,7 +107,8 @@ def check_used(place: DataDir) -> None:
 
 
 def _was_used(folder: Path) -> bool:
-    return any(os.path.exists(folder / name) for name in ("identity.key", "node.sqlite"))
+    names = "identity.key", "identity.made", "node.sqlite"
+    return any(os.path.exists(folder / name) for name in names)
 
 
 def embedded_node(link: Link) -> RunningNode | None:

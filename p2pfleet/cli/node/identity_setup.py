@@ -15,10 +15,10 @@ def make_identity(output: Output, folder: Path, network: NetworkFile, file: str 
     """Return the seed of the identity in ``folder``, first creating one that fits ``network``.
 
     A KeyboardInterrupt leaves nothing behind. Raises :class:`P2pfleetError` if the identity cannot
-    be used, or was made for another network.
+    be used, is lost, or was made for another network.
     """
     from p2pfleet.adapters.store import load_or_create_identity
-    from p2pfleet.node.renewal import missing_key_warning
+    from p2pfleet.node.renewal import NEXT_FILE, other_key_warning
 
     name, bits, said = plain_name(network.parameters.name), network.parameters.puzzle_bits, 0.0
 
@@ -37,6 +37,8 @@ def make_identity(output: Output, folder: Path, network: NetworkFile, file: str 
             return
         said = seconds
 
-    if file == _KEY and (warning := missing_key_warning(folder)):
+    if file == _KEY and (warning := other_key_warning(folder)):
         output.note(f"warning: {warning}")
+    if not (folder / file).exists() and (folder / NEXT_FILE).exists():
+        file = NEXT_FILE  # the node adopts it
     return load_or_create_identity(folder / file, network.terms, progress)

@@ -45,10 +45,12 @@ PROJECT_FILES: Final = (
     "figures.sqlite", "figures.sqlite-shm", "figures.sqlite-wal", "name-told.json",
     "owner-bans.json", "project-bans.json", "public-jobs", "share.json", "submitted", "turns.json",
     "work.json", "trust.json", "invited_pages.json", "worker-names.json",
-    "identity.key", NETWORK_FILE,
+    "identity.made", "identity.key", NETWORK_FILE,
 )  # fmt: skip
 """What belongs to a project and not to the machine, in the order in which it is moved."""
-_IMPORTED: Final = {"VERSION", "lock", "identity.key", NETWORK_FILE, "admission", "machines.json"}
+_IMPORTED: Final = {
+    "VERSION", "lock", "identity.key", "identity.made", NETWORK_FILE, "admission", "machines.json",
+}  # fmt: skip
 
 
 def project_folders(home: Path) -> list[Path]:

@@ -12,7 +12,7 @@ from msgspec import Meta
 from nacl.signing import SigningKey
 
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error
-from p2pfleet.core.model.ids import PeerId, PeerIdField, peer_text
+from p2pfleet.core.model.ids import PeerId, PeerIdField, peer_text, sha256
 from p2pfleet.core.model.network import (
     MEMBER_PAGES,
     MEMBERS_A_PAGE,
@@ -214,6 +214,12 @@ class OpenedInvitation(msgspec.Struct, frozen=True):
     web_pages: WebPages = ()
 
 
+def checked_seed(seed: bytes, swarm_key: bytes | None) -> bytes:
+    """End an invitation's seed in a mark and a checksum of the swarm key, which is not signed."""
+    head = seed[:24]
+    return head + sha256(head)[:4] + sha256(head + (swarm_key or b""))[:4]
+
+
 def write_invitation(
     network: NetworkFile,
     signer: Signer,
@@ -235,6 +241,7 @@ def write_invitation(
         raise usage_error(
             "An invitation is limited to 30 days and 256 peers.", "Choose fewer --hours or --uses."
         )
+    seed = checked_seed(seed, network.swarm_key)
     key = PeerId(bytes(SigningKey(seed).verify_key))
     body = Invitation(network.id, signer.peer, key, name, uses, now_ms, now_ms + life_ms)
     try:
@@ -281,6 +288,9 @@ def _opened_invitation(text: str) -> OpenedInvitation:
     )
     data = base64.b64decode(body + "=" * (-len(body) % 4), altchars=b"-_", validate=True)
     found: _InvitationText = decode(data, kind, MAX_INVITATION_CHARACTERS)
+    checked = checked_seed(found.seed, found.swarm_key)
+    if found.seed[:28] == checked[:28] and found.seed != checked:
+        raise Malformed("its swarm key is damaged")
     addresses, web_pages = split_addresses(found.bootstrap)
     network = NetworkFile(found.parameters, addresses, swarm_key=found.swarm_key)
     if isinstance(found, _SuccessorsText):

@@ -142,7 +142,7 @@ def test_an_owner_signs_with_a_key_that_does_not_fit(invoke: Invoke, tmp_path: P
     joined = invoke("init", "--network", "n.toml", "--data-dir", "owner", "--json")
     assert "does not fit" in refused(joined, ExitCode.USAGE)
     left = sorted(path.name for path in (tmp_path / "owner").iterdir())
-    assert left == ["identity.key"], "it did not join"
+    assert left == ["identity.key", "identity.made"], "it did not join"
 
 
 def test_a_file_that_is_there_is_not_made_again(invoke: Invoke, owned: Path) -> None:

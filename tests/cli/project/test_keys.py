@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import shutil
 from pathlib import Path
@@ -9,13 +10,17 @@ from typing import Any
 
 import pytest
 
+from p2pfleet import Client
 from p2pfleet.adapters.store import SqliteStore
 from p2pfleet.config.network_file import load_network
+from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import parse_peer, peer_text
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.core.wire.messages import REPLACEMENTS_MAX, SEQUENCE_MAX
 from p2pfleet.node.project.description import parse_project, read_project
+from p2pfleet.node.project.folders import make_place
 from p2pfleet.node.project.owner.records import folder_key
+from p2pfleet.node.project.owner.recovery_file import read_recovery
 from tests.cli.conftest import Invoke, document
 from tests.support.cli.project_keys import STRANGER, Run, new, run, show, site, steal
 from tests.support.cli.projects import Site
@@ -193,6 +198,80 @@ def test_a_damaged_key_points_to_the_recovery_which_then_completes(run, site, in
     back = run("project", "recover", made["link"], "--recovery-file", made["recovery_file"])
     assert back["owner"] == peer_text(folder_key(home).peer) != made["peer"]
     assert (home / "identity.damaged").read_text() == "half a"
+
+
+NEED_THE_KEY = [
+    ("run", "--for", "1s"), ("job", "list"), ("identity", "show"), ("doctor",),
+    ("project", "update", "--name", "Songs"), ("project", "replace-key"),
+    ("network", "create", "other.toml", "--name", "other", "--owned"),
+    ("join", "home/project.json", "--agree"),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize("release", ["this", "0.7.0"])
+def test_no_command_replaces_a_missing_key_unasked(run, site, invoke, home, release):
+    made = new(run, site)
+    (home / "identity.key").rename("backup")
+    if release == "0.7.0":
+        (home / "identity.made").unlink()
+        SqliteStore.open(home / "node.sqlite").close()
+    for words in NEED_THE_KEY:
+        done = invoke(*words)
+        said = " ".join(done.output.split())
+        assert (done.exit_code != 0, "identity.key is missing" in said) == (True, True), (
+            words,
+            said,
+        )
+        assert ("backup" in said, "project recover" in said) == (True, True)
+    with pytest.raises(P2pfleetError, match="is missing"):
+        Client(data_dir=home).start()
+    assert not (home / "identity.key").exists()
+    Path("backup").rename(home / "identity.key")
+    assert run("identity", "show")["peer"] == made["peer"]
+
+
+@pytest.mark.parametrize("lose", [Path.unlink, lambda key: key.write_text("half a")])
+def test_a_lost_key_is_given_up_on_request_and_other_projects_keep_theirs(run, site, home, lose):
+    new(run, site)
+    run("network", "create", "other.toml", "--name", "other", "--puzzle-bits", "0")
+    kept = folder_key(other := make_place(home, load_network(Path("other.toml")))).peer
+    lose(home / "identity.key")
+    (renewed,) = run("identity", "renew")["identities"]
+    assert (renewed["peer"], folder_key(other).peer) == (peer_text(folder_key(home).peer), kept)
+
+
+def test_any_changed_character_of_a_recovery_file_is_refused(run, site, invoke, tmp_path):
+    made = new(run, site, "--closed", "--contact", "Zoë")
+    whole, file = Path(made["recovery_file"]).read_text(), tmp_path / "stick"
+    right = read_recovery(Path(made["recovery_file"]))
+    for at in (at for at, char in enumerate(whole) if not char.isspace()):
+        file.write_text(whole[:at] + ("1" if whole[at] != "1" else "2") + whole[at + 1 :])
+        with pytest.raises(P2pfleetError, match="damaged"):
+            read_recovery(file)
+
+    swarm_key = right.network.swarm_key.hex()
+    file.write_text(whole.replace(swarm_key, swarm_key[::-1]))
+    place = "--recovery-file", file, "--data-dir", tmp_path / "new"
+    assert invoke("project", "recover", made["link"], *place).exit_code == 6
+    assert not (tmp_path / "new").exists()
+
+    fields = json.loads(whole)
+    file.write_text(json.dumps(fields, sort_keys=True, ensure_ascii=False), "utf-16")
+    assert read_recovery(file) == right
+    del fields["checksum"]
+    file.write_text(json.dumps(fields | {"format": "p2pfleet-recovery/1"}))
+    assert read_recovery(file) == right
+
+
+def test_an_invitation_with_a_damaged_swarm_key_is_refused(run, site, invoke, home):
+    new(run, site, "--closed")
+    run("network", "invite", "--output", "invitation")
+    prefix, _, body = Path("invitation").read_text().strip().partition(":")
+    key = load_network(home / "network.toml").swarm_key
+    data = base64.urlsafe_b64decode(body + "==").replace(key, key[::-1])
+    damaged = f"{prefix}:{base64.urlsafe_b64encode(data).decode().rstrip('=')}"
+    refused = invoke("network", "join", damaged, "--data-dir", "guest")
+    assert (refused.exit_code, "swarm key is damaged" in refused.stderr) == (2, True)
 
 
 def test_the_store_of_a_deleted_key_is_archived_by_a_recovery(run, site, home):

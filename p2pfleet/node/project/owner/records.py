@@ -35,10 +35,11 @@ def issued_file(folder: Path) -> JsonFile[tuple[Issued, ...]]:
 
 def folder_key(folder: Path, existing: bool = False) -> Signer:
     """Return the key in ``folder``, creating it unless it must be ``existing``."""
-    from p2pfleet.adapters.store import load_or_create_identity
+    from p2pfleet.adapters.store.identity import load_or_create_identity, refuse_lost_identity
     from p2pfleet.runtime.crypto.signing import Signer
 
     file = folder / "identity.key"
+    refuse_lost_identity(file)
     if existing and not os.path.lexists(file):
         raise usage_error(
             f"There is no identity in {folder}.",

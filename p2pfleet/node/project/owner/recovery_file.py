@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 import os
 from dataclasses import dataclass
 from pathlib import Path
@@ -35,7 +37,9 @@ class _Texts(msgspec.Struct, frozen=True):
 
 
 class _File(msgspec.Struct, frozen=True):
-    format: Literal["p2pfleet-recovery/1"]
+    """Format 2 adds a ``checksum`` of these fields, for the swarm key and the texts."""
+
+    format: Literal["p2pfleet-recovery/1", "p2pfleet-recovery/2"]
     about: str
     secret: _Secret
     network: NetworkText
@@ -87,7 +91,7 @@ def write_recovery(recovery: Recovery, file: Path | None, folder: Path) -> Path:
     """Write a new file, by default at one of :func:`default_places`, and return its path."""
     network = recovery.network
     content = _File(
-        "p2pfleet-recovery/1",
+        "p2pfleet-recovery/2",
         _ABOUT,
         recovery.seed.hex(),
         NetworkText.of(network.parameters),
@@ -95,7 +99,12 @@ def write_recovery(recovery: Recovery, file: Path | None, folder: Path) -> Path:
         tuple(map(ChangeText.of, recovery.changes)),
         _Texts(*(recovery.texts[key] for key in TEXTS)),
     )
-    data, problem = msgspec.json.format(msgspec.json.encode(content)) + b"\n", ""
+    fields = msgspec.to_builtins(content)
+    # In ASCII, which survives an editor or a password manager with another encoding.
+    data, problem = (
+        f"{json.dumps(fields | {'checksum': _checksum(fields)}, indent=2)}\n".encode(),
+        "",
+    )
     for place in [file] if file else default_places(folder, network.parameters.name, network.id):
         try:
             make_folder(place.parent)
@@ -122,16 +131,26 @@ def read_recovery(file: Path) -> Recovery:
     except (Malformed, msgspec.MsgspecError, ValueError, OverflowError, RecursionError) as error:
         raise P2pfleetError(
             f"{file} is no recovery key, or is damaged: {ascii(str(error))[1:-1][:200]}.",
-            "Give the file that 'p2pfleet project new' or 'project add-recovery' wrote.",
+            "Nothing was changed. Give the file that 'p2pfleet project new' or 'project "
+            "add-recovery' wrote. If no copy is intact, see 'p2pfleet manual reference/keys'.",
             ExitCode.DAMAGED,
         ) from error
+
+
+def _checksum(fields: dict[str, Any]) -> str:
+    """Hash the values, so that other indentation or line ends do no harm."""
+    return hashlib.sha256(msgspec.json.encode(fields, order="sorted")).hexdigest()[:16]
 
 
 def _parse(data: bytes) -> Recovery:
     from p2pfleet.runtime.crypto.signing import Signer, open_sealed
 
     wide = data.startswith((b"\xff\xfe", b"\xfe\xff"))
-    found = msgspec.json.decode(data.decode("utf-16" if wide else "utf-8-sig"), type=_File)
+    text = data.decode("utf-16" if wide else "utf-8-sig")
+    found, fields = msgspec.json.decode(text, type=_File), msgspec.json.decode(text)
+    stated = fields.pop("checksum", None)
+    if (stated or found.format != "p2pfleet-recovery/1") and stated != _checksum(fields):
+        raise Malformed("its checksum does not match its content")
     swarm_key = None if found.swarm_key is None else bytes.fromhex(found.swarm_key)
     network = NetworkFile(found.network.parameters(), swarm_key=swarm_key)
     changes = key_chain(open_sealed(one.sealed(network.id)) for one in found.changes)
