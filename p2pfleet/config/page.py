@@ -33,7 +33,8 @@ class PageConfig(msgspec.Struct, frozen=True):
         key: A PEM file with the private key, unless ``certificate`` holds it too.
         proxies: The addresses and networks whose ``X-Forwarded-For`` header is believed.
         url: The public address of a host's page. Only a host's configuration has it.
-        acme: The ACME directory from which a host gets its certificate; empty for none.
+        acme: The ACME directory from which the page gets its certificate; empty for none.
+        name: The public name in that certificate, for a node that is no host.
     """
 
     port: Port | None = None
@@ -43,6 +44,13 @@ class PageConfig(msgspec.Struct, frozen=True):
     proxies: Annotated[tuple[Address, ...], Meta(max_length=64)] = ("127.0.0.1", "::1")
     url: Annotated[str, Meta(max_length=PAGE_MAX, pattern=PAGE)] | None = None
     acme: Annotated[str, Meta(max_length=400)] = ""
+    name: Annotated[str, Meta(pattern=r"^[a-z0-9.:-]{1,253}\Z")] | None = None
+
+    @property
+    def certified_url(self) -> str:
+        """The address of a page that has ``acme``."""
+        name = self.name or ""
+        return self.url or f"https://{f'[{name}]' if ':' in name else name}"
 
 
 PAGE_KEYS: Final = keys_of(PageConfig, "page_")
@@ -66,8 +74,8 @@ def checked_page(values: Mapping[str, Any], origin: Path, mistakes: Mistakes) ->
             )
     if page.get("acme") and not re.match(DIRECTORY, page["acme"]):
         mistakes.add("page_acme", f"{page['acme']!r} is not an https URL")
-    elif page.get("acme") and ("url" not in page or "certificate" in page):
-        mistakes.add("page_acme", "it needs page_url, and replaces page_certificate")
+    elif page.get("acme") and (not page.keys() & {"url", "name"} or "certificate" in page):
+        mistakes.add("page_acme", "it needs page_url or page_name, and replaces page_certificate")
     return PageConfig(**page | pem_files(page, "page_", origin, mistakes))
 
 

@@ -43,8 +43,11 @@ class Project:
         self.lab.run()
 
     def command(self, reader: Machine, system: str, link: str = "") -> str:
-        """Return the command that the page shows to ``reader``."""
-        return commands(wait_until("the page", lambda: fetched(reader, link or self.link)))[system]
+        """Return the command that the owner hands out, for her page or its copy at ``link``."""
+        assert not commands(wait_until("the page", lambda: fetched(reader, link or self.link)))
+        command = self.lab.type("project", "install-command")["install"][system]
+        page = self.link.partition("#")[0]
+        return command.replace(page, link or page)
 
     def compute(self) -> None:
         """Publish a job of which the owner computes no share, and verify its results."""

@@ -161,15 +161,18 @@ def test_only_what_was_shown_and_agreed_to_is_installed(ours, tmp_path, monkeypa
 
 
 def test_plain_http_needs_the_digest(ours, tmp_path, monkeypatch):
-    monkeypatch.setattr(download, "is_local", lambda _: False)
-    monkeypatch.setenv("no_proxy", "*")
-    with hosted(archive(tmp_path / "www", "1.0.0").parent) as url:
+    monkeypatch.setattr("p2pfleet.node.project.description.page_fetch.is_local", lambda _: False)
+    monkeypatch.setattr(upgrade, "can_ask", lambda _: True)
+    digest = hashlib.sha256((file := archive(tmp_path / "www", "1.0.0")).read_bytes()).hexdigest()
+    with hosted(file.parent) as url:
         ours.record(pinned := f"{url}/p2pfleet.zip#sha256={'0' * 64}")
-        shown = fleet("upgrade", "--check")
-        assert "plain http" in shown["warning"]
-        assert "--expect" in fleet("upgrade", "--yes", code=2)
+        for options in ["--check"], ["--yes"], [], ["--source", url], ["--yes", "--expect", ""]:
+            refused = CliRunner().invoke(cli, ["upgrade", *options], input="y\n")
+            assert (refused.exit_code, "plain http" in refused.stderr) == (2, True)
+        assert "digest" in fleet("upgrade", "--yes", "--expect", "0" * 64, code=1)
+        assert fleet("upgrade", "--check", "--source", pinned[:-64] + digest)["change"] == "newer"
         assert "another hash" in fleet("upgrade", "--yes", "--source", pinned, code=1)
-        fleet("upgrade", "--yes", "--expect", shown["digest"])
+        fleet("upgrade", "--yes", "--expect", digest)
     assert ours.offers == ["1.0.0"]
 
 

@@ -7,9 +7,12 @@ import json
 import os
 import re
 import shutil
+import ssl
 import subprocess
 import sys
+from http.server import HTTPServer, SimpleHTTPRequestHandler
 from pathlib import Path
+from threading import Thread
 
 import pytest
 
@@ -35,6 +38,7 @@ from tests.support.browser.public_page import (
     git,
     hosted,
     names,
+    self_signed,
     served,
 )
 from tests.support.waiting import wait_until
@@ -192,6 +196,29 @@ def test_the_page_carries_the_program_until_the_owner_names_a_source(tmp_path, m
         assert client.get("/project.json").status_code == 200
 
 
+@pytest.mark.parametrize(
+    ("page", "source", "offered"),
+    [
+        *((page, source, False)
+          for page in ("http://papers.example.org:8742", "http://192.168.1.2:8742")
+          for source in ("page", f"http://a.org/b.zip#sha256={HASH}", "http://127.0.0.1/b.zip")),
+        ("http://papers.example.org:8742", "https://a.org/b.git", True),
+        ("http://127.0.0.1:8742", "page", True),
+        ("https://papers.example.org", "page", True),
+        ("https://papers.example.org", f"http://a.org/b.zip#sha256={HASH}", True),
+        ("https://papers.example.org", "http://a.org/b.git", False),
+    ],
+)  # fmt: skip
+def test_no_page_leads_to_a_program_that_the_network_can_change(tmp_path, page, source, offered):
+    describe(tmp_path, page=page)
+    named_source(tmp_path).save(source)
+    export_page(tmp_path, tmp_path / "www")
+    html = (tmp_path / "www" / "index.html").read_text("utf-8")
+    assert (bool(commands(html)), "without HTTPS" in html) == (offered, not offered)
+    assert offered or not re.search(r"http://\S*\.(zip|git)|href=\"p2pfleet.zip", html)
+    assert (tmp_path / "www" / "p2pfleet.zip").exists() == (source == "page"), "for upgrades"
+
+
 def test_the_page_names_the_systems_that_do_not_work(tmp_path):
     named_source(tmp_path).save("page")
     with served(tmp_path) as client:
@@ -294,6 +321,32 @@ def test_the_command_clones_a_repository(tmp_path, typed):
     assert json.loads(done.stdout)[2:] == ["yes", "--page", url]
 
 
+@pytest.mark.parametrize("system", ["Linux", "macOS"])
+@pytest.mark.parametrize("file", ["b.zip", "tree/.git"])
+def test_the_command_follows_no_redirect_to_plain_http(tmp_path, typed, system, file):
+    www, (chain, key) = tmp_path / "www", self_signed(tmp_path)
+    shutil.make_archive(str(www / "b"), "zip", www, "tree")
+    for step in ("init -q", "add .", "commit -qm a", "update-server-info"):
+        git(www / "tree", *step.split())
+    trust = f"SSL_CERT_FILE={chain} CURL_CA_BUNDLE={chain} GIT_SSL_CAINFO={chain}"
+
+    class Redirect(SimpleHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response(302)
+            self.send_header("Location", plain + self.path)
+            self.send_header("Content-Length", "0")
+            self.end_headers()
+
+    with hosted(www) as plain, HTTPServer(("127.0.0.1", 0), Redirect) as secure:
+        (tls := ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).load_cert_chain(chain, key)
+        secure.socket = tls.wrap_socket(secure.socket, server_side=True)
+        Thread(target=secure.handle_request, daemon=True).start()
+        named = Source(f"https://127.0.0.1:{secure.server_port}/{file}")
+        done = typed(f"{trust} {install_command(system, named, None, origin=False)}")
+    assert (done.returncode, done.stdout) == (1, "")
+    assert re.search(r"unknown url type: http\b|Protocol \W*http\b", done.stderr)
+
+
 def test_no_command_is_made_of_an_unchecked_address():
     with pytest.raises(ValueError, match="shell"):
         install_command("Linux", Source("https://a.org/b.zip"), "https://a.org/$(x)", origin=False)
@@ -337,7 +390,8 @@ def test_a_browser_shows_the_command_for_its_system_and_address(tmp_path):
             page.goto(f"{url}/birds/index.html?from=mail#join")
             (shown,) = page.locator("details pre:visible").all_text_contents()
             described = commands(client.get("/").text)[system]
-            assert shown == described.replace("https://example.org", url) != described
+            joined = described.replace("https://example.org/birds#", f"{url}/birds#")
+            assert shown == joined != described, "the program does not follow to plain HTTP"
             page.wait_for_url(f"{url}/birds/index.html?from=mail#{fingerprint}")
 
         in_view = page.inner_text("main")

@@ -21,7 +21,7 @@ from tests.e2e.dashboard.conftest import press
 from tests.e2e.hosts import wants_hosts
 from tests.e2e.machine import Machine
 from tests.packaging.stranger import Project, terminal
-from tests.support.browser.public_page import hosted
+from tests.support.browser.public_page import commands, hosted
 from tests.support.installation import FIXED, wait_for, windows_wheels
 from tests.support.waiting import wait_until
 from tests.ui.browser import chromium
@@ -72,11 +72,12 @@ def test_start_upgrade_and_uninstall_from_the_start_menu(tmp_path: Path) -> None
     }  # fmt: skip
     with Internet() as internet, ExitStack() as stack:
         pc = Machine(internet.host("pc", behind=internet.router("home")), tmp_path, stack)
-        project, web = Project(internet, tmp_path, stack, "page"), internet.host("web")
-        with web.inside():
-            url = stack.enter_context(hosted(www, web.ip))
+        project = Project(internet, tmp_path, stack, "page")
+        with pc.host.inside():  # from another machine, an upgrade would need HTTPS
+            url = stack.enter_context(hosted(www))
         project.lab.enter("project", "export", www, "--url", url)
-        (tmp_path / "typed.cmd").write_text(f"@{project.command(pc, 'Windows', url)}\r\n")
+        command = commands((www / "index.html").read_text("utf-8"))["Windows"]
+        (tmp_path / "typed.cmd").write_text(f"@{command}\r\n")
         stack.enter_context(pc.host.inside())  # for Wine's server and for the browser
         stack.callback(wine.remove_prefix)
         environment, disk = wine.environment() | variables, wine.prefix() / "drive_c"
@@ -112,7 +113,7 @@ def test_start_upgrade_and_uninstall_from_the_start_menu(tmp_path: Path) -> None
         wait_for(page, "Health checks")
         raise_version(www / "p2pfleet.zip")
         press(page, "Upgrade…")
-        wait_for(page, "plain http")
+        wait_for(page, "Install this version?")
         press(page, "Install")
         wait_for(page, f"now has {FIXED}")
         press(page, "Close")

@@ -25,7 +25,7 @@ from p2pfleet.installation.build import (
 )
 from p2pfleet.installation.installer import origin_of_copy
 from p2pfleet.node.project.description.page_fetch import REDIRECTS_MAX, is_local
-from p2pfleet.node.project.description.source import Source, parse_source
+from p2pfleet.node.project.description.source import Source, is_protected, parse_source
 from p2pfleet.system import files
 from p2pfleet.system.tls import client_context
 from p2pfleet.ui.public.archive import ARCHIVE_FILE
@@ -41,24 +41,24 @@ _KINDS: Final = (
 
 @dataclass(frozen=True)
 class Offer:
-    """A private copy of a source tree. If ``protected``, nobody could change it in transit."""
+    """A private copy of a source tree."""
 
     source: str
     tree: Path
     digest: str
-    protected: bool = True
 
 
-def fetch(source: str, scratch: Path, *, named: bool) -> Offer:
+def fetch(source: str, scratch: Path, *, named: bool, checked: bool = False) -> Offer:
     """Put the tree at ``source`` into the empty folder ``scratch``.
 
     Args:
         source: An address or a path.
         scratch: A folder that only this user can write to.
         named: The user has just given the source, which otherwise is the recorded one.
+        checked: The caller compares the digest with one that the user has given.
 
     Raises:
-        P2pfleetError: It cannot be fetched, or is not p2pfleet.
+        P2pfleetError: It cannot be fetched safely, or is not p2pfleet.
     """
     if re.match(r"(?i)(git\+)?https?://", source):
         # A recorded hash is that of the installed version, and a project's link ends in its key.
@@ -68,13 +68,19 @@ def fetch(source: str, scratch: Path, *, named: bool) -> Offer:
         except P2pfleetError:
             advice = f"{_KINDS} A file's address may end in #sha256=HASH."
             raise usage_error("The source is not a usable web address.", advice) from None
+        if not (checked or address.sha256 or is_protected(address.url)):
+            raise usage_error(
+                f"{address} uses plain http, so anybody on the network could replace the program.",
+                "Name an https address with --source. Or ask the project's owner for the upgrade "
+                "command that 'p2pfleet project install-command' prints, which checks a hash.",
+            )
         return _from_web(address, scratch)
     if re.match(r"(ssh|file)://|\w[\w.-]*@\w[\w.-]*:", source):
-        return _cloned(origin_of_copy(source), scratch, protected=True)
+        return _cloned(origin_of_copy(source), scratch)
     path = Path(os.path.abspath(os.path.expanduser(source)))
     if not (path.is_dir() or path.is_file()):
         which = "The source" if named else "This installation's source"
-        advice = f"{_KINDS} A web address begins with https:// or http://."
+        advice = f"{_KINDS} A web address begins with https://."
         raise usage_error(f"{which}, {path}, does not exist.", advice)
     # Anybody can put something at a path in /tmp from which p2pfleet was once installed.
     foreign = None if named else files.foreign_owner(path)
@@ -86,22 +92,20 @@ def fetch(source: str, scratch: Path, *, named: bool) -> Offer:
     if path.is_dir():
         return _copied(path, scratch)
     with path.open("rb") as file:
-        return _unpacked(str(path), file.read(ARCHIVE_MAX_BYTES + 1), scratch, protected=True)
+        return _unpacked(str(path), file.read(ARCHIVE_MAX_BYTES + 1), scratch)
 
 
 def _from_web(source: Source, scratch: Path) -> Offer:
-    parts = urlsplit(source.url)
-    protected = parts.scheme == "https" or is_local(parts) or bool(source.sha256)
     url = source.download or f"{source.url}/{ARCHIVE_FILE}"
     status, content = _get(url)
     if not source.is_archive and status < 500 and not content.startswith(b"PK"):
-        return _cloned(source.url, scratch, protected)  # git may have credentials for it
+        return _cloned(source.url, scratch)  # git may have credentials for it
     if status != 200:
         advice = "Try again later." if status >= 500 or status == 429 else _KINDS
         raise P2pfleetError(f"{url} answers with status {status}.", advice)
     if source.sha256 not in ("", hashlib.sha256(content).hexdigest()):
         raise P2pfleetError(f"{url} has another hash than the one given.", "Check both.")
-    return _unpacked(source.url if source.download else url, content, scratch, protected)
+    return _unpacked(source.url if source.download else url, content, scratch)
 
 
 def _get(url: str) -> tuple[int, bytes]:
@@ -141,7 +145,7 @@ def _check_size(source: str, size: int, limit: int) -> None:
         raise usage_error(f"{source} exceeds {limit // 2**20} MiB, so it is not p2pfleet.", _KINDS)
 
 
-def _unpacked(source: str, content: bytes, scratch: Path, protected: bool) -> Offer:
+def _unpacked(source: str, content: bytes, scratch: Path) -> Offer:
     _check_size(source, len(content), ARCHIVE_MAX_BYTES)
     try:
         if content.startswith(b"PK"):
@@ -157,7 +161,7 @@ def _unpacked(source: str, content: bytes, scratch: Path, protected: bool) -> Of
     found = sorted(scratch.glob("*/install.py"))
     tree = found[0].parent if found and not (scratch / "install.py").exists() else scratch
     _check_tree(source, tree)
-    return Offer(source, tree, hashlib.sha256(content).hexdigest(), protected)
+    return Offer(source, tree, hashlib.sha256(content).hexdigest())
 
 
 def _untar(source: str, content: bytes, scratch: Path) -> None:
@@ -173,8 +177,18 @@ def _untar(source: str, content: bytes, scratch: Path) -> None:
                 target.write_bytes(file.read())
 
 
-def _cloned(source: str, scratch: Path, protected: bool) -> Offer:
-    command = ["git", "clone", "--quiet", "--depth=1", "--", source, str(scratch / "clone")]
+def _cloned(source: str, scratch: Path) -> Offer:
+    strict = ["-c", "protocol.http.allow=never"] if source.startswith("https:") else []  # redirects
+    command = [
+        "git",
+        *strict,
+        "clone",
+        "--quiet",
+        "--depth=1",
+        "--",
+        source,
+        str(scratch / "clone"),
+    ]
     try:
         subprocess.run(command, capture_output=True, timeout=_GIT_S, check=True)
     except (OSError, subprocess.SubprocessError) as error:
@@ -185,7 +199,7 @@ def _cloned(source: str, scratch: Path, protected: bool) -> Offer:
         ) from error
     _check_tree(source, scratch / "clone")
     copy = _copied(scratch / "clone", scratch / "tree")
-    return Offer(source, copy.tree, copy.digest, protected)
+    return Offer(source, copy.tree, copy.digest)
 
 
 def _copied(clone: Path, scratch: Path) -> Offer:

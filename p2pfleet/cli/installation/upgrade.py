@@ -12,7 +12,6 @@ import sys
 import tempfile
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
 
 import click
 
@@ -31,12 +30,6 @@ from p2pfleet.installation.tools import Failure
 from p2pfleet.node.project.description.source import parse_source
 from p2pfleet.system.shared_folders import is_shared
 
-_UNPROTECTED: Final = (
-    "The source uses plain http, so anybody on the network can replace the program. Go on only on "
-    "a network that you trust, or if the source's owner confirms the digest, which for an archive "
-    "is its SHA-256 hash."
-)
-
 
 @click.command(epilog=exit_codes())
 @click.option(
@@ -46,7 +39,9 @@ _UNPROTECTED: Final = (
 )  # fmt: skip
 @click.option("--check", is_flag=True, help="Only show what the source offers.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
-@click.option("--expect", metavar="DIGEST", help="Install only what --check showed with DIGEST.")
+@click.option(
+    "--expect", metavar="DIGEST", help="Install only what has this DIGEST, as --check shows it."
+)
 @click.option("--allow-downgrade", is_flag=True, help="Install an older version too.")
 @with_output
 def upgrade(
@@ -73,20 +68,19 @@ def upgrade(
         prefix="p2pfleet-upgrade-", ignore_cleanup_errors=True
     ) as scratch:
         with output.while_busy(lambda: "still fetching the source"):
-            offer = fetch(address, Path(scratch), named=source is not None)
+            offer = fetch(address, Path(scratch), named=source is not None, checked=bool(expect))
         offered = identify(offer.tree / "p2pfleet")
         change = change_between(installed, offered)
         document = {
             "source": offer.source, "installed": installed, "offered": offered,
             "digest": offer.digest, "change": change,
-            "warning": "" if offer.protected else _UNPROTECTED, "upgraded": False,
+            "warning": "", "upgraded": False,
         }  # fmt: skip
         lines = [
             f"source     {offer.source}",
             f"installed  {described(installed)}",
             f"offered    {described(offered)}: {change}",
             f"digest     {offer.digest}",
-            *([] if offer.protected else [f"warning    {_UNPROTECTED}"]),
         ]
         if check:
             output.result(document, lines)
@@ -105,7 +99,7 @@ def upgrade(
                 f"This version is installed already.{kept}",
                 "If a project requires a newer one, ask its owner when this source will have it.",
             ]
-        elif _is_wanted(output, offer, change, yes, bool(expect), allow_downgrade):
+        elif _is_wanted(output, offer, change, yes, allow_downgrade):
             _install(output, ours, offer, offered)
             if not (WINDOWS or is_shared(ours.environment)):
                 atexit.register(_delete_own_version, ours)
@@ -123,9 +117,7 @@ def _installed(ours: Installation) -> dict[str, str]:
     return identify(ours.package(ours.current()) or PACKAGE)
 
 
-def _is_wanted(
-    output: Output, offer: Offer, change: str, yes: bool, expected: bool, allow_downgrade: bool
-) -> bool:
+def _is_wanted(output: Output, offer: Offer, change: str, yes: bool, allow_downgrade: bool) -> bool:
     if change == "older" and not (offer.tree / "p2pfleet" / "installation").is_dir():
         raise usage_error(
             "The source offers a release before 0.6.0, which cannot replace this one.",
@@ -136,15 +128,10 @@ def _is_wanted(
             "The source offers an older version, which may lack security fixes.",
             "Name a newer one with --source, or add --allow-downgrade.",
         )
-    if yes and not (offer.protected or expected):
-        raise usage_error(
-            "--yes does not suffice for a source on plain http.",
-            "Check the digest, and give it with --expect.",
-        )
     if not (yes or can_ask(output)):
         raise usage_error("An upgrade needs your consent.", "Run it in a terminal, or add --yes.")
     question = "Whoever controls this source can run any program as you. Install it?"
-    return yes or click.confirm(question, default=change == "newer" and offer.protected, err=True)
+    return yes or click.confirm(question, default=change == "newer", err=True)
 
 
 def _install(output: Output, ours: Installation, offer: Offer, offered: dict[str, str]) -> None:

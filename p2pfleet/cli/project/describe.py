@@ -23,6 +23,7 @@ from p2pfleet.cli.options import (
 )
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.cli.project import servers
+from p2pfleet.cli.project.own_certificate import OwnPage, terms_option
 from p2pfleet.cli.project.reach import note_reach, note_spread
 from p2pfleet.cli.project.source import given_source, keep_source, source_option
 from p2pfleet.cli.project.texts import card, one_line, read_about, recovery_advice
@@ -32,7 +33,7 @@ from p2pfleet.cli.project.visitors import (
     visitors_option,
     visitors_setting,
 )
-from p2pfleet.config.node_file import NO_PROJECT
+from p2pfleet.config.node_file import NO_PROJECT, load_config
 from p2pfleet.config.page import DEFAULT_PAGE_PORT
 from p2pfleet.core.errors import ExitCode, suggest, usage_error
 from p2pfleet.core.model.ids import peer_text
@@ -131,6 +132,7 @@ def described(first: bool) -> Callable[[Any], Any]:
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @click.argument("name")
 @described(first=True)
+@terms_option
 @servers.server_options
 @source_option
 @click.option("--closed", is_flag=True, help="Admit only machines that you invite.")
@@ -145,6 +147,7 @@ def new(
     /,
     name: str,
     host: str | None,
+    accept_terms: bool,
     server: str | None,
     server_port: int | None,
     added: tuple[str, ...],
@@ -194,6 +197,7 @@ def new(
     else:
         upnp = not closed if upnp is None else upnp
         settings |= hosting.first_settings(port, page_port, upnp, host, fields.get("page"))
+    settings |= OwnPage(host, accept_terms, not (page_port or "page" in fields)).settings(output)
 
     with servers.generating(output, "the project's key", slow=not closed):
         founding = Founding(fields, closed)
@@ -234,6 +238,7 @@ def new(
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @click.option("--name", help="The project's name.")
 @described(first=False)
+@terms_option
 @servers.server_options
 @renamed_option(
     "--remove-host", "retired", was="--remove-server", multiple=True, metavar="NAME",
@@ -257,6 +262,7 @@ def update(
     folder: Path,
     /,
     host: str | None,
+    accept_terms: bool,
     added: tuple[str, ...],
     server: str | None,
     server_port: int | None,
@@ -288,6 +294,11 @@ def update(
     network, known = change.network, change.known
     page = _PageOptions(visitors, source, change.has_page_here())
     change.add_settings(page.settings(folder, network.parameters.closed, adds_host=bool(wanted)))
+    if host or accept_terms:
+        here = "page" not in fields and (accept_terms or change.was_own or change.takes_page)
+        own = OwnPage(host, accept_terms, here, load_config(None, data_dir=folder).page)
+        change.add_settings(certificate := own.settings(output))
+        change.takes_page |= bool(certificate)
     if known is not None:
         _collect_orphans(output, folder, change, known, no_collect)
     made = servers.make_host(output, wanted, network.parameters) if wanted else None

@@ -19,6 +19,7 @@ import msgspec
 from p2pfleet.cli.options import FOLDER, located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.cli.project.reach import note_unreachable
+from p2pfleet.cli.project.source import given_source, note_withheld
 from p2pfleet.config.node_file import load_config
 from p2pfleet.config.page import DEFAULT_PAGE_PORT, PageConfig
 from p2pfleet.core.errors import ExitCode, usage_error
@@ -115,6 +116,32 @@ def _settings(place: DataDir, given: dict[str, Any]) -> PageConfig:
     return page
 
 
+@click.command("install-command", epilog=exit_codes(ExitCode.DAMAGED))
+@located
+def install_command(output: Output, place: DataDir) -> None:
+    """Print the commands that install p2pfleet from the project, for you to pass on.
+
+    A page without HTTPS does not show them, since anybody on the network could change their hash.
+    Run this on the machine that serves the page, and again after you have upgraded it.
+    """
+    from p2pfleet.ui.public import command
+    from p2pfleet.ui.public.content import program_of, read_published
+
+    project = read_published(place.folder).project
+    page = load_config(None, data_dir=place.folder, network=place.network).page
+    if page.port is None:
+        raise usage_error("This machine serves no page.", "Run this on the machine that does.")
+    link = f"{page.url or project.description.page}#{project.fingerprint}"
+    source = command.located(program := program_of(place.folder), link)
+    given_source(str(source))
+    found = command.install_commands(program, link, project.parameters.closed)
+    upgrade = f'p2pfleet upgrade --source "{source}"'
+    output.result(
+        {"install": found, "upgrade": upgrade},
+        [f"{name}:\n{one}\n" for name, one in (found | {"To upgrade": upgrade}).items()],
+    )
+
+
 @click.command(epilog=exit_codes(ExitCode.DAMAGED))
 @click.argument("target", metavar="DIR", type=FOLDER)
 @click.option(
@@ -134,6 +161,7 @@ def export(output: Output, place: DataDir, target: Path, url: str | None) -> Non
     if not done.figures:
         output.note("The node does not answer, so the page has no jobs and no leaderboard.")
     note_unreachable(output, place.folder, done.project)
+    note_withheld(output, place.folder, done.url)
     if load_config(None, data_dir=place.folder, network=place.network).visitors:
         output.note("A static copy has no Start button; visitors need a page that a node serves.")
     files = [str(file) for file in done.files]

@@ -26,16 +26,19 @@ log = logging.getLogger(__name__)
 LOOK_S: Final = 2.0
 CONNECTION_S: Final = 5.0
 CONNECTIONS_MAX, OWN_CONNECTIONS_MAX = 256, 16
-PORT_ADVICE: Final = (
-    "If another web server has the port, stop it or use 'p2pfleet project host --behind-proxy'. If "
-    "permission is denied, allow ordinary users these ports: echo "
+ALLOW_PORTS: Final = (
+    "If permission is denied, allow ordinary users these ports: echo "
     "net.ipv4.ip_unprivileged_port_start=80 | sudo tee /etc/sysctl.d/p2pfleet.conf && sudo sysctl "
     "--system"
+)
+PORT_ADVICE: Final = (
+    "If another web server has the port, stop it or use 'p2pfleet project host --behind-proxy'. "
+    + ALLOW_PORTS
 )
 
 
 class Certified:
-    """Keeps the certificate of a host's ``page``, in threads that end with the process."""
+    """Keeps the certificate of a ``page``, in threads that end with the process."""
 
     def __init__(self, folder: Path, page: PageConfig) -> None:
         if page.listen == "::":  # a machine without IPv6 cannot bind that
@@ -74,7 +77,8 @@ class Certified:
         """Serve port 80 unless that is being done, and return why that is not possible."""
         if not self._listening:
             try:
-                listener = listen("the host", self._page.listen, HTTP_PORT, PORT_ADVICE)
+                advice = PORT_ADVICE if self._page.url else ALLOW_PORTS
+                listener = listen("the page", self._page.listen, HTTP_PORT, advice)
             except P2pfleetError as error:
                 return error
             threading.Thread(target=trio.run, args=(self._run, listener), daemon=True).start()
@@ -94,5 +98,5 @@ class Certified:
         if request.target.startswith(b"/.well-known/acme-challenge/"):
             return self._answers.get(request.target, http.NOT_FOUND)
         path = request.target if request.target.startswith(b"/") else b"/"
-        location = f"{self._page.url}{quote(path, safe='/%?&=+@,:')}"
+        location = f"{self._page.certified_url}{quote(path, safe='/%?&=+@,:')}"
         return http.plain(308, "This page needs https.", {"Location": location})

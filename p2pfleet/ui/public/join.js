@@ -21,10 +21,11 @@
 
   // The address by which the visitor came works for them; the described one may not. An address on
   // loopback is the owner's own view, and one with other characters could end the shell's quotes.
+  // The program never comes from an address with plain HTTP.
   const [described, fingerprint] = document.getElementById("join").dataset.link.split("#");
   const reached = location.origin + location.pathname.replace(/\/[^/]*$/, "");
   if (/^https?:\/\/(?!localhost\b|127\.|\[::1\])[\w.~%+@=,:/[\]-]+$/.test(reached)) {
-    const ends = document.querySelector(".hash") ? ["#", "/p2pfleet.zip"] : ["#"];
+    const ends = document.querySelector(".hash") && location.protocol === "https:" ? ["#", "/p2pfleet.zip"] : ["#"];
     for (const command of document.querySelectorAll(".command")) {
       for (const end of ends) command.textContent = command.textContent.replaceAll(described + end, reached + end);
     }

@@ -23,10 +23,10 @@ from p2pfleet.core.model.amounts import amounts_text, count_text
 from p2pfleet.core.rules.required import release_of
 from p2pfleet.installation.build import described
 from p2pfleet.node.project.description.document import KEYS_FILE, PROJECT_FILE, Project
-from p2pfleet.node.project.description.source import Source
+from p2pfleet.node.project.description.source import Source, is_offered
 from p2pfleet.runtime.abilities import Setup, abilities
 from p2pfleet.ui.public.archive import ARCHIVE_FILE, Archive
-from p2pfleet.ui.public.command import SYSTEMS, install_command
+from p2pfleet.ui.public.command import install_commands, located
 from p2pfleet.ui.public.content import Figures
 
 _HERE: Final = Path(__file__).parent
@@ -81,11 +81,11 @@ def render(
         f"mailto:{contact}" if _MAIL.fullmatch(contact) else _URL.fullmatch(contact) and contact
     )
     closed, carried = project.parameters.closed, isinstance(program, Archive)
-    build = ""
+    build, source = "", None if program is None else located(program, link)
     if isinstance(program, Archive):
         build = described({"version": __version__, "build": program.build})
-        program = Source(f"{link.partition('#')[0]}/{ARCHIVE_FILE}", program.sha256)
-    commands = program and _commands(program, None if closed else link, origin=not carried)
+    offered = source is not None and is_offered(source, link.partition("#")[0])
+    commands = install_commands(program, link, closed) if program and offered else None
     unmet = project.required.unmet(release_of(__version__), TAB_ENGINE)
     html = _template().render(
         project=description,
@@ -95,7 +95,7 @@ def render(
         about=to_html(description.purpose, description.name),
         contact_link=target,
         link=link,
-        source=program,
+        source=source,
         carried=carried and ARCHIVE_FILE,
         build=build,
         required=project.required,
@@ -120,14 +120,6 @@ def render(
         rel=LINK_REL,
     )
     return html.encode()
-
-
-def _commands(program: Source, link: str | None, origin: bool) -> dict[str, str]:
-    """Return the command for each system, and for a car if the command joins a project."""
-    found = {system: install_command(system, program, link, origin=origin) for system in SYSTEMS}
-    if link:
-        found["Car"] = install_command("Linux", program, link, origin=origin, car=True)
-    return found
 
 
 @functools.lru_cache(maxsize=1)

@@ -52,7 +52,7 @@ export function operationPage({ operation: { name, lines, result, error }, versi
   return hero("good", "p2pfleet is uninstalled.", facts(result.data.map((one) => [one.deleted ? "Deleted" : "Remains", path(one.folder)])), note("You can close this page."));
 }
 
-function offerPage({ source, installed, offered, digest, change, warning }) {
+function offerPage({ source, installed, offered, digest, change }) {
   const shown = facts([["Source", path(source)], ["It offers", named(offered)], ["Installed", named(installed)]]);
   if (change === "same" || change === "older") return hero("idle", "The source has no newer version.", shown, note("If a project requires one, try again later or ask its owner."), buttons(close()));
   return hero(
@@ -60,7 +60,6 @@ function offerPage({ source, installed, offered, digest, change, warning }) {
     change === "newer" ? "Install this version?" : "Install another build of the same version?",
     shown,
     notice("The program runs outside the sandbox, with access to your files. Install it only if you trust this source."),
-    warning && notice([foreign(warning), " SHA-256: ", path(digest)]),
     note("Your identity, projects and settings are kept. If the new version does not start, the present one is restored."),
     buttons(button("primary", "Install", { action: "upgrade", digest }), close("Cancel")),
   );

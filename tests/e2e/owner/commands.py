@@ -19,6 +19,7 @@ HARMLESS = {
         identity show, job list, job show, job watch, job report, verify, reputation, peers,
         unit run, unit show, manual,
         project show, project list, project bans, project volunteers, project export,
+        project install-command,
         project serve, network show, network members list, service status, devices list,
         machines list, cache list, kept list, work, agreement
     """,
@@ -94,12 +95,12 @@ HARMLESS_OPTIONS = {
             {_DESCRIPTION} --publisher --address --keep-host --keep-server --keep-before
         """,
         "It names a file to read, or sets the node up": """
-            --recovery-file --port --page-port --no-upnp --profile --agree
+            --recovery-file --port --page-port --upnp --no-upnp --profile --agree
         """,
     },
     "project update": {
         "It changes the page or adds to the project": f"""
-            {_DESCRIPTION} --source --visitors --publisher --address
+            {_DESCRIPTION} --source --visitors --publisher --address --accept-terms
         """,
         "It refuses a host's address": "--remove-address",
         "It goes with --add-host, or says where the key is": "--add-host-port --key-dir",

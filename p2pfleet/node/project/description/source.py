@@ -67,6 +67,21 @@ class Source:
         return is_public_name(urlsplit(self.url).hostname or "")
 
 
+def is_protected(url: str) -> bool:
+    """Whether nobody on the network can change what comes from ``url``."""
+    return url.startswith("https:") or parse_link(url).is_local
+
+
+def is_offered(source: Source, page: str) -> bool:
+    """Whether the page at ``page`` may show the command that installs from ``source``.
+
+    A hash is only as good as the page that shows it.
+    """
+    if is_protected(page):
+        return bool(source.sha256) or is_protected(source.url)
+    return source.url.startswith("https:")
+
+
 def is_public_name(host: str) -> bool:
     """Whether a host name or IP address can be one that strangers reach."""
     try:

@@ -41,6 +41,11 @@ def hosted_settings(port: int | None) -> dict[str, Any]:
     return {"upnp": False} | ({"listen": listen} if port and free_port(port) else {})
 
 
+def plain_settings() -> dict[str, Any]:
+    """Return the keys of ``node.toml`` for a page that gives up its certificate."""
+    return {"page_port": _page_port(None, None, 0), "page_acme": ""}
+
+
 def new_settings(
     folder: Path, host: str | None, first: bool, page: str | None = None
 ) -> dict[str, Any]:
@@ -99,6 +104,8 @@ def own_page(folder: Path) -> str:
     )
 
     config = load_config(None, data_dir=folder)
+    if config.page.acme:
+        return config.page.certified_url
     own = config.announce or [str(one) for one in expand(map(parse_listen, config.listen))]
     named = {*config.announce, *config.listen}
     # Of the addresses that the owner names a public one is best; expand() has sorted the others.
@@ -118,8 +125,8 @@ def own_page(folder: Path) -> str:
 
 def is_own_page(folder: Path, project: Project) -> bool:
     """Whether the node of ``folder`` serves the project's page."""
-    port = load_config(None, data_dir=folder).page.port
-    own = port is not None and project.description.page.endswith(f":{port}")
+    page, link = load_config(None, data_dir=folder).page, project.description.page
+    own = link == page.certified_url if page.acme else link.endswith(f":{page.port}")
     return own and not project.page_is_hosted
 
 

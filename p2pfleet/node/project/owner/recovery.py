@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from p2pfleet.config.editing import set_keys
 from p2pfleet.config.network_file import MAX_BOOTSTRAP, NETWORK_FILE, load_network, save_network
-from p2pfleet.config.node_file import NODE_FILE
+from p2pfleet.config.node_file import NODE_FILE, load_config
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkFile
@@ -125,6 +125,8 @@ class Recovering:
         away = asked.host is None and any(one.page == page for one in kept)
         closed = self._recovery.network.parameters.closed
         settings = _recovered_settings(folder, asked, page, fresh, away, closed)
+        if not (fresh or asked.page_port) and load_config(None, data_dir=folder).page.acme:
+            settings.pop("page_port", None)  # the page keeps its certificate
         return Plan(seen, hosted, unknown, left, required, about_required, fresh, away, settings)
 
     def apply(self, plan: Plan, profile: str, make: MakeKey) -> tuple[Project, int]:

@@ -1,4 +1,4 @@
-"""Keep a host's certificate: when to ask the authority for one, and what to say if that fails.
+"""Keep a page's certificate: when to ask the authority for one, and what to say if that fails.
 
 The page's process calls :meth:`Renewal.step`. The node and ``project host`` read its files.
 """
@@ -93,7 +93,7 @@ class Validity(NamedTuple):
 
 
 class Renewal:
-    """The certificate of the ``page`` of the host in ``folder``.
+    """The certificate of the ``page`` of the node in ``folder``.
 
     Each authority and name has a folder of its own, so that a change of either starts afresh.
     """
@@ -101,7 +101,8 @@ class Renewal:
     def __init__(
         self, folder: Path, page: PageConfig, now: Callable[[], float] = time.time
     ) -> None:
-        self.name, self._directory = urlsplit(page.url or "").hostname or "", page.acme
+        self.name, self._directory = urlsplit(page.certified_url).hostname or "", page.acme
+        self._who = "host" if page.url else "node"
         digest = hashlib.sha256(f"{page.acme} {self.name}".encode()).hexdigest()
         self._folder, self._now = folder / "acme" / digest[:16], now
         self.file = self._folder / "certificate.pem"
@@ -163,9 +164,9 @@ class Renewal:
         else:
             state = f"The certificate of {self.name} is not renewed, and ends {moment(valid.end)}"
         if not found.problem:
-            return f"{state}: {problem}.", "Check that the host runs and that its disk has room."
-        again = f"The host tries again at {moment(found.retry_at)}"
-        if found.not_before <= self._now():
+            return f"{state}: {problem}.", f"Check that the {self._who} runs and its disk has room."
+        again = f"The {self._who} tries again at {moment(found.retry_at)}"
+        if self._who == "host" and found.not_before <= self._now():
             again += ", or when you repeat 'p2pfleet project host'"
         return f"{state}: {found.problem}.", f"{found.remedy} {again}."
 

@@ -173,6 +173,8 @@ class PageWatch:
         def say(kind: NoticeKind, text: str, remedy: str) -> None:
             found.append({"kind": kind, "project": name, "text": text, "remedy": remedy})
 
+        if self._certificate_trouble is not None:
+            say("host", *self._certificate_trouble)
         lasts = self._since is not None and self._read_at - self._since >= NOTICE_S
         lasts = lasts and not self._settled(project)
         if self._owns(project):
@@ -216,8 +218,6 @@ class PageWatch:
                 "To make it one again, the owner runs 'p2pfleet project update --add-host NAME'. "
                 f"Otherwise run 'p2pfleet service uninstall', and delete {self._folder}.",
             )
-        if self._certificate_trouble is not None:
-            say("host", *self._certificate_trouble)
         if is_newer(project.release, __version__):
             say(
                 "release",
