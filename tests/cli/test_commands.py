@@ -67,6 +67,7 @@ def test_the_commands_are_those_that_scripts_rely_on() -> None:
         "machines list", "machines add", "machines remove",
         "devices list", "devices pair", "devices remove",
         "project new", "project update", "project show", "project serve", "project export",
+        "project install-command",
         "project replace-key", "project add-recovery", "project recover",
         "project host", "project volunteers", "project ban", "project unban", "project bans",
         "project list", "project share", "join", "leave", "identity renew", "testnet up",

@@ -207,9 +207,9 @@ def _load(path: Path) -> bytes:
         if why := exposure(path):
             raise P2pfleetError(
                 f"others may read or change the identity file {path} ({why}).",
-                f"Run: {restrict_command(path)} If it may have been read already, get a new one "
-                f"with 'p2pfleet identity renew'. If the first command has no effect, as on a "
-                f"shared folder, choose another {option('data_dir')}.",
+                f"Run: {restrict_command(path)} If it may have been read already, move it away to "
+                f"be told how to replace it. If that command has no effect, as on a shared folder, "
+                f"choose another {option('data_dir')}.",
             )
         data = os.read(descriptor, _MAX_FILE_BYTES + 1)
     return _parse(path, data)

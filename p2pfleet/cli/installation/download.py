@@ -71,8 +71,8 @@ def fetch(source: str, scratch: Path, *, named: bool, checked: bool = False) -> 
         if not (checked or address.sha256 or is_protected(address.url)):
             raise usage_error(
                 f"{address} uses plain http, so anybody on the network could replace the program.",
-                "Name an https address with --source. Or ask the project's owner for the upgrade "
-                "command that 'p2pfleet project install-command' prints, which checks a hash.",
+                "Ask the project's owner for the upgrade command, with its hash, that 'p2pfleet "
+                "project install-command' prints. Or name an https address with --source.",
             )
         return _from_web(address, scratch)
     if re.match(r"(ssh|file)://|\w[\w.-]*@\w[\w.-]*:", source):

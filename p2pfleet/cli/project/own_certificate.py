@@ -59,7 +59,7 @@ class OwnPage(NamedTuple):
     def _is_wanted(self, output: Output, name: str) -> bool:
         from p2pfleet.ui.public.certified import ALLOW_PORTS
 
-        later = f"For HTTPS, give 'p2pfleet project update' --host {name} --accept-terms."
+        later = f"For HTTPS, give --host {name} --accept-terms to 'p2pfleet project update'."
         if not (self.accepted or can_ask(output)):
             output.note(later)
             return False
@@ -69,7 +69,7 @@ class OwnPage(NamedTuple):
         except P2pfleetError as error:
             if self.accepted:
                 raise
-            output.note(f"{error}\n{later}")
+            output.note(f"{error} {later}")
             return False
         question = (
             f"Serve the page with HTTPS, and accept Let's Encrypt's terms ({LETS_ENCRYPT_TERMS})?"

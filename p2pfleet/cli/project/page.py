@@ -138,7 +138,7 @@ def install_command(output: Output, place: DataDir) -> None:
     upgrade = f'p2pfleet upgrade --source "{source}"'
     output.result(
         {"install": found, "upgrade": upgrade},
-        [f"{name}:\n{one}\n" for name, one in (found | {"To upgrade": upgrade}).items()],
+        [line for pair in (found | {"To upgrade": upgrade}).items() for line in (*pair, "")],
     )
 
 

@@ -66,5 +66,6 @@ def test_the_commands_that_an_owner_passes_on_carry_the_hash(invoke, home) -> No
     found, sha256 = document(invoke("project", "install-command", "--json")), own_archive().sha256
     assert [sha256 in one and link in one for one in found["install"].values()] == [True] * 4
     assert f"{link.partition('#')[0]}/p2pfleet.zip#sha256={sha256}" in found["upgrade"]
+    assert found["install"]["Linux"] in invoke("project", "install-command").stdout.splitlines()
     named_source(home).save("http://example.org/p2pfleet.git")  # as release 0.7.0 allowed
     assert "plain http" in invoke("project", "install-command").stderr

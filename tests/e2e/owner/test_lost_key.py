@@ -5,6 +5,8 @@ from contextlib import closing
 import pytest
 
 from p2pfleet import Client, JobWarning
+from p2pfleet.adapters.store.identity import load_or_create_identity, put_identity
+from p2pfleet.config.network_file import load_network
 from tests.e2e.owner import moves
 from tests.e2e.owner.program import open_program
 from tests.e2e.owner.project import OUTPUT, OWNER, Project
@@ -53,7 +55,7 @@ def test_a_recovery_reuses_the_checked_rows_and_announces_the_others(project, re
     key.write_text("half a")
     if replaced:
         key.unlink()
-        project.run(OWNER, "job", "list")
+        put_identity(key, project_key(key))  # as release 0.7.0 did by itself
     moves.change_key("recover {link} --recovery-file recovery-key", project)
     recovery = next(one for _, one, _ in project.commands if "recover" in one.words)
     assert recovery.code == 0, recovery
@@ -74,12 +76,20 @@ def test_a_recovery_reuses_the_checked_rows_and_announces_the_others(project, re
     assert {one.row for one in stored_results(project.folder / OWNER).voted} == ALL_ROWS - checked
 
 
-def test_a_missing_key_gets_a_warning_and_its_copy_finishes_the_task(project):
+def project_key(file):
+    """Return a new seed that fits the network of the folder with ``file``."""
+    terms = load_network(file.with_name("network.toml")).terms
+    return load_or_create_identity(file.parent.with_name("spare.key"), terms)
+
+
+def test_a_missing_key_stops_commands_and_its_copy_finishes_the_task(project):
     interrupt_task(project)
     jobs, key = project.own_jobs(), project.folder / OWNER / "identity.key"
     copy = key.replace(project.folder / "copy")
-    warned = project.attempt(OWNER, "job", "results", project.task, "--so-far", "--output", OUTPUT)
-    assert "identity.key is missing" in warned.stderr
+    stopped = project.attempt(OWNER, "job", "results", project.task, "--so-far", "--output", OUTPUT)
+    assert (stopped.code, "identity.key is missing" in stopped.stderr) == (6, True), stopped
+    assert not key.exists()
+    put_identity(key, project_key(key))
     refused = project.attempt(OWNER, "job", "cancel", project.task)
     assert (refused.code, "identity.key is not the key" in refused.stderr) == (1, True), refused
     with pytest.warns(JobWarning, match="identity.key is not the key"):
