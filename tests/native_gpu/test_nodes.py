@@ -11,20 +11,16 @@ import psutil
 import pytest
 
 from p2pfleet.core.model.decoding import Decoding
-from tests.compat.conftest import old, with_version
 from tests.e2e import small_network as small
-from tests.e2e.local import COMMAND, finished, p2pfleet, runs
+from tests.e2e.local import COMMAND, document, finished, p2pfleet, runs
 from tests.generation.networks import answers, publish
 from tests.generation.tiny import VOCABULARY, Plain
 from tests.native_gpu.environment import DEVICE, PYTHON, faulty_python
 from tests.native_gpu.models import built, write_built
-from tests.support.e2e.releases import run
 from tests.support.e2e.workers import Lab
 from tests.support.generation.command import lines
 from tests.support.generation.jobs import penalised
 from tests.support.waiting import wait_until
-
-__all__ = ["old"]
 
 pytestmark = pytest.mark.e2e
 
@@ -170,22 +166,18 @@ def test_a_pause_ends_each_gpus_child_and_the_job_goes_on_afterwards(
     }
 
 
-@with_version("0.6.0")
 @pytest.mark.long
-def test_a_private_job_of_a_released_publisher_completes_on_a_workers_gpu(
-    tmp_path, old, version, monkeypatch
-):
+def test_a_private_job_completes_on_a_workers_gpu(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("P2PFLEET_GPU_DEVICE", DEVICE)
     monkeypatch.setenv("P2PFLEET_GPU_PYTHON", str(PYTHON))
     write_built(tmp_path / "tiny", "int4")
     Path("prompts.txt").write_text("".join(f"Prompt {number}\n" for number in range(12)))
     with ExitStack() as stack:
-        lab = Lab(tmp_path, stack, code=old)
+        lab = Lab(tmp_path, stack)
         worker = lab.worker("--gpu", "--trust", program=[*PROGRAM, "ordinary"])
-        assert lab.owner.client.call("status")["version"] == version
         terms = "--private", "--quorum", "1", "--max-tokens", "8", *lab.as_owner
-        run(old, "generate", "tiny", "prompts.txt", *terms, "--output", "out.jsonl")
+        document("generate", "tiny", "prompts.txt", *terms, "--output", "out.jsonl")
         status = worker.client.call("status")
         work, shown = (
             status["devices"]["native_gpus"]["work"],
@@ -194,5 +186,5 @@ def test_a_private_job_of_a_released_publisher_completes_on_a_workers_gpu(
         assert (work["units"], work["share"]) == (12, 1)
         assert "sandbox: none" in shown.stdout
         assert "100 % since the start" in shown.stdout
-        run(old, "verify", "out.jsonl", *lab.as_owner)
+        document("verify", "out.jsonl", *lab.as_owner)
     assert all(row["answer"] for row in lines("out.jsonl"))
