@@ -45,6 +45,7 @@ class Watching:
         pins(folder).save(tuple(one.partition("://")[2] for one in joined))
         self.keeper, driver = keeper_of(folder, me, MOVED)
         self.peers, self.traffic = driver.node.peers, SimpleNamespace(offline=False)
+        self.traffic.may_connect = lambda: not self.traffic.offline
         self.watch = PageWatch(folder, self.keeper, driver, self.traffic)  # type: ignore[arg-type]
         trio.run(self.keeper.reload)
 

@@ -102,7 +102,7 @@ class PageWatch:
         jitter, said = 1.0, list[ProjectNotice]()
         while True:
             project = self._keeper.project
-            if project is None or self._traffic.offline:
+            if project is None or not self._traffic.may_connect():
                 self._since = None
             else:
                 now, peers = trio.current_time(), len(self._node.membership.present())
