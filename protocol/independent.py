@@ -152,6 +152,7 @@ COMPARISON = tagged(
 )  # fmt: skip
 STOP = tagged(
     ("quorum", "FixedQuorum", record(quorum=whole(1, 32), replicas_max=whole(1, 64))),
+    ("quorum or own", "QuorumOrOwn", record(quorum=whole(1, 32), replicas_max=whole(1, 64))),
     ("confidence", "Confidence", record(
         error_ppb=whole(1, 5 * 10**8), faulty_ppm=whole(1, 5 * 10**5), replicas_max=whole(1, 64))),
 )  # fmt: skip

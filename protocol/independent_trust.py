@@ -84,9 +84,9 @@ def credible(stop: dict[str, Any], votes: list[int], against: list[list[int]]) -
 
 def holds(stop: dict[str, Any], votes: list[int], against: list[list[int]], known: bool) -> bool:
     """Whether votes fulfil the stop rule; ``known``: there is a trust snapshot."""
-    if stop["is"] == "FixedQuorum":
-        second = max(map(len, against), default=0)
-        return bool(len(votes) >= stop["quorum"] + max(0, second - stop["quorum"] + 1))
+    if "quorum" in stop:
+        second = max((weight(stop, group) for group in against), default=0)
+        return bool(weight(stop, votes) >= stop["quorum"] + max(0, second - stop["quorum"] + 1))
     records, newcomers = [k for k in votes if k], [k for k in votes if not k]
     counted = newcomers[: len(records)] if known else newcomers
     return credible(stop, records + counted, against)
@@ -114,6 +114,8 @@ def candidate(
 
 
 def weight(stop: dict[str, Any], votes: list[int]) -> Fraction:
+    if stop["is"] == "QuorumOrOwn":
+        return Fraction(sum(stop["quorum"] if k == 10**6 else 1 for k in votes))
     if stop["is"] == "FixedQuorum" or not votes:
         return Fraction(len(votes))
     f = Fraction(stop["faulty_ppm"], 10**6)

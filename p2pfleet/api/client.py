@@ -326,7 +326,7 @@ class Client(TaskMethods):
             unit), ``executions``, ``cpu_hours``, ``transfer_bytes``, ``energy_kwh``, ``seconds``
             (``None`` if nobody can compute it), ``seconds_alone``, ``limited_by``, ``line`` (the
             upload rate), ``audits``, ``wrong_share_max`` (the error bound if they find nothing),
-            ``quorums`` (executions, time and bound at quorum 2 and at quorum 1), ``rests_on``
+            ``quorums`` (executions, time and bound for each choice of quorum), ``rests_on``
             (assumptions), and the job's ``warnings``, ``notes`` and ``terms``.
 
         Raises:

@@ -11,6 +11,7 @@ from p2pfleet.api.errors import UnitFailed
 from p2pfleet.api.files import Arrays, Model, model_bytes, write_arrays
 from p2pfleet.api.trio_client import Job
 from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.jobs.keywords import merged
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.training import Fitted, Plan, Step, fit
 
@@ -77,6 +78,10 @@ def fit_here(
     return fit(step_of(train_step, params), dataset, Plan(**plan), compute)
 
 
+ROUND_AUDIT = 0.1
+"""A round has so few units that the usual default would execute them all again."""
+
+
 class _RoundJob(Job):
     """A round. Its optimisation level is fixed, so it equals :func:`fit_here` on any terms."""
 
@@ -116,7 +121,10 @@ class Volunteers:
         for file, arrays in zip(inputs, units.values(), strict=True):
             if not file.exists():  # a unit's data are the same in every round
                 write_arrays(file, arrays)
-        own = {**self._terms, "resume": self._kept and not self._begun}
+        own = {
+            **merged({"audit": ROUND_AUDIT}, self._terms),
+            "resume": self._kept and not self._begun,
+        }
         job = self._publish(_RoundJob(path, inputs, name=f"{self._name}, round {number}", **own))
         self._begun = True
         self.forget()  # not before: both rounds have the same data, which are on the disk once

@@ -25,13 +25,13 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.bound_words import worded
 from p2pfleet.core.model.notes import AT_STAKE, PACKING, VOTING, Note
 from p2pfleet.evidence.error_bound import ErrorBound, JobPart, error_bound_of
-from p2pfleet.evidence.row_text import RowCount, counted, one_signature_text
+from p2pfleet.evidence.row_text import RowCount, counted, is_all_checked, one_signature_text
 from p2pfleet.local.gpu_volunteer import GpuVolunteer, share_text
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.own_publishers import remember_publisher
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import JOB, JobView, SubmitReply, with_retries
-from p2pfleet.publisher.submit.no_volunteer_timeout import says_alone
+from p2pfleet.publisher.submit.no_volunteer_timeout import lone_text, says_alone
 from p2pfleet.system.nurseries import background
 from p2pfleet.tables.inputs.row_index import taken
 from p2pfleet.tables.outputs.result_rows import FILE, NONE, Rows
@@ -105,7 +105,7 @@ class TaskRows:
 
     async def _show_progress(self, link: Link, rate: Rate | None) -> None:
         status = self._asked.status
-        rows = RowCount(status.noun)
+        rows, told = RowCount(status.noun), ""
         while True:
             with suppress(P2pfleetError):  # whoever waits for the results reports it
                 view = with_retries(await JOB.call(link, job=self.job.id))
@@ -116,6 +116,8 @@ class TaskRows:
                     if rows.done == rows.total and not rows.more and not progress.over:
                         facts.append("checking the results")
                 line = ", ".join(filter(None, (*facts, await rate() if rate else "")))
+                if not told and (told := lone_text(view)):
+                    status.note(told)
                 reason = "" if self._alone and says_alone(view) else progress.reason
                 status.update(f"{line}{reason and ': '}{reason}", now=True)
             await trio.sleep(STATUS_EVERY_S)
@@ -146,8 +148,8 @@ class TaskRows:
         bound = error_bound_of([JobPart.of(with_retries(view))])
         if basis := with_retries(view)["basis"]:
             self.tell((), [Note(worded(basis, status.noun), VOTING)])
-        if single := view.get("one_signature"):
-            status.note(one_signature_text(single, status.noun))
+        if (single := view.get("one_signature")) and not is_all_checked(with_retries(view)):
+            status.note(one_signature_text(single, status.noun, view.get("or_own", False)))
         if self._asked.output and self._written:
             status.note(f"results: {self._asked.output[0]}")
         for one in (job.id, *view.get("retries", ())):

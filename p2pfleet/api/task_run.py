@@ -12,7 +12,7 @@ from p2pfleet.client.completion import Completion
 from p2pfleet.client.preparation import Preparation
 from p2pfleet.client.token_rate import TokenRate
 from p2pfleet.core.model.notes import Note
-from p2pfleet.evidence.row_text import missed_bound
+from p2pfleet.evidence.row_text import missed_bound, spoiled_lines
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import JobView, SubmitReply, with_retries
 from p2pfleet.system.nurseries import background
@@ -59,5 +59,6 @@ async def run_task(
             lambda text: user.tell((), [Note(text)]), lambda text: user.tell([text], ()),
         ).run()  # fmt: skip
     if found is not None:
-        user.tell(missed_bound(with_retries(found), task.request.max_wrong), ())
+        missed = missed_bound(with_retries(found), task.request.max_wrong)
+        user.tell(missed + spoiled_lines(found), ())
     return found

@@ -1,7 +1,7 @@
 """Generated from ``SubmitRequest`` by ``python -m tests.docs.reference``. Do not edit."""
 
 from collections.abc import Mapping, Sequence
-from typing import TypedDict
+from typing import Literal, TypedDict
 
 from p2pfleet.api.errors import UnitFailed  # noqa: F401 - pickles of 0.1.0 and 0.2.0 look here
 
@@ -11,8 +11,9 @@ class Terms(TypedDict, total=False):
 
     Attributes:
         quorum: Number of volunteers that must agree on a unit (default: 2; in a task that is
-            audited and not detached, one trusted volunteer suffices). With 1, a broken machine's
-            errors get through up to the error bound.
+            audited and not detached, one of your own machines also suffices). In such a task,
+            'trusted' accepts one volunteer that has passed your checks. With that or with 1, one
+            machine's errors get through up to the error bound.
         confidence: Instead of ``quorum``: the required probability that a unit is right, e.g.
             0.999.
         assume_faulty: With ``confidence``: the assumed fraction of faulty volunteers (default:
@@ -24,11 +25,12 @@ class Terms(TypedDict, total=False):
         tolerance: Tolerances by output, as in ``{"y": (absolute, relative)}``. ``True`` is the
             default; ``False`` means ``exact``.
         audit: Fraction of the rows (of arrays: units) that the publisher re-executes to check the
-            results (default: 10 % up to 840, 84 up to 4,200, 2 % up to 15,000, then 300 or the
-            square root of the job if that is more). With 0, there is no error bound and volunteers
-            of every numeric class take part.
+            results (default: all of fewer than 600, else at least 300 or the square root of the
+            job, for an error bound of 1 %). With 0, there is no error bound and volunteers of every
+            numeric class take part.
         max_wrong: Instead of ``audit``: audit enough results for an error bound of at most this
-            share, e.g. 0.1% or 0.001. That takes about 4.3 / share audits, whatever the job's size.
+            share, e.g. 0.1% or 0.001. That takes 4.3 / share audits in a large job, and up to twice
+            as many in a small one.
         ringers: Precompute this many hidden units here to test volunteers (default with
             ``confidence``: 2 % of the units, at most 30 s of work; otherwise none).
         model_class: Category of work. Volunteers' reputation is tracked per class. In a task, 'any'
@@ -72,7 +74,7 @@ class Terms(TypedDict, total=False):
             Tasks reuse earlier rows unless it is ``False``.
     """
 
-    quorum: int
+    quorum: int | Literal["trusted"]
     confidence: float
     assume_faulty: float
     replicas_max: int

@@ -3,6 +3,7 @@
 Rows can be left because the task has expired during a long sleep or was closed by another copy of
 the data folder, or because their volunteers were caught. The node publishes those from its stored
 inputs. For long rows that were put off, and if those inputs are gone, the input is read again.
+So it is if reused rows leave the table with too wide an error bound.
 """
 
 from __future__ import annotations
@@ -15,10 +16,12 @@ from msgspec.structs import replace
 
 from p2pfleet.client.preparation import Preparation
 from p2pfleet.core.errors import P2pfleetError, option
+from p2pfleet.core.rules.audit import is_too_sparse
 from p2pfleet.core.rules.terms import FIRST_PART_ANSWERS
 from p2pfleet.evidence.row_text import counted
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import CLOSED, JOB, JobView, SubmitReply, with_retries
+from p2pfleet.publisher.reuse.usable import SPARSE, cause_text
 from p2pfleet.publisher.submit.no_volunteer_timeout import done_units, is_over
 from p2pfleet.tasks.builder import PreparedTask
 
@@ -57,7 +60,7 @@ class Completion:
                     found = await self._wait_for_pass()
                 else:
                     return view
-            elif await self._publish_long_rows(view):
+            elif await self._publish_long_rows(view) or await self._narrow_bound(view):
                 found = await self._wait_for_pass()
             else:
                 return view
@@ -106,6 +109,26 @@ class Completion:
             return False
         self.note("reading the input again for them")
         await self.task.read_again(self.link, view.get("reused", 0))
+        return True
+
+    async def _narrow_bound(self, view: JobView) -> bool:
+        """Begin a pass without the reused rows that widen the bound; return whether there is one.
+
+        Only now is the size of the table known.
+        """
+        task, whole = self.task, with_retries(view)
+        request, basis = task.request, whole["basis"]
+        if task.table_rows or request.audit is not None or request.max_wrong is not None:
+            return False
+        if whole["state"] != "completed" or not (view.get("reused") and basis and basis["rows"]):
+            return False
+        task.table_rows = basis["rows"]["settled"]
+        if not is_too_sparse(basis["block"], basis["rows"]["covered"], task.table_rows):
+            return False
+        if _spent_limit(task, view) or not await task.can_read_again():
+            return False
+        self.note(f"some reused rows are computed again: {cause_text(SPARSE)}")
+        await task.read_again(self.link, view["reused"])
         return True
 
     async def _publish_long_rows(self, view: JobView) -> bool:

@@ -82,6 +82,7 @@ class Preparation:
         origin: What was asked for. The thread sets it, and ``model``, before its first row.
         read: The number of rows that the thread has read.
         part_items: The most items in a further part, if the project's host limits them.
+        table_rows: The rows of the whole table, once a pass has shown that it reuses some.
         submitted: The last part was published.
         passes: How often reading the input has begun.
         long_rows: Those that the current pass leaves to the next.
@@ -104,6 +105,7 @@ class Preparation:
         self._ready = queue.SimpleQueue[PreparedTask | BaseException | None]()
         self._taken, self._stopping = threading.Semaphore(0), False
         self.read, self.part_items, self.submitted = 0, 0, False
+        self.table_rows = 0
         self._told: set[str] = set()
         self.passes, self._state, self._reused = 0, state, 0
         self._held = ExitStack()

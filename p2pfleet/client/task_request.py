@@ -148,7 +148,7 @@ def start_task(
         once = request.max_wrong is None  # one wrong result could otherwise spoil many rows
         if not (again or elsewhere or (request.resume and earlier.has_model(model.digest))):
             return Reuse(once)
-        least = 0 if once or rows.size is None else rows.size.items
+        least = parts.table_rows if once or rows.size is None else rows.size.items
         return Reuse(
             once,
             partial(reusable.find, least),

@@ -625,10 +625,17 @@ class OwnCoresSet(_Event, frozen=True, tag="OwnCoresSet"):
     unit_ms: int = 1_000
 
 
-class OwnGpuKnown(_Event, frozen=True, tag="OwnGpuKnown"):
-    """The volunteer with the key ``peer`` runs this machine's GPU for this node."""
+class JobWithheld(_Event, frozen=True, tag="JobWithheld"):
+    """Tell no peer of this own job while it has own cores. The event may precede the job."""
 
-    peer: PeerId
+    job: JobId
+
+
+class OwnMachinesKnown(_Event, frozen=True, tag="OwnMachinesKnown"):
+    """The key of this machine's ``gpu``, and those of its ``workers`` or of their invitations."""
+
+    gpu: PeerId | None = None
+    workers: tuple[PeerId, ...] = ()
 
 
 class CostsKnown(_Event, frozen=True, tag="CostsKnown"):
@@ -980,7 +987,8 @@ Event = (
     | RowsKnown
     | TaskStarted
     | OwnCoresSet
-    | OwnGpuKnown
+    | JobWithheld
+    | OwnMachinesKnown
     | CostsKnown
     | SeriesContinued
     | HaltRequested

@@ -60,9 +60,26 @@ def at_stake_text(rows: int, noun: str = ROW) -> str:
     return f"up to {counted(rows, noun)} {'is' if rows == 1 else 'are'} at stake"
 
 
-def one_signature_text(rows: int, noun: str = ROW) -> str:
-    """Say how many rows have one vote, in a unit that the publisher did not execute."""
-    return f"{counted(rows, noun)} rest{'s' if rows == 1 else ''} on one volunteer's signature"
+def one_signature_text(rows: int, noun: str = ROW, own: bool = False) -> str:
+    """Say how many rows have one vote, perhaps of an ``own`` machine, and no execution here."""
+    whose = "the signature of one of the publisher's own machines"
+    whose = whose if own else "one volunteer's signature"
+    return f"{counted(rows, noun)} rest{'s' if rows == 1 else ''} on {whose}"
+
+
+def is_all_checked(job: JobView) -> bool:
+    """Whether the publisher has executed every row, so that none rests on its votes."""
+    return job["basis"] is not None and job["basis"]["wrong_share_max"] == 0
+
+
+def spoiled_lines(job: JobView) -> list[str]:
+    """Name the earlier tables that have rows of the volunteers who were caught during a job."""
+    return [
+        f"{one['output'] or f'the table of the job {one["job"][:12]}'} has "
+        f"{counted(one['rows'], ROW)} that only caught volunteers have signed. To correct it, run "
+        "its task again"
+        for one in job.get("spoiled", ())
+    ]
 
 
 def copied_text(units: int) -> str:

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from p2pfleet.core.errors import Malformed, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import Digest, FrameHash, PeerId, sha256
-from p2pfleet.core.model.job import Exact, FixedQuorum
+from p2pfleet.core.model.job import Exact, FixedQuorum, QuorumOrOwn, uses_snapshot
 from p2pfleet.core.rules.certificate import VOTES_MAX, check_certificate, passed
 from p2pfleet.core.rules.terms import TASK_CONFIDENCE, TASK_FAULTY
 from p2pfleet.core.wire.batches import Item
@@ -106,7 +106,9 @@ class Verification(msgspec.Struct, frozen=True):
     With its retries, a task has ``one_signature`` settled rows with one vote and no execution by
     the publisher, if the folder counts rows; and ``unretried`` failed items that no retry has.
     Volunteers computed the ``copied`` items for an earlier key of the publisher. Their votes are
-    not in the folder, so they are not among ``voters``.
+    not in the folder, so they are not among ``voters``. ``voted`` counts the settled rows (or else
+    items) without an execution by the publisher, by the time of their job and their voters. With
+    ``own_signatures``, the single votes are all by the publisher's own machines.
     """
 
     job: str
@@ -139,6 +141,8 @@ class Verification(msgspec.Struct, frozen=True):
     unretried: int = 0
     plain_rule: str = ""
     copied: int = 0
+    voted: Mapping[tuple[int, frozenset[PeerId]], int] = {}
+    own_signatures: bool = False
 
     def with_retries(self) -> Verification:
         """Return the counts of the job and its retries together."""
@@ -172,6 +176,18 @@ class Examined(msgspec.Struct, frozen=True):
     def votes(self, line: UnitLine) -> int:
         """Return how many votes a unit rests on; 0 if the publisher executed it."""
         return len(line.votes or ()) if line.audit is None else self.earlier_votes.get(line.unit, 0)
+
+    def voted(self) -> Counter[tuple[int, frozenset[PeerId]]]:
+        """See ``Verification``."""
+        found, rows = Counter[tuple[int, frozenset[PeerId]]](), self.used or self.rows
+        for line in self.lines:
+            proof = self.answers.get(line.unit)
+            if line.state == "settled" and proof is not None and proof.audit is None:
+                voters = frozenset(self.frames[vote.frame].author for vote in proof.votes)
+                span = self.batching.span(line.unit)
+                count = sum(rows[span.start : span.stop]) if rows else len(span)
+                found[self.manifest.manifest.issued_ms, voters] += count
+        return found
 
     def is_used(self, item: int) -> bool:
         """Whether a row of the task needs ``item``."""
@@ -253,6 +269,12 @@ def examine(
     found = replace(
         found,
         voters=len(voters),
+        voted=sum((one.voted() for one in jobs), Counter()),
+        own_signatures=all(
+            isinstance(one.manifest.manifest.stop, QuorumOrOwn)
+            for one in jobs
+            if one.verification.single
+        ),
         basis=None if problems.found else found.basis,
         problems=tuple(problems.found),
         unsigned=tuple(unsigned),
@@ -310,7 +332,7 @@ def _summed(each: Sequence[Verification]) -> Verification:
 def rule_in_words(manifest: Manifest, plain: bool = False) -> str:
     """Describe the job's stop rule. Reports include this text, so released formats depend on it.
 
-    The ``plain`` form gives the default rule of tasks in votes, and not as a confidence.
+    The ``plain`` form gives the rule ``trusted`` in votes, and not as a confidence.
     """
     compared = (
         "equal byte for byte"
@@ -320,7 +342,8 @@ def rule_in_words(manifest: Manifest, plain: bool = False) -> str:
     stop = manifest.stop
     if isinstance(stop, FixedQuorum):
         voters = "1 volunteer" if stop.quorum == 1 else f"{stop.quorum} volunteers"
-        return f"{voters} with one answer, {compared}"
+        own = ", or one of the publisher's own machines" * isinstance(stop, QuorumOrOwn)
+        return f"{voters} with one answer{own}, {compared}"
     usual = round((1 - TASK_CONFIDENCE) * 1e9), round(TASK_FAULTY * 1e6)
     if plain and (stop.error_ppb, stop.faulty_ppm) == usual:
         return f"two volunteers that agree, or a trusted one; answers {compared}"
@@ -493,7 +516,7 @@ class _Examiner:
                 for name, one, items in used
             ),
             weighed_by=None if self.trust is None else self.trust.snapshot.publisher,
-            weighs=not isinstance(manifest.stop, FixedQuorum),
+            weighs=uses_snapshot(manifest.stop),
             signed=signed,
             format=self.report.format,
             basis=basis,

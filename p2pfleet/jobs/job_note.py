@@ -49,6 +49,7 @@ class JobNote(msgspec.Struct, frozen=True):
         unit_ms: About how long a unit takes on one of them; ``output_bytes`` is its output.
         started_ms: When the first job of its task or series was published; 0 for a job alone.
         follows: The job before it in a series, and whether it relaxes the audit rate of that.
+        withheld: No peer was told of it, because its audits would repeat all their work.
         halted: Its work was stopped. It is closed once its results are collected.
     """
 
@@ -70,6 +71,7 @@ class JobNote(msgspec.Struct, frozen=True):
     started_ms: Annotated[int, Meta(ge=0, lt=2**53)] = 0
     follows: tuple[JobText, bool] | None = None
     output_bytes: Annotated[int, Meta(ge=0, lt=2**40)] = 0
+    withheld: bool = False
     halted: bool = False
 
     @classmethod

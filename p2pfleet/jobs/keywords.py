@@ -23,11 +23,13 @@ from p2pfleet.core.model.comparison import (
     RELATIVE_UNIT,
     OutputTolerance,
 )
+from p2pfleet.core.rules.terms import QUORUM
 from p2pfleet.jobs.effort import deadline_at
 from p2pfleet.jobs.input_files import check_file, input_files
 from p2pfleet.jobs.request import (
     MAX_NAME_CHARS,
     TERMS,
+    TRUSTED,
     VOLUNTEER_CPU_S,
     SubmitRequest,
     check_name,
@@ -108,6 +110,12 @@ def check_complete(request: SubmitRequest) -> None:
             "A private job cannot be split into shards: every volunteer must be connected to the "
             "publisher.",
             f"Omit {option('shards')}.",
+        )
+    if request.quorum == TRUSTED and not (request.weighted and request.audit != 0):
+        raise usage_error(
+            f"{option('quorum', TRUSTED)} applies only to a task, such as embed, that is audited "
+            "and not detached: this machine must test the volunteers while they work.",
+            f"Omit it, and {QUORUM} volunteers must agree on each unit.",
         )
     if request.deadline is not None:
         deadline_at(request.deadline, round(time.time() * 1000))

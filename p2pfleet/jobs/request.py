@@ -4,9 +4,9 @@ A field that is annotated with a :class:`Term` becomes an option of ``submit`` a
 Python API. After changing one, run ``python -m tests.docs.reference``.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Annotated, Any, Final, get_args
+from typing import Annotated, Any, Final, Literal, get_args
 
 import msgspec
 
@@ -20,6 +20,7 @@ from p2pfleet.core.rules.terms import QUORUM, REPLICAS_MAX
 from p2pfleet.core.wire.messages import RINGERS_MAX
 
 MAX_NAME_CHARS = 64
+TRUSTED: Final = "trusted"
 OWN_CORES_MAX = 4_096
 VOLUNTEER_MEMORY_MB, VOLUNTEER_CPU_S = 2048, 3600
 """What a volunteer with the default configuration gives one unit."""
@@ -33,6 +34,7 @@ class Term:
         help: Its description. ``{name}`` stands for another term.
         low: The least value of a number, which is itself excluded if ``above``.
         high: The greatest value of a number, which is itself excluded if ``below``.
+        choices: The words that it takes, besides any numbers.
         keyword: Its name, if that is not the field's.
         type: The Python type that callers give, if that is not the field's.
     """
@@ -50,12 +52,12 @@ class Term:
 
     def check(self, value: Any) -> None:
         """Raise :class:`P2pfleetError` if ``value`` is out of range or not among the choices."""
-        if self.choices and value not in self.choices:
+        if isinstance(value, str) and self.choices and value not in self.choices:
             raise usage_error(
                 f"unknown {self.keyword} {value[:80]!r}.",
                 f"Choose one of {', '.join(self.choices)}.",
             )
-        if value is None or self.low is None or self.high is None:
+        if not isinstance(value, int | float) or self.low is None or self.high is None:
             return
         ends = (self.above and value == self.low) or (self.below and value == self.high)
         if ends or not self.low <= value <= self.high:
@@ -77,6 +79,7 @@ class Series(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         computed: How many rows of a task are expected to need computing.
         ending_cores: The fleet's rate, if it is known and the task ends soon after this job.
         waits: The open parts before it.
+        open_ended: An unknown number of further rows follows.
     """
 
     items: int
@@ -86,6 +89,7 @@ class Series(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     computed: int = 0
     ending_cores: float = 0.0
     waits: int = 0
+    open_ended: bool = False
 
 
 class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -108,8 +112,8 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         resume_completed: ``resume`` also finds a completed job whose results were never fetched.
             It always does for a task, which has ``rows``.
         series: Set if the job is one of several that share an error bound.
-        weighted: Without ``quorum`` and ``confidence``, the rule is ``TASK_STOP``. It is no term,
-            so a job is resumed whichever default it has.
+        weighted: It is a task whose publisher stays, so some single votes can suffice. It is no
+            term, so a job is resumed whichever default it has.
         kind: The class of a task's kind. It takes the place of the default ``model_class``.
         gpu: In a local network, a volunteer with this machine's GPU computes too. One volunteer
             cannot decide the units of a job without it, so only that job's rows are reused.
@@ -139,10 +143,12 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     gpu: bool = False
 
     # fmt: off
-    quorum: Annotated[int | None, Term(
+    quorum: Annotated[int | Literal["trusted"] | None, Term(
         f"Number of volunteers that must agree on a unit (default: {QUORUM}; in a task that is "
-        "audited and not detached, one trusted volunteer suffices). With 1, a broken machine's "
-        "errors get through up to the error bound.", 1, 32,
+        "audited and not detached, one of your own machines also suffices). In such a task, "
+        "'trusted' accepts one volunteer that has passed your checks. With that or with 1, one "
+        "machine's errors get through up to the error bound.", 1, 32, "N|trusted",
+        choices=(TRUSTED,), type='int | Literal["trusted"]',
     )] = None
     confidence: Annotated[float | None, Term(
         "Instead of {quorum}: the required probability that a unit is right, e.g. 0.999.",
@@ -165,13 +171,14 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     )] = None
     audit: Annotated[float | None, Term(
         "Fraction of the rows (of arrays: units) that the publisher re-executes to check the "
-        "results (default: 10 % up to 840, 84 up to 4,200, 2 % up to 15,000, then 300 or the "
-        "square root of the job if that is more). With 0, there is no error bound and volunteers "
-        "of every numeric class take part.", 0, 1, "SHARE",
+        "results (default: all of fewer than 600, else at least 300 or the square root of the "
+        "job, for an error bound of 1 %). With 0, there is no error bound and volunteers of every "
+        "numeric class take part.", 0, 1, "SHARE",
     )] = None
     max_wrong: Annotated[float | None, Term(
         "Instead of {audit}: audit enough results for an error bound of at most this share, e.g. "
-        "0.1% or 0.001. That takes about 4.3 / share audits, whatever the job's size.",
+        "0.1% or 0.001. That takes 4.3 / share audits in a large job, and up to twice as many in "
+        "a small one.",
         metavar="SHARE", type="float | str",
     )] = None
     ringers: Annotated[int | None, Term(
@@ -312,14 +319,16 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         return self.kind if self.kind and self.model_class == "any" else self.model_class
 
     @property
-    def by_reputation(self) -> bool:
+    def accepts_own(self) -> bool:
         """Whether the default rule of tasks applies. Without audits, nobody tests single votes."""
         return self.weighted and self.audit != 0 and not (self.quorum or self.confidence)
 
     @property
     def least_votes(self) -> int:
-        """The fewest votes that can decide a unit; by default, of volunteers without a record."""
-        return 1 if self.confidence is not None else self.quorum or QUORUM
+        """The fewest votes that can decide a unit; in a task, of volunteers without a record."""
+        if isinstance(self.quorum, int):
+            return self.quorum
+        return QUORUM if self.confidence is None else 1
 
     def cores_here(self, usable: int, testnet: bool) -> int:
         """Return on how many of its ``usable`` cores the publisher computes the job."""
@@ -347,6 +356,16 @@ def _declared_terms() -> dict[str, Term]:
 
 
 TERMS: Final = _declared_terms()
+
+
+def rule_terms(stop: job.StopRule, stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields that give a request the rule ``stop`` of the ``stored`` one.
+
+    Up to release 0.7.0, a task had the rule ``TRUSTED`` without asking for it.
+    """
+    if isinstance(stop, job.Confidence) and not stored.get("confidence"):
+        return {"weighted": True, "quorum": TRUSTED}
+    return {"weighted": isinstance(stop, job.QuorumOrOwn)}
 
 
 def wrong_share(given: float | str) -> P2pfleetError:

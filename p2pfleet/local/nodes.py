@@ -75,8 +75,8 @@ def local_terms(request: SubmitRequest) -> SubmitRequest:
     """Adapt a request to the nodes that suit it."""
     if wants_volunteers(request):
         return replace(request, own_cores=request.own_cores or 0, resume_completed=True)
-    if request.gpu:  # its volunteer is trusted by the rule that weighs votes
+    if request.gpu:  # the default rule of tasks accepts its volunteer's vote alone
         cores = 0 if request.own_cores == 0 else size_here(request)[1]
         return replace(request, own_cores=cores, resume_completed=True)
-    # Nobody votes, and the weighted rule would only make the batches smaller.
+    # Nobody votes, so no trust snapshot is needed.
     return replace(request, own_cores=size_here(request)[1], weighted=False, resume_completed=True)

@@ -60,7 +60,7 @@ from p2pfleet.node.scratch import scratch_folder
 from p2pfleet.node.service import NodeService
 from p2pfleet.node.workers.remote import RemoteControl
 from p2pfleet.ports.replies.node import ProjectNotice
-from p2pfleet.publisher.own_gpu import own_gpu
+from p2pfleet.publisher.own_machines import own_machines
 from p2pfleet.runtime.clock import SystemClock, watch_clock
 from p2pfleet.runtime.crypto.membership import ADMISSION_FILE, check_signatures, read_admission
 from p2pfleet.runtime.crypto.roster_gate import RosterGate, shown_by
@@ -315,8 +315,7 @@ async def _restore(parts: Parts, keeper: ProjectKeeper, overdue: dict[str, int])
     await driver.submit(ev.NameChosen(config.display_name))
     await keeper.reload()
     notes = config.data_dir / SUBMITTED
-    for known in await trio.to_thread.run_sync(own_gpu, config.data_dir):
-        await driver.submit(known)
+    await driver.submit(await trio.to_thread.run_sync(own_machines, config.data_dir))
     await restore(driver.submit, store, config.network, driver.node.me, notes, overdue)
     await driver.durable()
     own = [(job.id, job.manifest) for job in driver.node.jobs.values() if job.own]

@@ -225,6 +225,8 @@ def _noted(note: JobNote, job: JobId) -> list[ev.Event]:
     if note.follows is not None:
         earlier, relaxes = note.follows
         events.append(ev.SeriesContinued(job, JobId(bytes.fromhex(earlier)), relaxes))
+    if note.withheld and note.own_cores:
+        events.append(ev.JobWithheld(job))
     if note.own_cores:
         events.append(ev.OwnCoresSet(job, note.own_cores, note.unit_ms))
     if note.halted:

@@ -173,7 +173,7 @@ def waiting_view(
         summary += f"; {found.required.text} is required"
     if able < found.needed and found.peers("numeric_class"):
         summary += f"; {option('audit', 0)} accepts other classes, without an error bound"
-    return {
+    view: WaitingView = {
         "connected": connected,
         "able": able,
         "needed": found.needed,
@@ -181,6 +181,15 @@ def waiting_view(
         "summary": summary,
         "advice": " ".join(dict.fromkeys(filter(None, advice))),
     }
+    if found.lone:
+        view["summary"] += "; this machine casts the second vote"
+        view["lone"] = (
+            "only one volunteer can take the task, and a row needs a second vote, so this machine "
+            "executes every row too. That saves no time, except that generated text is checked "
+            f"faster than it is written. With {option('quorum', 'trusted')}, a volunteer that has "
+            "passed your checks decides rows alone, and its errors get through up to the bound"
+        )
+    return view
 
 
 def _tabs_text(group: TabGroup) -> str:

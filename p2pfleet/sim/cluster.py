@@ -7,7 +7,15 @@ from collections.abc import Callable
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import Digest, JobId, cid_of
-from p2pfleet.core.model.job import Confidence, Exact, FixedQuorum, Limits, StopRule, Trust
+from p2pfleet.core.model.job import (
+    Confidence,
+    Exact,
+    FixedQuorum,
+    Limits,
+    QuorumOrOwn,
+    StopRule,
+    Trust,
+)
 from p2pfleet.core.model.needs import class_need
 from p2pfleet.core.model.permission import FREE, LEAVING, PAUSED
 from p2pfleet.core.model.record import MILLI, Record
@@ -28,6 +36,8 @@ from p2pfleet.sim.trace import Trace
 MEMORY_BYTES = 2**28
 OUTPUT_LIMIT_BYTES = 10_000
 MODEL_CLASS = "any"
+AUDIT_PPM_MAX = 100_000
+"""A scenario's small job stands for a larger one. Audits of all its results would test nothing."""
 RETRY_MS = 1_000
 JUDGED_MS = 1_000
 DETACH_MS = (1_000, 4_000)
@@ -324,12 +334,14 @@ def _audit_ppm(plan: JobPlan) -> int:
     results = sum(plan.layout.counts) or plan.units
     if plan.max_wrong is not None:
         return audit.ppm_for_block(error_bound.block_for(plan.max_wrong, results))
-    return audit.default_ppm(results) if plan.audit is None else round(plan.audit * 1_000_000)
+    usual = min(audit.default_ppm(results), audit.MILLION if plan.or_own else AUDIT_PPM_MAX)
+    return usual if plan.audit is None else round(plan.audit * 1_000_000)
 
 
 def _stop(plan: JobPlan) -> StopRule:
     if plan.confidence is None:
-        return FixedQuorum(plan.quorum, plan.replicas_max or terms.replicas_for_quorum(plan.quorum))
+        rule = QuorumOrOwn if plan.or_own else FixedQuorum
+        return rule(plan.quorum, plan.replicas_max or terms.replicas_for_quorum(plan.quorum))
     error_ppb = round((1 - plan.confidence) * 1_000_000_000)
     faulty_ppm = round(plan.assume_faulty * 1_000_000)
     most = plan.replicas_max or terms.replicas_for_confidence(faulty_ppm, error_ppb)

@@ -179,7 +179,8 @@ class JobPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ``divergent`` of the units; with ``tolerance`` their answers still agree. ``cpu_ms`` limits a
     unit, and ``work`` counts its operations (an odd default, so that credit gets rounded). The job
     expires after ``lasts_ms``. ``custodians`` volunteers start with all inputs. Omitted terms are
-    those of ``submit`` (``core/rules/terms``); ``crowd`` defaults to the number of volunteers.
+    those of ``submit`` (``core/rules/terms``); ``crowd`` defaults to the number of volunteers, and
+    ``audit`` to a tenth at most.
 
     With ``batch``, ``units`` counts items, of which ``batch`` form one protocol unit, and the share
     ``failing`` fails everywhere. All other counts are then in items too. With ``generation``,
@@ -187,6 +188,7 @@ class JobPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     With ``rows`` it is a task: one item in ten has the second number of rows, and the others the
     first. Audits and the bound then count rows, which are executed alone if ``rows_alone``.
+    ``or_own`` gives it the default rule of tasks, and their default audits at any size.
 
     A ``pinned`` job is only for the publisher's numeric class; the default is to pin an audited job
     whose classes disagree. ``max_wrong`` asks for that bound instead of an audit rate. With
@@ -224,6 +226,7 @@ class JobPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     rows: tuple[RowCount, RowCount] | None = None
     rows_alone: bool = True
     own_cores: Annotated[int, Meta(ge=0, le=1_024)] = 0
+    or_own: bool = False
 
     @property
     def layout(self) -> RowLayout:

@@ -22,6 +22,8 @@ from p2pfleet.core.wire.messages import RINGERS_MAX
 from p2pfleet.sim.table_rivals import TRUSTED_FROM, Fleet
 from p2pfleet.sim.table_rule import QuickRule
 
+AUDIT_PPM, SMALL_AUDIT_PPM, SMALL_UNITS = 20_000, 100_000, 1_000
+"""A thinner sample than the default, so that the errors of the stop rule show."""
 NEWCOMER_TURN = 0.25
 """Peers unknown to the snapshot become eligible two doublings after the known ones: a quarter of
 their chance at a unit."""
@@ -45,7 +47,7 @@ class TableTerms:
 
     def audit_ppm(self, units: int) -> int:
         """Return the sampled share of a job's units, in millionths."""
-        return audit.default_ppm(units) if self.audits else 0
+        return (AUDIT_PPM if units > SMALL_UNITS else SMALL_AUDIT_PPM) if self.audits else 0
 
     def ringers(self, units: int) -> int:
         """Return the number of ringers in a job."""

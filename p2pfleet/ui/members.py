@@ -36,6 +36,7 @@ class Invite(msgspec.Struct, forbid_unknown_fields=True):
     name: str = ""
     hours: Annotated[float, msgspec.Meta(gt=0, le=MAX_HOURS)] = 24
     uses: Annotated[int, msgspec.Meta(ge=1, le=MAX_USES)] = 1
+    workers: bool = False
 
 
 class Remove(msgspec.Struct, forbid_unknown_fields=True):
@@ -63,7 +64,7 @@ def invite(folder: Path, asked: Invite) -> dict[str, Any]:
     """Make an invitation. Raises :class:`P2pfleetError` unless ``folder`` has the owner's key."""
     with _changing:
         network = _network(folder, asked.network)
-        made = issue_invitation(network, folder, asked.name, asked.hours, asked.uses)
+        made = issue_invitation(network, folder, asked.name, asked.hours, asked.uses, asked.workers)
     return {**made, "warning": address_warning(made["addresses"], folder)}
 
 

@@ -23,6 +23,7 @@ from p2pfleet.core.model.job import (
     PrivateNeedsTable,
     PrivateOptionsTable,
     PrivateTable,
+    QuorumOrOwn,
     RunOptions,
     Trust,
     UnitInput,
@@ -324,6 +325,8 @@ VALID_BODIES: tuple[tuple[str, str, Any], ...] = (
         MANIFEST, stop=Confidence(1, 1, 1), comparison=Tolerance())),
     ("body", "a manifest with the largest error", msgspec.structs.replace(
         MANIFEST, stop=Confidence(500_000_000, 500_000, 64))),
+    ("body", "a manifest that accepts the publisher's own machines", msgspec.structs.replace(
+        MANIFEST, stop=QuorumOrOwn(2, 7))),
     ("body", "a closure: complete", Closure(ID, JOB, PUBLISHER.peer, True, ISSUED_MS + 9)),
     ("body", "a closure: cancelled", Closure(ID, JOB, PUBLISHER.peer, False, 0)),
     ("body", "a peer record", RECORD),

@@ -8,7 +8,7 @@ from typing import Any
 from canonical import described
 
 from p2pfleet.core.model.ids import Digest, FrameHash, PeerId, sha256
-from p2pfleet.core.model.job import Confidence, FixedQuorum, StopRule
+from p2pfleet.core.model.job import Confidence, FixedQuorum, QuorumOrOwn, StopRule
 from p2pfleet.core.rules import certificate as rule
 from p2pfleet.core.wire.messages import (
     VoteRef,
@@ -22,7 +22,7 @@ UNIT = 3
 def decisions() -> Iterable[Case]:
     """``more``: how many further votes, each of a peer with ``checks``, would be enough."""
     two, five = FixedQuorum(2, 5), FixedQuorum(32, 64)
-    cautious = Confidence(10_000, 350_000, 24)
+    cautious, task, own = Confidence(10_000, 350_000, 24), QuorumOrOwn(2, 7), 1_000_000
     for stop, votes, against, snapshot, checks in (
         (two, [], [], False, 0), (two, [0], [], False, 0), (two, [0, 0], [], False, 0),
         (two, [0, 0], [[0]], False, 0), (two, [0, 0], [[0, 0]], False, 0),
@@ -44,6 +44,9 @@ def decisions() -> Iterable[Case]:
         (Confidence(10_000_000, 50_000, 8), [20], [], True, 20),
         (Confidence(10_000_000, 50_000, 8), [], [[20]], True, 20),
         (Confidence(500_000_000, 500_000, 8), [1], [], False, 0),
+        (task, [0, 0], [], True, 0), (task, [own - 1], [], True, 0), (task, [own], [], True, 0),
+        (task, [own], [[0]], True, 0), (task, [own], [[0, 0]], True, 0),
+        (task, [0, 0], [[own]], True, 0), (task, [], [], True, own), (two, [own], [], True, own),
     ):  # fmt: skip
         yield {
             "about": f"{_told(stop)}: {votes[:8]}{'...' * (len(votes) > 8)} against {against}, "
@@ -60,7 +63,7 @@ def decisions() -> Iterable[Case]:
 
 def _told(stop: StopRule) -> str:
     if isinstance(stop, FixedQuorum):
-        return f"quorum {stop.quorum}"
+        return f"quorum {stop.quorum}" + " or own" * isinstance(stop, QuorumOrOwn)
     return f"error {stop.error_ppb} ppb, {stop.faulty_ppm} ppm faulty"
 
 
@@ -96,6 +99,9 @@ def rankings() -> Iterable[Case]:
           ["C", "x", 0, 0, "c", everything]]),
         ("by a quorum only heads count", FixedQuorum(2, 5),
          [["A", "g", 50, 0, "a", everything], ["B", "x", 0, 0, "b", everything],
+          ["C", "x", 0, 0, "c", everything]]),
+        ("an own machine counts for the quorum", QuorumOrOwn(3, 9),
+         [["A", "g", 1_000_000, 0, "a", everything], ["B", "x", 0, 0, "b", everything],
           ["C", "x", 0, 0, "c", everything]]),
         ("a tie goes to the lowest hash", FixedQuorum(2, 5),
          [[who, digest, 0, 0, who.lower(), everything] for who, digest in zip("ABCDE", "vwxyz",

@@ -31,7 +31,7 @@ def run(terms, fields, stored=True, repeatable=True):
 
     task = SimpleNamespace(
         request=SubmitRequest(**terms), alongside=AsyncMock(), long_rows=SimpleNamespace(waiting=0),
-        can_read_again=AsyncMock(return_value=repeatable),
+        table_rows=0, can_read_again=AsyncMock(return_value=repeatable),
         read_again=AsyncMock(side_effect=lambda *_: publish("read")),
     )  # fmt: skip
     link = SimpleNamespace(call=call)

@@ -314,7 +314,7 @@ def terms_module() -> str:
     entries, fields = [], []
     for word, term in TERMS.items():
         text = f"{word}: {term.help.format_map(names)}"
-        if term.choices:
+        if term.choices and term.low is None:
             text += f" One of {', '.join(term.choices)}."
         if term.default:
             text += f" Default: ``{term.default!r}``."
@@ -327,7 +327,7 @@ TERMS_HEAD = '''\
 """Generated from ``SubmitRequest`` by ``python -m tests.docs.reference``. Do not edit."""
 
 from collections.abc import Mapping, Sequence
-from typing import TypedDict
+from typing import Literal, TypedDict
 
 from p2pfleet.api.errors import UnitFailed  # noqa: F401 - pickles of 0.1.0 and 0.2.0 look here
 

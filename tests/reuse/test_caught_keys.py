@@ -15,6 +15,7 @@ import pytest
 import trio
 
 from p2pfleet import Client
+from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.client import completion
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.events import TaskStarted
@@ -28,11 +29,13 @@ from p2pfleet.tasks.text.encoder import TextEncoder
 from tests.e2e.local import affine_model, finished, node, publisher, running_testnet
 from tests.generation import tiny_model
 from tests.reuse.commands import TEXTS, assert_right, causes, command, embed, invoke, renew, vectors
+from tests.support.waiting import wait_until
 from tests.tasks import tiny
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore:model has no modules")]
 
 UNCHECKED = "--quorum", 1, "--audit", 0, "--wait-for-peers"
+TRUSTED = "--quorum", "trusted", "--audit", 0.1, "--wait-for-peers"
 ROWS = TEXTS[:48]
 
 
@@ -140,9 +143,9 @@ def follow_the_histories(fleet):
 def test_a_proven_volunteer_signs_alone_until_it_is_caught(fleet):
     fleet.only("sleeper")
     texts = TEXTS[:80]
-    guess = embed(texts, "--dry-run")
+    guess = embed(texts, *TRUSTED, "--dry-run")
     assert (guess["executions"], guess["offers"]["needed"]) == (40 + 10, 1)
-    first = embed(texts, "--wait-for-peers", output="first.parquet")
+    first = embed(texts, *TRUSTED, output="first.parquet")
     single, job = first["one_signature"], first["job"]
     assert 0 < single <= 60, "its first ten units are executed here"
     assert (job["quorum"], job["confidence"], job["weighted"]) == (2, None, True)
@@ -153,21 +156,28 @@ def test_a_proven_volunteer_signs_alone_until_it_is_caught(fleet):
     for text in (first["said"], Path("report.html").read_text(), *said):
         assert f"{single} rows rest on one" in text
 
-    strict = embed(texts, "--quorum", 2, "--own-cores", 1)
-    assert (strict["reused"], strict["one_signature"]) == (80 - single, 0)
+    assert "or a trusted one" in invoke("verify", "first.parquet").output
+
+    strict = embed(texts, "--audit", 0.1, "--own-cores", 1)
+    assert (strict["reused"], strict["one_signature"]) == (80 - single, 0), "the default rule"
     command("job", "remove", strict["job"]["id"])
 
     # It lies in the part with the new rows, after the others were taken for reuse.
     fleet.only("sleeper", "--liar")
-    second = embed(TEXTS[:96], "--wait-for-peers")
+    second = embed(TEXTS[:96], *TRUSTED)
     assert f"the results of {single} rows rest only on" in second["said"]
     assert ("caught" in job, len(second["job"]["caught"])) == (False, 1)
     assert "caught: 1 volunteer" in second["said"]
-    assert "or a trusted one" in invoke("verify", "first.parquet").output
+    assert (
+        f"{Path('first.parquet').absolute()} has {single} rows that only caught" in second["said"]
+    )
     assert_right(vectors(), TEXTS[:96])
     assert (second["reused"], second["one_signature"]) == (80 - single, 0)
     assert verified(second["job"]["id"])["basis"]["rows"]["settled"] == 96
-    assert command("verify", "first.parquet")["one_signature"] == single
+    for file in ("first.parquet", "report.html"):
+        assert command("verify", file, code=1)["withdrawn"] == single
+    elsewhere = "--data-dir", "elsewhere", "--publisher", job["publisher"]
+    assert command("verify", "first.parquet", *elsewhere)["withdrawn"] == 0
     assert follow_the_histories(fleet) >= {"audited", "failed audit"}
     unit = command("unit", "show", second["job"]["id"])
     assert (unit["rule"], unit["valid"], unit["audit"]) == ("weight", True, "contradicted")
@@ -177,6 +187,42 @@ def test_a_proven_volunteer_signs_alone_until_it_is_caught(fleet):
     assert page["work"]["amounts"] == {"texts": 96 + single}
     fleet.publisher.stop()  # the summary recommends this command, and ends the node that it ran
     assert "on probation" in [one["status"] for one in command("reputation")]
+
+
+def test_a_lone_volunteer_is_told_to_gain_nothing_and_its_lies_stay_out(fleet):
+    fleet.only("sleeper")
+    embed(TEXTS[100:180], *TRUSTED, output="first.parquet")
+    guess = embed(ROWS, "--audit", 0.1, "--dry-run")
+    assert (guess["audits"], guess["quorums"][2]["quorum"]) == (guess["units"], "trusted")
+    done = embed(ROWS, "--audit", 0.1, "--wait-for-peers")
+    assert (done["one_signature"], done["job"]["basis"]["wrong_share_max"]) == (0, 0)
+    assert (done["terms"]["stop"], done["job"]["votes"]) == ("quorum or own", 24)
+    for said in (guess["said"], done["said"]):
+        assert said.count("With --quorum trusted") == 1
+    assert "one of the publisher's own machines" in invoke("verify", "out.parquet").output
+    fleet.only("sleeper", "--liar")
+    done = embed(ROWS, "--audit", 0.1, "--wait-for-peers", "--anew")
+    assert_right(vectors(), ROWS)
+    assert [Path(one["output"]).name for one in done["job"]["spoiled"]] == ["first.parquet"]
+
+
+@pytest.mark.parametrize("more", [("--detach",), ("--audit", 0)])
+def test_trust_needs_a_publisher_that_tests_it(fleet, more):
+    Path("in.txt").write_text("red\n")
+    done = invoke("embed", "model", "in.txt", "--quorum", "trusted", *more)
+    assert (done.exit_code, "audited and not detached" in done.output) == (2, True)
+
+
+def test_no_volunteer_hears_of_a_small_table_that_the_publisher_computes_anyway(fleet):
+    fleet.patch.setattr("p2pfleet.tasks.builder.part_is_full", lambda *_: False)
+    fleet.only("honest")
+    volunteer = ControlClient(Path("honest").absolute())
+    wait_until("it is connected", lambda: fleet.publisher.client.call("status")["peers"] > 1)
+    small = embed(ROWS, "--own-cores", 1)
+    assert ("asks no volunteer" in small["said"], small["job"]["votes"]) == (True, 0)
+    asked = embed(ROWS, "--own-cores", 0, "--anew", "--wait-for-peers")
+    known = {job["id"] for job in volunteer.call("jobs")}
+    assert (small["job"]["id"] in known, asked["job"]["id"] in known) == (False, True)
 
 
 @pytest.mark.parametrize("batch", [1, 3])
@@ -243,13 +289,13 @@ def test_rows_of_an_earlier_key_are_void_whichever_key_catches_their_voter(fleet
 @pytest.mark.long
 def test_single_votes_for_an_earlier_key_stay_single(fleet):
     fleet.only("sleeper")
-    single = embed(TEXTS[:80], "--wait-for-peers")["one_signature"]
+    single = embed(TEXTS[:80], *TRUSTED)["one_signature"]
     renew(fleet.publisher)
-    done = embed(TEXTS[:80])
+    done = embed(TEXTS[:80], *TRUSTED)
     assert (done["reused"], verified(done["job"]["id"])["one_signature"]) == (80, single)
     assert 2 * command("verify", "out.parquet")["by_single_vote"] == single > 0
     assert command("unit", "show", done["job"]["id"])["audit"] == "copied"
-    strict = embed(TEXTS[:80], "--quorum", 2, "--own-cores", 1)
+    strict = embed(TEXTS[:80], "--audit", 0.1, "--own-cores", 1)
     assert (strict["reused"], causes(strict)) == (80 - single, ["single"])
 
 
@@ -284,7 +330,7 @@ def test_a_detached_task_keeps_its_quorum_and_the_reverse_loses_nothing(fleet):
     assert detached["terms"]["stop"] == "quorum"
     job = embed(ROWS[:32], "--prefix", "red ", "--own-cores", 1)["job"]
     assert job["id"] == detached["job"]["id"]
-    assert ["weighted" in command("job", "show", one["job"]) for one in job["parts"]] == [False] * 2
+    assert ["or_own" in command("job", "show", one["job"]) for one in job["parts"]] == [False] * 2
 
 
 def test_answers_of_a_private_task_are_generated_again(fleet):
@@ -336,10 +382,10 @@ def test_a_job_whose_snapshot_was_replaced_meanwhile_verifies(fleet):
         return real(*given, **named | {"snapshot": bytes(32)})
 
     fleet.only("honest")
-    embed(ROWS[:32], "--wait-for-peers")
+    embed(ROWS[:32], *TRUSTED)
     fleet.publisher.stop()
     fleet.patch.setattr(submitter, "PublisherContext", outdated)
-    verified(embed(ROWS[32:], "--wait-for-peers")["job"]["id"])
+    verified(embed(ROWS[32:], *TRUSTED)["job"]["id"])
 
 
 def test_the_jobs_of_map_share_their_start(fleet):

@@ -10,11 +10,11 @@ import pytest
 
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.model.comparison import OutputTolerance
-from p2pfleet.core.rules.terms import TASK_STOP
+from p2pfleet.core.rules.terms import TASK_STOP, TRUSTED_STOP
 from p2pfleet.evidence.row_text import missed_bound
-from p2pfleet.jobs.request import TERMS, SubmitRequest
+from p2pfleet.jobs.request import TERMS, SubmitRequest, rule_terms
 from p2pfleet.jobs.usage import KEY_ENTRY, WHOLE_UNIT, Usage, most_rows, packed
-from p2pfleet.publisher.reuse.terms import terms_hash, weaker_term
+from p2pfleet.publisher.reuse.terms import terms_hash, votes_needed, weaker_term
 from p2pfleet.publisher.reuse.usable import cause_text
 from p2pfleet.publisher.submit.submission import comparable, stop_of
 from p2pfleet.tasks import row_keys
@@ -131,17 +131,28 @@ def test_which_rules_meet_the_default(detached):
     def unmet(earlier, asked):
         return weaker_term(SubmitRequest(**earlier), 100, 50_000, SubmitRequest(**asked))
 
-    default, weighted = {"weighted": not detached}, {"weighted": True}
-    assert [unmet(one, default) for one in (weighted, {}, {"quorum": 2}, SURE)] == [""] * 4
-    assert unmet({"quorum": 1}, default) == unmet(weighted, {"quorum": 3}) == "quorum"
-    assert unmet({"confidence": 0.9}, default) == "confidence"
-    assert unmet(weighted, SURE) == "assume_faulty"
+    default, trusted = {"weighted": not detached}, {"weighted": True, "quorum": "trusted"}
+    assert [unmet(one, default) for one in (trusted, {}, {"quorum": 2}, SURE)] == [""] * 4
+    assert unmet({"quorum": 1}, default) == unmet(trusted, {"quorum": 3}) == "quorum"
+    assert (unmet(default, trusted), unmet({"confidence": 0.9}, trusted)) == ("", "confidence")
+    assert unmet(trusted, SURE) == "assume_faulty"
+
+
+def test_a_strangers_single_vote_is_reused_only_where_it_was_asked_for():
+    default, trusted = SubmitRequest(weighted=True), SubmitRequest(weighted=True, quorum="trusted")
+    of_0_7 = SubmitRequest(**rule_terms(TRUSTED_STOP, {"quorum": None, "confidence": None}))
+    assert of_0_7 == trusted
+    earlier = trusted, SubmitRequest(**SURE), default
+    assert [votes_needed(one, default) for one in earlier] == [2, 2, 1]
+    assert [votes_needed(one, SubmitRequest(quorum=2)) for one in earlier] == [2, 2, 2]
+    assert [votes_needed(one, trusted) for one in earlier] == [1, 1, 1]
 
 
 def test_the_default_rule_is_no_term_and_needs_audits():
     plain, weighted = SubmitRequest(), SubmitRequest(weighted=True)
     assert (terms_hash(plain), comparable(plain)) == (terms_hash(weighted), comparable(weighted))
     assert stop_of(weighted) == TASK_STOP
+    assert stop_of(SubmitRequest(weighted=True, quorum="trusted")) == TRUSTED_STOP
     assert stop_of(SubmitRequest(weighted=True, audit=0)) == stop_of(plain)
 
 

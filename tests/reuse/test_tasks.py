@@ -19,6 +19,7 @@ from tests.support.jobs.reuse import once_computed
 from tests.tasks import tiny
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore:model has no modules")]
+SPARSE = "--audit", 0.08
 
 
 @pytest.fixture(scope="module")
@@ -45,21 +46,34 @@ def interrupted(*arguments, **options):
 
 
 def test_the_bound_assumes_that_the_table_has_all_wrong_rows():
-    wrong = 1000 * embed(TEXTS[:1000], "--quorum", 2)["basis"]["wrong_share_max"]
+    wrong = 1000 * embed(TEXTS[:1000], "--quorum", 2, *SPARSE)["basis"]["wrong_share_max"]
     assert wrong > 20
     for texts, most in ((TEXTS[:200], wrong), (TEXTS[:200] + TEXTS[:1] * 50, wrong + 50)):
-        done = embed(texts)
+        done = embed(texts, *SPARSE)
         assert (done["reused"], "widens the bound" in done["said"]) == (len(texts), True)
         assert done["basis"]["wrong_share_max"] == pytest.approx(most / len(texts), abs=0.011)
         checked = command("verify", "out.parquet")
         assert (checked["basis"], checked["voters"]) == (done["basis"], 2)
         assert_right(vectors(), texts)
-    assert embed(TEXTS[:10])["basis"]["wrong_share_max"] is None
+    assert embed(TEXTS[:10], *SPARSE)["basis"]["wrong_share_max"] is None
 
     assert embed(TEXTS[:1000], "--max-wrong", "10%")["reused"] == 1000
     done = embed(TEXTS[:200] + TEXTS[:1] * 50, "--max-wrong", "10%")
     assert (done["reused"], "--max-wrong" in done["said"]) == (0, True)
     assert done["basis"]["wrong_share_max"] <= 0.1
+
+
+def test_by_default_no_excerpt_of_a_sampled_table_has_a_wide_bound():
+    whole = embed(TEXTS[:1000])["basis"]
+    assert whole["rows"]["executed"] >= 300
+    assert 0 < whole["wrong_share_max"] <= 0.01
+    most = embed(TEXTS[:700], output="most.parquet")
+    assert (most["reused"], most["basis"]["wrong_share_max"]) == (700, 0.012)
+    assert embed(TEXTS[:100], "--max-wrong", "20%", output="wide.parquet")["reused"] == 100
+    few = embed(TEXTS[:100], output="few.parquet")
+    assert (few["basis"]["wrong_share_max"], few.get("reused", 0)) == (0, 0)
+    assert_right(vectors("few.parquet"), TEXTS[:100])
+    assert command("verify", "few.parquet")["basis"] == few["basis"]
 
 
 def test_stricter_terms_and_anew_compute_again():
@@ -69,7 +83,7 @@ def test_stricter_terms_and_anew_compute_again():
     assert embed(TEXTS[:20], "--anew")["reused"] == 0
     assert embed(TEXTS[:30], "--quorum", 1)["reused"] == 20
     rule = command("verify", "out.parquet")["rule"]
-    assert ("1 volunteer " in rule, "99 % sure" in rule) == (True, True)
+    assert ("1 volunteer " in rule, "own machines" in rule) == (True, True)
 
 
 def test_a_task_without_new_rows_is_a_job_like_any_other(node):

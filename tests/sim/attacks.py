@@ -1,4 +1,4 @@
-"""Attacks on a job with the default terms, as rates over many seeds (``protocol/audits.md``).
+"""Attacks on a job with a thin sample, as rates over many seeds (``protocol/audits.md``).
 
     python -m tests.sim.attacks --units 200 --seeds 100
     python -m tests.sim.attacks --units 2000 --seeds 100 --only keys-20@0.02
@@ -25,6 +25,8 @@ from p2pfleet.sim.scenario import (
     Scenario,
 )
 
+AUDIT = {200: 1 / 10, 2_000: 0.041_666}
+"""By units: a thinner sample than the default, which leaves an attack room to succeed."""
 TERMS = {"default": {}, "confidence": {"confidence": 0.99}}
 RATES = (0.01, 0.02, 0.1, 0.3, 1.0)
 """A cheat does best with one block's worth of lies in each lot: 0.1 of 200 units, 0.02 of 2,000."""
@@ -64,8 +66,9 @@ ATTACKS = {
 
 
 def scenario(attack: Attack, rate: float, units: int, **terms) -> Scenario:
-    """One job with the default terms but for ``terms``. Every unit has to be settled."""
+    """One job with ``AUDIT`` and these ``terms``. Every unit has to be settled."""
     speed = {"unit_ms": UNIT_MS[units]}
+    terms = terms if "max_wrong" in terms else {"audit": AUDIT[units], **terms}
     faulty = [{"name": "faulty", "rate": rate, **speed, **attack.faulty}] if attack.faulty else []
     machines = (
         MachineKind(name="publisher", slots=0, **speed),

@@ -1,7 +1,7 @@
 """Count the wrong rows that faulty volunteers get into a MiniLM task on home lines.
 
     python -m tests.sim.faults
-    python -m tests.sim.faults --hours 6 --only "sleeper, 1 %" --terms default
+    python -m tests.sim.faults --hours 6 --only "sleeper, 1 %" --terms trusted
 
 Five volunteers stay for the whole task. A sleeper is trusted from earlier jobs, and begins to lie
 after a tenth of the task. The rows that caught keys voided are computed again, as by the command.
@@ -78,9 +78,9 @@ class FaultyHome(Home):
         first, job = next(iter(self.published.values())), next(reversed(self.published))
         self.laptop.tell(ev.TaskStarted(job, first.issued_ms))
 
-    def complete(self):
+    def complete(self, least_share=0.1):
         """Run the task; return its bound, and whether all liars were caught."""
-        assert self.run().volunteer_rows > self.workload.rows / 10
+        assert self.run().volunteer_rows >= least_share * self.workload.rows
         while missing := self.workload.rows - self._rows():
             self.settled -= missing
             self._submit(missing)
@@ -100,12 +100,12 @@ def main():
     parser.add_argument("--seeds", type=int, default=10)
     parser.add_argument("--hours", type=float, help=f"of the laptop alone, not {ROWS:,} rows")
     parser.add_argument("--only", choices=FAULTS)
-    parser.add_argument("--terms", choices=("default", "2", "1"), nargs="+")
+    parser.add_argument("--terms", choices=("default", "trusted", "2", "1"), nargs="+")
     asked = parser.parse_args()
     rows = WORKLOADS["minilm"].lasting(asked.hours, 8).rows if asked.hours else ROWS
     for name in [asked.only] if asked.only else FAULTS:
-        for terms in asked.terms or ("default", "2"):
-            quorum = None if terms == "default" else int(terms)
+        for terms in asked.terms or ("trusted", "default"):
+            quorum = {"default": None, "trusted": terms}[terms] if terms.isalpha() else int(terms)
             runs = [
                 FaultyHome(FAULTS[name], rows, quorum, n).complete() for n in range(asked.seeds)
             ]

@@ -16,7 +16,7 @@ PARTS = (30, 60, 90)
 
 
 def scenario(seed):
-    """The earlier task, whose rows are reused. Even seeds have the default terms of tasks."""
+    """The earlier task, whose rows are reused. Even seeds have the rule ``trusted``."""
     chance = random.Random(seed)
     weighed = {"confidence": terms.TASK_CONFIDENCE, "assume_faulty": terms.TASK_FAULTY}
     sleepers = MachineKind(

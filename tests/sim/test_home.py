@@ -79,8 +79,9 @@ def test_volunteers_compute_every_row_twice_and_share_model_and_inputs(pictures:
     assert 1 <= result.sent["model"] / PICTURES.model_bytes < 3
 
 
-def test_by_default_proven_volunteers_compute_a_row_once() -> None:
-    home, result = ended(replace(PICTURES, rows=2_000), replace(FOUR, quorum=None))
+@pytest.mark.parametrize("terms", [{"quorum": "trusted"}, {"quorum": None, "workers": True}])
+def test_trusted_volunteers_and_own_workers_compute_a_row_once(terms: Any) -> None:
+    home, result = ended(replace(PICTURES, rows=2_000), replace(FOUR, **terms))
     *_, last = home.published.values()
     assert last.trust.snapshot
     assert result.volunteer_rows < 1.6 * result.rows  # newcomers need two
@@ -132,9 +133,9 @@ def test_the_laptop_alone_is_a_little_slower_than_its_cores(name: str) -> None:
 
 
 def test_a_lone_newcomer_shortens_a_job_of_prompts() -> None:
-    workload = replace(WORKLOADS["smollm3"], rows=600, model_bytes=1_000, start_ms=0)
+    workload = replace(WORKLOADS["smollm3"], rows=3_000, model_bytes=1_000, start_ms=0)
     setting = Setting(volunteers=1, slots=8, speeds=(1, 1), arrive_s=0, stay_s=0, shards=2)
-    home, checks = Home(workload, setting, 1), []
+    home, checks = Home(workload, replace(setting, quorum="trusted"), 1), []
     peer = home.volunteers[0].peer
     home.kernel.at(150_000, lambda: checks.append(home.laptop.node.standing.record(peer).checks))
     assert home.run().speed_up > 1.5
@@ -246,7 +247,8 @@ def test_a_job_that_nobody_computes_stalls(tmp_path: Path, capfd: Any) -> None:
         ("--home all --volunteers 2001", "from 0 to 2000"),
         ("--home all --hours nan", "takes a number"),
         ("--home minilm --hours 99", "lower --hours"),
-        ("--home all --quorum 1", "takes only"),
+        ("--home all --units 1", "takes only"),
+        ("--scale 4 --quorum trusted", "needs --home"),
         ("--volunteers 5", "need --home"),
         ("--home job.toml", "network.speeds: the range"),
     ],

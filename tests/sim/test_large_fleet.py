@@ -15,7 +15,7 @@ GPUS = Setting(volunteers=2, slots=2, speeds=(80, 80), warm=True, arrive_s=0, st
 
 
 def trusted(workload, setting):
-    home = Home(workload, setting, 1)
+    home = Home(workload, replace(setting, quorum="trusted"), 1)
     for one in home.volunteers:
         home.laptop.disk.records["any", one.peer] = Record(40, 0, 40 * MILLI, own=40)
     return home
@@ -49,7 +49,7 @@ def test_a_lone_fast_volunteer_does_not_wait_between_shards():
 @pytest.mark.long
 def test_volunteers_redo_the_finished_parts_of_a_liar_that_is_caught_after_the_sleep():
     night = {"host_mb": 40_000, "awake_s": 20, "asleep_s": 1_200, "own_cores": 0, "shards": 2}
-    home = FaultyHome(FAULTS["sleeper, all rows"], 400_000, None, 0, **night)
+    home = FaultyHome(FAULTS["sleeper, all rows"], 400_000, "trusted", 0, **night)
     bound, caught = home.complete()
     assert (bound.wrong, caught) == (0, True)
     assert home.laptop.compute.executed < home.liars[0].compute.executed

@@ -11,10 +11,10 @@ from p2pfleet.core.rules import audit, error_bound
 from tests.sim.mean_error import best_cheat, optimum, play, series_optimum
 
 
-def test_the_best_cheat_gets_at_most_one_per_cent_through_from_2000_items_on():
-    sizes = [*range(2_000, 16_000, 21), 2_609, 3_953, 100_000, 250_000, 1_000_000]
+def test_the_best_cheat_gets_at_most_one_per_cent_through_at_any_size():
+    sizes = [*range(600, 16_000, 21), 2_609, 3_953, 100_000, 250_000, 1_000_000]
     assert max(map(optimum, sizes)) <= 0.01
-    assert optimum(200) == pytest.approx(0.036, abs=0.0005)
+    assert optimum(599) == 0
 
 
 def test_the_shorter_lots_of_a_long_map_let_little_more_through():

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from p2pfleet.cli.main import cli
 from p2pfleet.core.rules import audit
 from p2pfleet.resources import resource_path
+from p2pfleet.sim.cluster import AUDIT_PPM_MAX
 from p2pfleet.sim.rates import wrong_rate
 from p2pfleet.sim.run import simulate
 from p2pfleet.sim.scenario import Expectation, Scenario, is_simulation, load_scenario
@@ -82,7 +83,7 @@ def test_without_audits_and_executions_of_disputes_colluders_exceed_the_bound(
 @pytest.mark.parametrize("name", BOUNDED)
 def test_a_stated_bound_is_theta_or_the_audit_bound(name: str) -> None:
     (job,) = SCENARIOS[name].jobs
-    ppm = audit.default_ppm(job.units)
+    ppm = min(audit.default_ppm(job.units), AUDIT_PPM_MAX)
     blocks = audit.lot_units(ppm, job.units) / audit.block_units(ppm)
     bound = 1 / (math.e * blocks) if job.confidence is None else 1 - job.confidence
     assert SCENARIOS[name].expect.wrong_share_max == pytest.approx(bound, abs=5e-5)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import msgspec
 import pytest
@@ -41,8 +41,6 @@ from p2pfleet.core.model.ids import (
     sha256,
 )
 from p2pfleet.core.model.job import (
-    Confidence,
-    FixedQuorum,
     StopRule,
 )
 from p2pfleet.core.model.network import NetworkParameters, NetworkTerms, network_id, network_terms
@@ -548,7 +546,7 @@ def test_who_may_take_a_unit_from_when_on_follows_from_its_ticket(case: Case) ->
 
 
 def stop_of(case: Case) -> StopRule:
-    kinds: dict[str, Any] = {"FixedQuorum": FixedQuorum, "Confidence": Confidence}
+    kinds: dict[str, Any] = {kind.__name__: kind for kind in get_args(StopRule)}
     fields = {name: value for name, value in case["stop"].items() if name != "is"}
     made: StopRule = kinds[case["stop"]["is"]](**fields)
     return made

@@ -5,12 +5,13 @@ from __future__ import annotations
 import gc
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 import click
 import msgspec
 
 from p2pfleet.cli.dev.sim_home import run_home
+from p2pfleet.cli.jobs.terms import term_option
 from p2pfleet.cli.options import FILE, with_output
 from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode, P2pfleetError
@@ -34,8 +35,9 @@ _MISPLACED = (
         "--vehicles needs a fleet model, such as: sim fleet.",
     ),
     (
-        {"home"}, {"SCENARIO", "--table", "--scale", "--vehicles", *_OF_SCALE, *_OF_SCENARIOS},
-        "--home takes only --volunteers, --hours and --seed.",
+        {"home"},
+        {"SCENARIO", "--table", "--scale", "--vehicles", *_OF_SCALE, *_OF_SCENARIOS} - {"--quorum"},
+        "--home takes only --volunteers, --hours, --quorum and --seed.",
     ),
     (
         {"table", "scale", "file"}, {"--volunteers", "--hours"},
@@ -78,11 +80,9 @@ _MISPLACED = (
     metavar="S",
     help="Stop each --scale run after S simulated seconds.",
 )
-@click.option(
-    "--quorum",
-    type=click.IntRange(1, 8),
-    metavar="N",
-    help="The quorum of the job in a --scale run (default: 2).",
+@term_option(
+    "quorum",
+    help="The quorum of the job in a --scale run (default: 2), or of the task in a --home run.",
 )
 @click.option(
     "--unit-seconds",
@@ -151,7 +151,8 @@ _MISPLACED = (
 @with_output
 def sim(
     output: Output, scenario: str | None, table_name: str | None, quick: bool, check: bool,
-    sizes: str | None, units: int | None, seconds: int | None, quorum: int | None,
+    sizes: str | None, units: int | None, seconds: int | None,
+    quorum: int | Literal["trusted"] | None,
     unit_seconds: int | None, home: str | None, volunteers: str | None, hours: float | None,
     seed: int, seeds: int, vehicles: int | None, story: int | None, job: int, traces: Path | None,
 ) -> None:  # fmt: skip
@@ -178,7 +179,9 @@ def sim(
         mode = "fleet" if _is_fleet(scenario) else "scenario"
         _refuse_options(mode, given)
     if home is not None:
-        run_home(output, home, volunteers, hours, seed)
+        run_home(output, home, volunteers, hours, seed, quorum)
+    elif quorum == "trusted":
+        raise click.UsageError("--quorum trusted needs --home.")
     elif table_name is not None:
         (_cross_check if check else _credibility)(output, seed, quick)
     elif sizes is not None:

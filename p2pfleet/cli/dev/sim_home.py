@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 import click
 import msgspec
@@ -21,7 +21,12 @@ NEWS_S = 10.0
 
 
 def run_home(
-    output: Output, jobs: str, volunteers: str | None, hours: float | None, seed: int
+    output: Output,
+    jobs: str,
+    volunteers: str | None,
+    hours: float | None,
+    seed: int,
+    quorum: int | Literal["trusted"] | None,
 ) -> None:
     """Run each of ``jobs`` with each number of ``volunteers``, and print a table."""
     from p2pfleet.sim.home.report import (
@@ -36,6 +41,7 @@ def run_home(
     from p2pfleet.sim.home.run import run
 
     workloads, setting = _inputs(jobs, hours)
+    setting = msgspec.structs.replace(setting, quorum=quorum or setting.quorum)
     counts = [setting.volunteers] if volunteers is None else _counts(volunteers)
     told = time.monotonic()
 

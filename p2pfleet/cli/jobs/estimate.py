@@ -132,15 +132,15 @@ def _span(seconds: float) -> str:
 
 
 def _audit_lines(found: Figures) -> list[str]:
-    """Format the audits and the error bound, and compare quorum 2 with quorum 1."""
+    """Format the audits and the error bound, and compare the choices of ``--quorum``."""
     reasons, audits = found["rests_on"], found["audits"]
     lines = [f"{'audits':<11}{audits}" + (f"  ({reasons['audits']})" if audits else "")]
     basis = f"  ({reasons['wrong_share_max']})" if found["wrong_share_max"] else ""
     lines.append(f"{'bound':<11}{_bound(found)}{basis}")
     for one in found["quorums"] if found["volunteers"] or not found.get("own_cores") else ():
         time = f"about {_time(one)}" if _time(one) else "too few volunteers"
-        line = f"quorum {one['quorum']:<4}{time}, {one['executions']} executions, {_bound(one)}"
-        if one["quorum"] == 1 and one["wrong_share_max"] != 0:
+        line = f"quorum {one['quorum']:<3} {time}, {one['executions']} executions, {_bound(one)}"
+        if one["quorum"] != 2 and one["wrong_share_max"] != 0:
             limit = " up to the bound" if one["wrong_share_max"] else ""
             line += f"  (a broken machine's errors get through{limit})"
         lines.append(line)

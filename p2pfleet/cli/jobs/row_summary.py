@@ -5,7 +5,7 @@ from __future__ import annotations
 from p2pfleet.cli.jobs.saving import Saved
 from p2pfleet.cli.stakes import state_word
 from p2pfleet.core.model.bound_words import worded
-from p2pfleet.evidence.row_text import ROW, RowCount, counted, one_signature_text
+from p2pfleet.evidence.row_text import ROW, RowCount, counted, is_all_checked, one_signature_text
 from p2pfleet.ports.replies.jobs import JobView, with_retries
 
 REASONS_SHOWN = 3
@@ -58,13 +58,12 @@ def row_summary(
                 "the bound counts only the checks that were drawn at random; --max-wrong 5% "
                 "narrows it, but computes the rows again"
             )
-    if single := job.get("one_signature"):
-        lines.append(f"votes: {one_signature_text(single, noun)} (--quorum 2 asks for two)")
+    if (single := job.get("one_signature")) and not is_all_checked(job):
+        text = one_signature_text(single, noun, job.get("or_own", False))
+        lines.append(f"votes: {text} (--quorum 2 asks for two)")
     if caught := job.get("caught"):
-        lines.append(
-            f"caught: {counted(len(caught), 'volunteer')} gave wrong results (see 'p2pfleet "
-            "reputation'). To correct your earlier tables too, repeat their commands"
-        )
+        who = counted(len(caught), "volunteer")
+        lines.append(f"caught: {who} gave wrong results (see 'p2pfleet reputation')")
     reasons = [job["reason"], *(failure["reason"] for failure in job["failures"])]
     lines += [
         f"reason: {one}" for one in list(dict.fromkeys(filter(None, reasons)))[:REASONS_SHOWN]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from p2pfleet.cli import stakes
 from p2pfleet.cli.output import table
 from p2pfleet.evidence.report.markup import moment, span
-from p2pfleet.evidence.row_text import ROW, counted, unit_states_text
+from p2pfleet.evidence.row_text import ROW, counted, spoiled_lines, unit_states_text
 from p2pfleet.evidence.summary import Account, Course
 from p2pfleet.ports.replies.jobs import DelegateView, HeardView, JobView
 
@@ -29,6 +29,7 @@ def job_lines(job: JobView, live: bool) -> list[str]:
     """Format what a job is and how far it has come. Only a ``live`` one has its votes counted."""
     rows, upload = job["rows"], job.get("upload")
     works = live and job["state"] == "active"
+    voter = "own machine" if job.get("or_own") else "volunteer"
     facts = {
         "job": job["id"],
         "name": job["name"],
@@ -46,8 +47,9 @@ def job_lines(job: JobView, live: bool) -> list[str]:
         "reused": _rows_text(job.get("reused"), "of earlier runs"),
         "postponed": _rows_text(job.get("postponed"), "to be published after the others"),
         "withdrawn": _rows_text(job.get("withdrawn"), "whose volunteers were caught"),
-        "single vote": _rows_text(job.get("one_signature"), "on one volunteer's signature"),
+        "single vote": _rows_text(job.get("one_signature"), f"on one {voter}'s signature"),
         "caught": ", ".join(job.get("caught", ())),
+        "to correct": "; ".join(spoiled_lines(job)),
         "units": _units_text(job),
         "batches": (job.get("batch") or 1) > 1 and f"{job['batch']} units each",
         "claimed": works and counted(job["running"], "execution"),
@@ -84,6 +86,7 @@ def _rule_text(job: JobView) -> str:
         rule = "two volunteers that agree, or a trusted one"
     elif job["confidence"] is None:
         rule = f"{counted(job['quorum'] or 0, 'volunteer')} with one answer"
+        rule += ", or one of the publisher's own machines" * job.get("or_own", False)
     else:
         sure, faulty = 100 * job["confidence"], 100 * (job["assume_faulty"] or 0)
         rule = f"{sure:.10g} % sure of an answer, if {faulty:.10g} % of the volunteers are faulty"

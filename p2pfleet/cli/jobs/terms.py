@@ -17,7 +17,7 @@ from p2pfleet.cli.output import exit_codes
 from p2pfleet.core.errors import ExitCode, option, suggest, usage_error
 from p2pfleet.jobs.input_files import check_file
 from p2pfleet.jobs.keywords import NUMBER
-from p2pfleet.jobs.request import TERMS
+from p2pfleet.jobs.request import TERMS, Term
 from p2pfleet.tasks.options import GROUPS, INPUT
 
 EXIT_CODES = exit_codes(ExitCode.NO_PEERS, ExitCode.DAMAGED, ExitCode.UNKEPT)
@@ -111,6 +111,18 @@ _TEXT_FORMS: dict[str, dict[str, Any]] = {
 }
 
 
+class _NumberOrWord(click.IntRange):
+    """A whole number within the range of a term, or one of its choices."""
+
+    def __init__(self, term: Term) -> None:
+        super().__init__(int(term.low or 0), int(term.high or 0))
+        self._words = term.choices
+        self.name = f"number or {' or '.join(map(repr, term.choices))}"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        return value if value in self._words else super().convert(value, param, ctx)
+
+
 def term_option[Command: Callable[..., Any]](
     keyword: str, flag: str = "", **settings: Any
 ) -> Callable[[Command], Command]:
@@ -122,6 +134,8 @@ def term_option[Command: Callable[..., Any]](
     } | _TEXT_FORMS.get(keyword, {})
     if term.type is bool:
         usual["is_flag"] = True
+    elif term.choices and term.low is not None:
+        usual["type"] = _NumberOrWord(term)
     elif term.choices:
         usual["type"] = click.Choice(term.choices)
     elif term.low is not None:

@@ -100,7 +100,7 @@ def _grounds(file: CheckedFile) -> list[tuple[str, str]]:
         return [*facts, ("error bound", "none for this file, which has only some of the results")]
     noun = _noun(file.signed, job.basis)
     if job.one_signature:
-        facts.append(("votes", one_signature_text(job.one_signature, noun)))
+        facts.append(("votes", one_signature_text(job.one_signature, noun, job.own_signatures)))
     if job.basis is not None and job.settled:
         facts.append(("error bound", worded(job.basis, noun, own=False)))
     return facts

@@ -20,7 +20,8 @@ from p2pfleet.config.node_file import NODE_FILE, default_data_dir, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.bound_words import worded
 from p2pfleet.core.model.ids import PeerId, peer_text
-from p2pfleet.evidence.row_text import copied_text, one_signature_text, unit_states_text
+from p2pfleet.evidence.row_text import copied_text, counted, one_signature_text, unit_states_text
+from p2pfleet.jobs.earlier_keys import earlier_folders
 from p2pfleet.jobs.output_names import EVIDENCE_SUFFIX, evidence_path, format_of
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.own_publishers import is_remembered
@@ -46,7 +47,7 @@ if TYPE_CHECKING:
     "--trust", type=click.Path(path_type=Path, dir_okay=False), metavar="SNAPSHOT",
     help="Also weigh the votes by this signed trust snapshot (default: only the publisher's).",
 )  # fmt: skip
-@data_dir_option("Folder with your identity (default: the default data folder and those below it).")
+@data_dir_option("Your node's data folder (default: the default one and those below it).")
 @with_output
 def verify(
     output: Output,
@@ -71,6 +72,8 @@ def verify(
     results are signed by a known publisher: your own identity, one in trusted_publishers in your
     node.toml, or the one named by --publisher. Unsigned results (format 1) are checked in full, but
     the exit code is 3 at best.
+
+    A result fails the check if your node has since caught all the volunteers that signed it.
     """
     named = check_peer(publisher) if publisher is not None else None
     from p2pfleet.evidence.reader import read_trust
@@ -105,6 +108,11 @@ def verify(
 
         found = verify_results(results_dir, own_trust)
     problems += found.problems
+    if withdrawn := _withdrawn(found, data_dir):
+        problems.append(
+            f"{counted(withdrawn, 'result')} withdrawn: only volunteers that you have since caught "
+            "giving wrong results have signed them. Run the job's command again to correct them"
+        )
     if not found.prepared:
         problems.append(
             "these are the results of only the first rows: the job was interrupted or cancelled "
@@ -126,7 +134,7 @@ def verify(
     else:
         code = ExitCode.OK
     document = _document(found, problems, root, code)
-    document["untrusted"] = doubts
+    document["untrusted"], document["withdrawn"] = doubts, withdrawn
     document["retries"] = [
         {"job": again.job, "units": again.units, "certified": again.certified, "basis": again.basis}
         for again in found.retries
@@ -173,6 +181,21 @@ def _is_results_file(path: Path, evidence: Path | None) -> bool:
     if not path.exists():
         raise usage_error(f"{path} does not exist.", "Check the name and the folder.")
     return True
+
+
+def _withdrawn(found: Verification, data_dir: Path | None) -> int:
+    """Count the results whose voters were all caught, by the records in the user's data folders."""
+    if not found.voted:
+        return 0
+    from p2pfleet.publisher.reuse.earlier_jobs import stored_standing
+
+    folders = [one for folder in _folders(data_dir) for one in (folder, *earlier_folders(folder))]
+    tables = [stored_standing(one) for one in folders if (one / "node.sqlite").is_file()]
+    return sum(
+        count
+        for (issued_ms, voters), count in found.voted.items()
+        if all(any(table.voids([peer], issued_ms) for table in tables) for peer in voters)
+    )
 
 
 def _unsigned(found: Verification, problems: list[str]) -> list[str]:
@@ -289,7 +312,8 @@ def _lines(
     if found.copied:
         lines.append(f"copied      {copied_text(found.copied)}")
     if found.one_signature:
-        lines.append(f"votes       {one_signature_text(found.one_signature)}")
+        single = one_signature_text(found.one_signature, own=found.own_signatures)
+        lines.append(f"votes       {single}")
     if found.basis is not None:
         source = " (signed by the publisher)" if found.signed else ""
         lines.append(f"basis       {worded(found.basis, own=False)}{source}")

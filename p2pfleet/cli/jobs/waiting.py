@@ -15,7 +15,12 @@ from p2pfleet.evidence.row_text import ROW
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import ControlMethod, Link
 from p2pfleet.ports.replies.jobs import JOB, JobView, with_retries
-from p2pfleet.publisher.submit.no_volunteer_timeout import NoVolunteerTimeout, is_over, says_alone
+from p2pfleet.publisher.submit.no_volunteer_timeout import (
+    NoVolunteerTimeout,
+    is_over,
+    lone_text,
+    says_alone,
+)
 
 POLL_S = 0.25
 RATE_EVERY_S = 1.0
@@ -59,6 +64,7 @@ async def wait_for_job(
     advice += " To wait without a time limit, add --wait-for-peers."
     with JobProgress(output, noun) as progress:
         pause_s, told, warned, rate_at = POLL_S / 5, local, set[str](), trio.current_time()
+        told_lone = ""
         while True:
             view = await JOB.call(link, job=job)
             state = with_retries(view)
@@ -69,6 +75,8 @@ async def wait_for_job(
             if not told and says_alone(state):
                 output.note(state["reason"])
                 told = True
+            if not told_lone and (told_lone := lone_text(state)):
+                output.note(told_lone)
             warn_of_hosts(output, view, warned)
             progress.update(state)
             if is_over(state):

@@ -166,6 +166,10 @@ def _unfinished_network(folder: Path, name: str) -> NetworkFile | None:
 @click.option("--name", default="", help="A display name for the new member.")
 @_hours
 @_uses(1)
+@click.option(
+    "--workers", is_flag=True,
+    help="The machines that use it are your own: one vote of theirs decides a row of your tasks.",
+)  # fmt: skip
 @_target
 @owners_folder
 def invite(
@@ -175,6 +179,7 @@ def invite(
     name: str,
     hours: float,
     uses: int,
+    workers: bool,
     target: Path | None,
 ) -> None:
     """Create an invitation to the closed network in FILE (default: the data folder's).
@@ -184,7 +189,7 @@ def invite(
     it with 'p2pfleet network join'.
     """
     network = load_network(network_file(file, folder))
-    document = _invite(output, network, folder, name, hours, uses, target)
+    document = _invite(output, network, folder, name, hours, uses, target, workers)
     output.note(
         "to withdraw it: p2pfleet network members remove "
         f"{'' if file is None else quote(file) + ' '}{document['key']}"
@@ -201,9 +206,10 @@ def _invite(
     hours: float,
     uses: int,
     target: Path | None,
+    workers: bool = False,
 ) -> dict[str, Any]:
     """Make an invitation, describe it, and return its JSON document."""
-    document = issue_invitation(network, folder, name, hours, uses)
+    document = issue_invitation(network, folder, name, hours, uses, workers)
     document["file"] = str(target.absolute()) if target else None
     if target is not None:
         write_file(target, document["invitation"] + "\n")

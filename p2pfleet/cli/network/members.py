@@ -27,6 +27,7 @@ from p2pfleet.node.project.owner.members import (
     add_members,
     issued_invitations,
     known_members,
+    name_workers,
     remove_members,
     removed_peers,
     with_uses,
@@ -80,6 +81,22 @@ def remove(output: Output, folder: Path, file: str, who: tuple[str, ...], no_col
     _report(output, folder, remove_members(path, folder, texts))
 
 
+@members.command(epilog=exit_codes(ExitCode.DAMAGED))
+@click.argument("who", nargs=-1, required=True, metavar="WHO...")
+@click.option("--undo", is_flag=True, help="Their rows need a second vote again.")
+@owners_folder
+def workers(output: Output, folder: Path, who: tuple[str, ...], undo: bool) -> None:
+    """Name each WHO as one of your own machines, whose vote alone decides a row of your tasks.
+
+    WHO is the name or peer id of a member, or the name or key of an invitation, which stands for
+    all that have used it or will. Their rows are still audited. For new machines, use
+    'p2pfleet network invite --workers'.
+    """
+    network = load_network(network_file(None, folder))
+    name_workers(network, folder, who, undo)
+    _show(output, known_members(network, folder), issued_invitations(network, folder))
+
+
 @members.command("list", epilog=exit_codes(ExitCode.DAMAGED))
 @click.argument("file", type=FILE, required=False)
 @in_folder(f"The data folder of a member, whose node knows who joined by invitation {BY_DEFAULT}.")
@@ -124,7 +141,8 @@ def _report(output: Output, folder: Path, change: Change) -> None:
 
 
 def _label(row: Member) -> str:
-    return f"{row['name']} on {row['machine']}".lstrip() if row.get("machine") else row["name"]
+    name = f"{row['name']} on {row['machine']}" if row.get("machine") else row["name"]
+    return f"{name}{' (your worker)' * row.get('worker', False)}".lstrip()
 
 
 def _show(output: Output, rows: list[Member], invitations: list[Issued], **more: Any) -> None:

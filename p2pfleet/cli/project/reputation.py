@@ -21,9 +21,10 @@ END_MIN = 6
 """The dashboard prints so many of an id's last characters, and the commands print eight."""
 _SCORE = "score: the expected share of right results; it starts at 0.5"
 _STATUSES = {
-    "trusted": "in a task, its vote alone certifies a result",
-    "newcomer": "this node has not checked enough of its results to trust its vote alone in a task",
-    "on probation": "it was caught with a wrong result, so its vote alone certifies nothing",
+    "own machine": "your GPU or worker; in a task, its vote alone certifies a result",
+    "trusted": "in a task with --quorum trusted, its vote alone certifies a result",
+    "newcomer": "this node has not checked enough of its results for --quorum trusted",
+    "on probation": "it was caught with a wrong result, so its vote never suffices alone",
     "ignored": "its votes do not count",
 }
 _NO_RECORD = (

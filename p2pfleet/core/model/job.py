@@ -41,6 +41,8 @@ WINDOW_MAX_MS = 3_600_000
 PRIORITIES = ("low", "normal", "high")
 NORMAL = PRIORITIES.index("normal")
 BUDGET_MAX = 64 * MAX_UNITS
+OWN_MACHINE_CHECKS = 1_000_000
+"""What a trust snapshot lists for the publisher's machines: a maximum that no record reaches."""
 
 UnitIndex = Annotated[int, Meta(ge=0, lt=MAX_UNITS)]
 ShardIndex = Annotated[int, Meta(ge=0, lt=MAX_SHARDS)]
@@ -74,6 +76,13 @@ class FixedQuorum(Packed, frozen=True, tag="quorum"):
     replicas_max: Annotated[int, Meta(ge=1, le=64)]
 
 
+class QuorumOrOwn(FixedQuorum, frozen=True, tag="quorum or own"):
+    """A fixed quorum, for which one vote of the publisher's own machines suffices.
+
+    The trust snapshot lists those machines with ``OWN_MACHINE_CHECKS``.
+    """
+
+
 class Confidence(Packed, frozen=True, tag="confidence"):
     """Stop when one digest is credible enough; give up after ``replicas_max`` replicas.
 
@@ -85,7 +94,12 @@ class Confidence(Packed, frozen=True, tag="confidence"):
     replicas_max: Annotated[int, Meta(ge=1, le=64)]
 
 
-StopRule = FixedQuorum | Confidence
+StopRule = FixedQuorum | QuorumOrOwn | Confidence
+
+
+def uses_snapshot(stop: StopRule) -> bool:
+    """Whether a trust snapshot can change what the votes on a unit decide."""
+    return isinstance(stop, QuorumOrOwn | Confidence)
 
 
 class Trust(Packed, frozen=True):

@@ -14,14 +14,10 @@ from collections.abc import Iterable
 from math import isqrt
 
 MILLION = 1_000_000
-BLOCK_MIN = 10
-"""The default block of a small job: 10 % of the units are audited."""
-AUDITS_MIDSIZE = 84
-"""Audits from 840 units on: two lots that keep the expected error of the job near 1 %."""
-BLOCK_MIDSIZE = 50
-"""From 4,200 units on, 2 % are audited."""
-AUDITS_LARGE = 300
-"""Audits from 15,000 units on, for a bound of 1 %, until the square root of the job is more."""
+AUDITS_MIN = 300
+"""So many clean audits bound the wrong share to 1 %."""
+AUDITS_REUSED = 200
+"""A table that reuses a part of earlier jobs needs their rate to give it so many, for 1.5 %."""
 LOT_BLOCKS = 56
 """37 blocks hold one attempt to 1 % of a lot; 56 also cover further attempts after a finding."""
 OPTIONAL_MIN = 16
@@ -41,14 +37,21 @@ VETTED_PERCENT = 2
 
 
 def default_audits(units: int) -> int:
-    """Return how many of a job's units are audited by default."""
-    large = min(units // BLOCK_MIDSIZE, max(AUDITS_LARGE, isqrt(units)))
-    return max(1, min(units // BLOCK_MIN, max(AUDITS_MIDSIZE, large)))
+    """Return how many of a job's units are audited at least by default."""
+    return max(1, min(units, max(AUDITS_MIN, isqrt(units))))
 
 
 def default_ppm(units: int) -> int:
     """Return the share of a job's units that is audited by default, in millionths."""
-    return MILLION // max(BLOCK_MIN, _ceil(units, default_audits(units)))
+    return MILLION // max(1, units // default_audits(units))
+
+
+def is_too_sparse(block: int, covered: int, rows: int) -> bool:
+    """Whether a sample of ``covered`` results gives a table of ``rows`` too wide a bound.
+
+    All wrong results that the sample has missed, three blocks of them, may be in that table.
+    """
+    return AUDITS_REUSED * min(block, covered // 3) > rows
 
 
 def ppm_for_block(block: int) -> int:

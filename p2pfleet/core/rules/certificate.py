@@ -5,8 +5,9 @@ only if they are *closed*: within one attempt, each voter had seen the commitmen
 before revealing, so none could copy the answer. Every vote counts against other results.
 
 A fixed quorum needs ``quorum`` votes, plus one for each vote that another result has beyond
-``quorum - 1``. A confidence rule uses the joint credibility of ``credibility.reaches``; voters
-missing from the trust snapshot count for a result at most as often as known voters do.
+``quorum - 1``. Under ``QuorumOrOwn``, a vote of the publisher's own machines counts ``quorum``
+times. A confidence rule uses the joint credibility of ``credibility.reaches``; voters missing from
+the trust snapshot count for a result at most as often as known voters do.
 """
 
 from __future__ import annotations
@@ -22,7 +23,14 @@ from itertools import combinations
 import msgspec
 
 from p2pfleet.core.model.ids import Digest, FrameHash, JobId, PeerId
-from p2pfleet.core.model.job import Confidence, Exact, FixedQuorum, StopRule
+from p2pfleet.core.model.job import (
+    OWN_MACHINE_CHECKS,
+    Confidence,
+    Exact,
+    FixedQuorum,
+    QuorumOrOwn,
+    StopRule,
+)
 from p2pfleet.core.rules import commitment, credibility
 from p2pfleet.core.wire.messages import (
     Audit,
@@ -88,13 +96,19 @@ def counted(votes: Sequence[int], snapshot: bool) -> list[int]:
     return known + [0] * credibility.countable_newcomers(len(known), newcomers, snapshot=snapshot)
 
 
+def _count(stop: FixedQuorum, votes: Sequence[int]) -> int:
+    """Return how many votes these voters cast under a fixed quorum."""
+    own = votes.count(OWN_MACHINE_CHECKS) if isinstance(stop, QuorumOrOwn) else 0
+    return len(votes) + own * (stop.quorum - 1)
+
+
 @lru_cache(maxsize=4_096)
 def _fulfilled(
     stop: StopRule, votes: tuple[int, ...], against: tuple[tuple[int, ...], ...]
 ) -> bool:
     if isinstance(stop, FixedQuorum):
-        second = max((len(group) for group in against), default=0)
-        return len(votes) >= stop.quorum + max(0, second - stop.quorum + 1)
+        second = max((_count(stop, group) for group in against), default=0)
+        return _count(stop, votes) >= stop.quorum + max(0, second - stop.quorum + 1)
     groups: dict[int, tuple[int, ...]] = dict(enumerate(against, 1))
     if not votes or sum(map(len, against)) + len(votes) > credibility.VOTERS_MAX:
         return False
@@ -204,9 +218,9 @@ def candidate(digest: Digest, ballots: Sequence[Ballot]) -> Candidate:
 
 def weight(stop: StopRule, votes: Sequence[int]) -> Fraction:
     """Return the weight of a result's votes: their number, or the product of their odds."""
-    if isinstance(stop, FixedQuorum) or not votes:
-        return Fraction(len(votes))
-    return _product(tuple(votes), stop.faulty_ppm)
+    if isinstance(stop, FixedQuorum):
+        return Fraction(_count(stop, votes))
+    return _product(tuple(votes), stop.faulty_ppm) if votes else Fraction(0)
 
 
 @lru_cache(maxsize=4_096)

@@ -21,9 +21,8 @@ Why the rule keeps it
    also has ``own`` checks, which are the publisher's executions.
 3. Only proof lowers a record: the publisher's own execution, or a commitment that does not open.
    (Release 0.1.0 also stored ``contradicted``.) Checks are gained one by one, up to a maximum. A
-   caught key loses all at once, in every related class. It is then on probation: its vote needs a
-   second one from a key that is not on probation. Each catch doubles the ``own`` checks that end
-   the probation; catches in jobs that ran together count once.
+   caught key loses all at once, in every related class. It then stays on probation: its vote needs
+   a second one from a key that is not on probation, whatever checks it passes later.
 4. A new key has no checks, so returning under one gains no weight.
 
 A peer that lies rarely may never be caught. The audit sample bounds the share of such rows
@@ -44,7 +43,7 @@ SERVED_FROM = 0.3
 SERVED_AGAIN_MS = 3_600_000
 """So long after a peer was last caught, new jobs give it another chance, whatever its score."""
 OWN_CHECKS = 10
-"""The publisher's own checks that trust in a task needs at least. Each catch doubles them."""
+"""The publisher's own checks that trust in a task needs at least."""
 FORGETTING = 320
 """Checks converge to this value, so only the last few hundred count."""
 
@@ -113,17 +112,14 @@ def moved(record: Record, kind: str) -> Record:
 
 
 def on_probation(record: Record) -> bool:
-    """Whether a peer was caught, and has not passed enough of the publisher's checks since."""
-    return bool(record.contradicted or record.catches) and record.own < _own_checks(record)
+    """Whether a peer was ever caught. A liar would pass any further checks, and then lie again."""
+    return bool(record.contradicted or record.catches)
 
 
 def is_trusted(record: Record, checks: int) -> bool:
     """Whether a task may rest on a peer's vote alone, if its stop rule asks for ``checks``."""
-    return record.checks >= checks and record.own >= max(_own_checks(record), checks)
-
-
-def _own_checks(record: Record) -> int:
-    return OWN_CHECKS << min(record.catches, 32)
+    enough = record.checks >= checks and record.own >= max(OWN_CHECKS, checks)
+    return enough and not on_probation(record)
 
 
 class Gate(msgspec.Struct, frozen=True):
@@ -131,7 +127,7 @@ class Gate(msgspec.Struct, frozen=True):
 
     Attributes:
         probation: The peers that certify nothing without another voter.
-        trusted: In a task that weighs votes, the only peers whose vote may stand alone.
+        trusted: In a task whose rule uses a snapshot, the only peers whose vote may stand alone.
     """
 
     probation: frozenset[PeerId] = frozenset()

@@ -8,14 +8,16 @@ from math import isqrt, sqrt
 from typing import NamedTuple
 
 from p2pfleet.core.model.decoding import prompts_that_fit
-from p2pfleet.core.model.job import MAX_BATCH, Confidence, FixedQuorum, StopRule, Trust
+from p2pfleet.core.model.job import MAX_BATCH, Confidence, FixedQuorum, QuorumOrOwn, StopRule, Trust
 from p2pfleet.core.rules.credibility import reaches, replicas_missing
 
 QUORUM = 2
 ASSUME_FAULTY = 0.1
 TASK_CONFIDENCE, TASK_FAULTY = 0.99, 0.05
-TASK_STOP = Confidence(error_ppb=10_000_000, faulty_ppm=50_000, replicas_max=7)
-"""The default rule of tasks: two votes, or one by a volunteer with ten checks."""
+TRUSTED_STOP = Confidence(error_ppb=10_000_000, faulty_ppm=50_000, replicas_max=7)
+"""The rule ``trusted`` of tasks: two votes, or one by a volunteer with ten checks."""
+TASK_STOP = QuorumOrOwn(QUORUM, replicas_max=7)
+"""The default rule of tasks."""
 TOLERANCE = True
 LEASE_MS = 30_000
 WINDOW_MS = Trust().window_ms

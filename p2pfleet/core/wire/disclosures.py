@@ -381,6 +381,7 @@ DISCLOSURES: tuple[Disclosure, ...] = (
             "Tolerance": "outputs",
             "OutputTolerance": "name absolute relative",
             "FixedQuorum": "quorum replicas_max",
+            "QuorumOrOwn": "quorum replicas_max",
             "Confidence": "error_ppb faulty_ppm replicas_max",
             "Trust": "model_class snapshot ringers audit_ppm crowd step_ms window_ms",
             "Closure": "network job publisher completed issued_ms",
@@ -533,7 +534,7 @@ DISCLOSURES: tuple[Disclosure, ...] = (
         what="your assessment of volunteers: passed checks, credit, and which units were tests",
         to="everybody",
         why="Anyone can verify why a result was accepted.",
-        off="With '--quorum', reputation has no weight.",
+        off="With '--quorum 2', no reputation is handed out.",
         publishing=True,
         fields={
             "Snapshot": "network publisher model_class number issued_ms records",

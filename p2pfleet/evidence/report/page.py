@@ -109,7 +109,9 @@ def _rows(facts: Facts) -> Iterator[str]:
     elif sent := (found.basis or {}).get("rows"):
         yield f"<p><strong>{counted(sent['settled'], 'row')} computed.</strong></p>"
     if found.one_signature:
-        text = one_signature_text(found.one_signature, rows.noun if rows else "row")
+        text = one_signature_text(
+            found.one_signature, rows.noun if rows else "row", found.own_signatures
+        )
         yield f"<p>{shown(text)}.</p>"
     if facts.usage is not None:
         yield (

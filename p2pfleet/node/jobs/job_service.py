@@ -40,6 +40,7 @@ from p2pfleet.node.job_cleanup import FinishedJobs
 from p2pfleet.node.jobs.job_control import JobControl
 from p2pfleet.node.project.figures.counting import TaskCounter
 from p2pfleet.node.project.folders import name_and_link
+from p2pfleet.node.project.owner.names import note_on_workers
 from p2pfleet.node.restore import state_for
 from p2pfleet.node.rpc import rpc
 from p2pfleet.ports.replies.certificates import CertificateView
@@ -83,7 +84,12 @@ from p2pfleet.publisher.submit.estimate import NetworkCapacity, estimate, with_o
 from p2pfleet.publisher.submit.estimate.figures import MODEL_COPIES
 from p2pfleet.publisher.submit.estimate.line import Line, Shrinking
 from p2pfleet.publisher.submit.estimate.request import EstimateRequest
-from p2pfleet.publisher.submit.no_volunteer_timeout import alone_text, is_summary, works_alone
+from p2pfleet.publisher.submit.no_volunteer_timeout import (
+    WITHHELD,
+    alone_text,
+    is_summary,
+    works_alone,
+)
 from p2pfleet.publisher.submit.prepare import PreparedJob
 from p2pfleet.publisher.submit.submission import limits_of
 from p2pfleet.publisher.submit.submitter import Submitter, answer, told_of
@@ -190,7 +196,13 @@ class JobService:
     @rpc
     async def submit_part(self, request: SubmitRequest, place: PartInfo) -> SubmitReply:
         """See :meth:`TaskPublisher.submit`. The other methods treat the parts as one job."""
-        return await self._tasks.submit(request, place)
+        reply = await self._tasks.submit(request, place)
+        if request.accepts_own and self._node.roster.closed and not place.number:
+            others = set(self._node.membership.volunteers()) - self._node.standing.workers
+            reply["notes"] += await trio.to_thread.run_sync(
+                note_on_workers, self.config.data_dir, others
+            )
+        return reply
 
     @rpc
     async def find_rows(
@@ -252,6 +264,7 @@ class JobService:
         network = msgspec.structs.replace(
             await self._capacity(needs, draft, 0 if request.local else DISCOVERY_S),
             own_cores=self.submitter.own_cores(request),
+            withheld=draft.withheld,
             line=Line() if request.local else Line.of(request.upload_mbit, remembered),
         )
         shrinking = await trio.to_thread.run_sync(Shrinking.of, draft, self.packs, network.line)
@@ -356,7 +369,7 @@ class JobService:
     async def job(self, job: JobId, leaving: bool = False) -> JobView:
         """Describe a job. With ``leaving``, first ask its volunteers to copy its inputs now."""
         for part in self._groups.own_parts(job) if leaving else ():
-            if not self._goes_to_host(part):
+            if part in self._node.book.withheld or not self._goes_to_host(part):
                 await self.driver.submit(ev.PublisherLeaving(part, self._node.me))
         await self._groups.refresh(job)
         view = self._groups.view(job)
@@ -367,6 +380,8 @@ class JobService:
             view["outlook"] = cast("OutlookView", found._asdict() | {"spare_units": None})
             if trouble := self.host_trouble():
                 view["host_trouble"] = trouble
+        elif view["own"] and (spoiled := await self._groups.spoiled(job)):
+            view["spoiled"] = spoiled
         if not await self.driver.durable_unless_stalled():
             stored = (self.store.job(member.id) for member in self._groups.group(job).members)
             if any(one and one.state == "active" for one in stored):  # its end may not be durable
@@ -434,7 +449,9 @@ class JobService:
                 elif view["custody"] and view["custody"].get("hosted"):
                     upload["summary"] = ""
                 view = with_upload(view, upload)
-                if works_alone(view) and is_summary(view):
+                if job in node.book.withheld:
+                    view |= {"upload": None, "waiting": None, "reason": known.reason or WITHHELD}
+                elif works_alone(view) and is_summary(view):
                     view["reason"], view["alone"] = alone_text(view, self._project_link(job)), True
             if trouble := self.driver.disk_trouble:
                 view = stalled_view(view, trouble)

@@ -26,6 +26,7 @@ from p2pfleet.ports.replies.peers import (
     RecordView,
 )
 from p2pfleet.ports.replies.requirement import Impact
+from p2pfleet.publisher.own_machines import own_machines
 from p2pfleet.runtime.crypto.membership import opened_pages
 from p2pfleet.runtime.crypto.requirements import opened_requirement
 from p2pfleet.runtime.reputation_history import history_view, last_changes
@@ -72,6 +73,8 @@ class PeerMethods:
             row = Member(
                 peer=peer_text(peer), name=roster.name(peer), admitted=roster.member(peer), how=how
             )
+            if peer in self.driver.node.standing.workers:
+                row["worker"] = True
             if by := roster.named.get(peer):
                 row["invitation_key"] = peer_text(by.admission.key)
             return row
@@ -97,6 +100,7 @@ class PeerMethods:
             await self.driver.carry_out(ev.RequirementReceived(me, requirement))
         for page in await trio.to_thread.run_sync(opened_pages, network):
             await self.driver.carry_out(ev.MembersReceived(me, page))
+        await self.driver.carry_out(await trio.to_thread.run_sync(own_machines, file.parent))
 
     @rpc
     async def requirement_impact(self, release: str, onnxruntime: str) -> Impact:

@@ -1,6 +1,6 @@
 """Replies that describe jobs."""
 
-from typing import NotRequired, TypedDict, cast
+from typing import Literal, NotRequired, TypedDict, cast
 
 from p2pfleet.core.model.notes import Note
 from p2pfleet.ports.control import ControlMethod
@@ -15,8 +15,12 @@ class LabelView(TypedDict):
 
 
 class StopView(TypedDict):
-    """A stop rule: a quorum, or a confidence with the assumed share of faulty peers."""
+    """A stop rule: a quorum, or a confidence with the assumed share of faulty peers.
 
+    With ``or_own``, one vote of the publisher's own machines takes the place of the quorum.
+    """
+
+    or_own: NotRequired[bool]
     quorum: int | None
     confidence: float | None
     assume_faulty: float | None
@@ -47,7 +51,7 @@ class CauseView(TypedDict):
 
 class WaitingView(TypedDict):
     """The ``connected`` volunteers and tabs: how many are ``able`` (no obstacle is known), and how
-    many a unit needs."""
+    many a unit needs. ``lone`` says what a task gains from its only volunteer."""
 
     connected: int
     able: int
@@ -55,6 +59,15 @@ class WaitingView(TypedDict):
     causes: list[CauseView]
     summary: str
     advice: str
+    lone: NotRequired[str]
+
+
+class SpoiledTable(TypedDict):
+    """A saved table with withdrawn ``rows``. Its ``output`` is empty if that is not known."""
+
+    job: str
+    output: str
+    rows: int
 
 
 class BasisView(TypedDict):
@@ -304,10 +317,11 @@ class JobView(CoreView, total=False):
     A retried job lists its ``retries``. Its counts stay its own, and ``with_retries`` has the
     fields that differ for all of them together.
 
-    A task is ``weighted`` if it has the default rule: ``quorum`` votes, or one by a trusted
+    A task is ``weighted`` if it has the rule ``trusted``: ``quorum`` votes, or one by a trusted
     volunteer. Together with its retries, it has ``withdrawn`` rows, which are void and count as
     failed; and, once it has ended, ``one_signature`` rows with one vote and no execution here,
-    and the peers that were ``caught`` after it began.
+    and the peers that were ``caught`` after it began. An ended job names the other tables that
+    such a catch has ``spoiled``.
 
     An own job has ``uncollected`` while any of its parts or retries is open. One that was cancelled
     stays active while it is ``collecting``. A task also stays active while it is ``paused``, and
@@ -327,6 +341,7 @@ class JobView(CoreView, total=False):
     weighted: bool
     withdrawn: int
     caught: list[str]
+    spoiled: list[SpoiledTable]
     one_signature: int
     retries: list[str]
     with_retries: JointView
@@ -473,7 +488,7 @@ class Forecast(TypedDict):
 
 
 class QuorumForecast(Forecast):
-    quorum: int
+    quorum: int | Literal["trusted"]
 
 
 class LineView(TypedDict):

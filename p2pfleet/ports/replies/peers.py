@@ -52,7 +52,8 @@ class RecordView(Score):
 
     ``vote`` says whether this node, as a publisher, counts its votes; ``checks`` is its weight in a
     trust snapshot, by model class. ``events`` and ``history`` are there if they were asked for.
-    ``status`` is newcomer, trusted, on probation or ignored. Release 0.5.0 counted all tasks under
+    ``status`` is newcomer, trusted, own machine, on probation or ignored.
+    Release 0.5.0 counted all tasks under
     ``any``, so that key has the most checks of its own class and those of tasks.
     ``changes`` are the last few events that changed the score and the last catch, oldest first.
     """
@@ -79,7 +80,8 @@ class BanView(TypedDict):
 class Member(TypedDict):
     """A peer on the roster of a closed network; it is not ``admitted`` after its removal.
 
-    ``invitation_key`` names the invitation that it used. Nodes of 0.5.0 or earlier omit it.
+    ``invitation_key`` names the invitation that it used. A ``worker`` is one of the owner's own
+    machines, which only the owner's node knows.
     """
 
     peer: str
@@ -88,6 +90,7 @@ class Member(TypedDict):
     how: Literal["owner", "listed", "invited"]
     invitation_key: NotRequired[str]
     machine: NotRequired[str]
+    worker: NotRequired[bool]
 
 
 class ProjectBan(TypedDict):

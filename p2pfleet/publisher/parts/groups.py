@@ -20,7 +20,7 @@ from p2pfleet.jobs.moves import moved, with_uses_moved
 from p2pfleet.jobs.request import Series, SubmitRequest
 from p2pfleet.jobs.task_record import Part, Record
 from p2pfleet.jobs.usage import Usage, each_once
-from p2pfleet.ports.replies.jobs import JobView, SubmitReply, with_retries
+from p2pfleet.ports.replies.jobs import JobView, SpoiledTable, SubmitReply, with_retries
 from p2pfleet.publisher.parts.course import with_course
 from p2pfleet.publisher.parts.records import TaskRecords
 from p2pfleet.publisher.parts.view import retried_view, task_view, used_view, with_void
@@ -112,6 +112,21 @@ class JobGroups:
             void.update((member.items[item], member) for span in spans for item in span)
         uses = self.uses(job) if void else None
         return {item: void[item] for item in sorted(void) if uses is None or uses[item, 0]}
+
+    async def spoiled(self, job: JobId) -> list[SpoiledTable]:
+        """Return the other saved tables with void rows, if a key was caught since ``job`` began."""
+        started_ms = self.started_ms(self.own_members(job))
+        if not (started_ms and self._outcomes.caught_since(started_ms)):
+            return []
+        saved = (one for one in self.records.values() if one.closed or one.id == job)
+        by_age = sorted(saved, key=lambda one: self.started_ms(self.parts(one.id)[-1:]))
+        found: list[SpoiledTable] = []
+        for record in {one.origin.output or one.task: one for one in by_age}.values():
+            if record.id != job and not (record.removed or record.original):
+                await self.refresh(record.id)
+                if rows := self.view(record.id).get("withdrawn"):
+                    found.append({"job": record.task, "output": record.origin.output, "rows": rows})
+        return found
 
     async def retry(self, job: JobId, changes: dict[str, Any]) -> SubmitReply:
         """Publish the items that have no result in a finished own job or in its retries."""
@@ -280,6 +295,10 @@ class JobGroups:
         if signed[0].rows and with_retries(view)["state"] != "active":
             single = self._one_signature(job) if any(one.single for one in signed) else 0
             view = {**view, "one_signature": single}
+            if any(
+                one.single and "or_own" not in of for one, of in zip(signed, views, strict=True)
+            ):
+                view.pop("or_own", None)  # the view may be that of a part with the other rule
             started_ms = self.started_ms(self.own_members(job))
             if caught := self._outcomes.caught_since(started_ms) if started_ms else []:
                 view["caught"] = caught

@@ -26,7 +26,7 @@ from p2pfleet.jobs import job_note
 from p2pfleet.jobs.group import first_job
 from p2pfleet.jobs.job_note import JobNote
 from p2pfleet.jobs.part_messages import PartInfo, part_name
-from p2pfleet.jobs.request import Series, SubmitRequest
+from p2pfleet.jobs.request import Series, SubmitRequest, rule_terms
 from p2pfleet.jobs.task_record import VERSION, Origin, Part, Record, Segment, is_locked
 from p2pfleet.jobs.usage import Found, unpacked
 from p2pfleet.ports.replies.jobs import SubmitReply, TermsView
@@ -352,8 +352,8 @@ class TaskPublisher:
 
         among = await self._without_keys(request, place, record)
         own, running = record.own_jobs, self.active()
-        if own and not self.outcomes.signed(own[0]).weighted:  # a continued task keeps its rule
-            request = replace(request, weighted=False)
+        if own and request.accepts_own and (first := self.manifest_of(own[0])):
+            request = replace(request, **rule_terms(first.stop, {}))  # a task keeps its rule
         ended = next((one.hex() for one in reversed(own) if one not in running), None)
         waits = len(set(running).intersection(own))
         part = _as_part(request, place, record, Series(0, ended, waits=waits), self.fleet_cores())
@@ -487,6 +487,7 @@ def _as_part(
         items=round(whole * distinct),
         computed=round(whole * max(0, distinct - place.reused)),
         ending_cores=fleet_cores if (place.last or after) and ends_soon(rows, after) else 0.0,
+        open_ended=not (place.last or after),
     )
     if earlier:
         passed = earlier[-2].rows if len(earlier) > 1 else 0, earlier[-1].rows

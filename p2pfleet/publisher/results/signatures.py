@@ -30,7 +30,7 @@ class Signed:
 
     Attributes:
         rows: The rows of each item of a task; empty for any other job.
-        weighted: It has the tasks' default rule, and not a confidence that the user gave.
+        weighted: It has the rule ``trusted``, and not a confidence that the user gave.
         earlier: The votes, if the job is a copy of an earlier key's.
         single: The units with one vote and no execution here, void or not.
         caught: The peers for which ``void`` was found; ``None`` before the first update.

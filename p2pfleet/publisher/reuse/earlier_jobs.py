@@ -89,7 +89,7 @@ class EarlierJobs:
 
     def __post_init__(self) -> None:
         self._data_dir = self.copies.notes.parent
-        self._folders, self._standing = earlier_folders(self._data_dir), cache(_read_standing)
+        self._folders, self._standing = earlier_folders(self._data_dir), cache(stored_standing)
         self._records = cache(lambda folder: [*stored_records(folder / SUBMITTED)])
 
     async def copy_of(self, job: JobId, holder: bytes) -> JobId | str:
@@ -222,7 +222,8 @@ def _read_votes(source: _Version) -> EarlierVotes:
     return EarlierVotes(tuple(places), units)
 
 
-def _read_standing(folder: Path) -> ReputationTable:
+def stored_standing(folder: Path) -> ReputationTable:
+    """Return the reputations in a data folder, whether or not its node is running."""
     table = ReputationTable()
     with FolderReader(folder) as reader:
         for row in reader.store.records():

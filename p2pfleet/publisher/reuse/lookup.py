@@ -14,21 +14,21 @@ import trio
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import Cid, Digest, JobId, cid_from_sha256
-from p2pfleet.core.model.job import Confidence
 from p2pfleet.core.model.notes import Note
 from p2pfleet.core.model.rows import RowLayout
+from p2pfleet.core.rules.audit import is_too_sparse
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.evidence.batches import Batching
 from p2pfleet.evidence.error_bound import JobPart, most_wrong
 from p2pfleet.evidence.failures import VOID
 from p2pfleet.evidence.screening import Expected
 from p2pfleet.jobs.job_note import JobNote, is_copy
-from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.jobs.request import SubmitRequest, rule_terms
 from p2pfleet.jobs.usage import WHOLE_UNIT, Found
 from p2pfleet.publisher.results.outcomes import Answer, Outcomes
 from p2pfleet.publisher.reuse.index import Entry
 from p2pfleet.publisher.reuse.terms import votes_needed, weaker_own_term, weaker_term
-from p2pfleet.publisher.reuse.usable import CAUGHT, GONE, IN_UNITS, SINGLE, Usable, usable
+from p2pfleet.publisher.reuse.usable import CAUGHT, GONE, IN_UNITS, SINGLE, SPARSE, Usable, usable
 
 _UNKNOWN, _PENDING, _SETTLED, _UNUSABLE = range(4)
 
@@ -66,7 +66,7 @@ class Lookup:
         request: The terms that results must meet.
         manifest_of: Returns the manifest of a job that can be part of the task, or else ``None``.
         copy_of: Is asked about any other job. See ``EarlierJobs.copy_of``.
-        rows: With ``max_wrong``, the least number of rows that the table will have.
+        rows: The least number of rows that the table will have; 0 if that is not known.
         whole_units: The rows of the model are known to depend on their unit.
         continued: The jobs of the ``task`` that the client continues. Their open items count too.
         remarks: What the client is still to be told.
@@ -169,8 +169,8 @@ class Lookup:
         if manifest is None or note.layout is None:
             return ""
         layout, votes = note.layout.layout(), 1
-        weighted = isinstance(manifest.stop, Confidence)
-        earlier = msgspec.convert({**note.request, "weighted": weighted}, SubmitRequest)
+        stored = note.request | rule_terms(manifest.stop, note.request)
+        earlier = msgspec.convert(stored, SubmitRequest)
         if job not in self.continued:
             votes = votes_needed(earlier, self.request)
             rows = sum(layout.counts) or 1
@@ -185,13 +185,18 @@ class Lookup:
         return _Job(job, batching, layout, expected, bytearray(batching.items), votes, ends, counts)
 
     async def _exceeds_bound(self, job: JobId) -> str:
-        """Check ``max_wrong`` as if all wrong results of ``job`` were among the reused ones."""
-        if self.request.max_wrong is not None:
-            part = JobPart.of(await self.outcomes.own_view(job))
-            parts = [*self._bounded, part.in_rows() or part]
-            if most_wrong(parts) > self.request.max_wrong * self.rows:
-                return "max_wrong"
-            self._bounded = parts
+        """Check the table's bound as if all wrong results of ``job`` were among the reused ones."""
+        if self.request.max_wrong is None and (self.request.audit is not None or not self.rows):
+            return ""
+        part = JobPart.of(await self.outcomes.own_view(job))
+        parts = [*self._bounded, part := part.in_rows() or part]
+        if self.request.max_wrong is None:
+            basis = part.basis
+            sparse = basis and is_too_sparse(basis["block"], basis["covered"], self.rows)
+            return SPARSE if sparse else ""
+        if most_wrong(parts) > self.request.max_wrong * self.rows:
+            return "max_wrong"
+        self._bounded = parts
         return ""
 
     def _read(self, job: _Job, answers: Sequence[Answer], goes_on: bool) -> None:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.rules import audit
 from p2pfleet.core.rules.terms import ASSUME_FAULTY, QUORUM, TASK_CONFIDENCE, TASK_FAULTY
-from p2pfleet.jobs.request import TERMS, SubmitRequest
+from p2pfleet.jobs.request import TERMS, TRUSTED, SubmitRequest
 
 SCHEDULE: Final = ("priority", "expires_h")
 DESCRIPTION: Final = ("name", "purpose", "subject", "licence")
@@ -72,11 +72,12 @@ def weaker_term(earlier: SubmitRequest, rows: int, audit_ppm: int, asked: Submit
     The job of ``rows`` was published as ``earlier``, and audited at ``audit_ppm``. ``max_wrong``
     depends on the whole table, so the lookup checks it; likewise :func:`votes_needed`.
     """
-    votes = earlier.least_votes
-    if earlier.by_reputation:
-        earlier = replace(earlier, confidence=TASK_CONFIDENCE, assume_faulty=TASK_FAULTY)
-    if earlier.confidence and asked.quorum is None and asked.confidence is None:
-        asked = replace(asked, confidence=TASK_CONFIDENCE, assume_faulty=TASK_FAULTY)
+    votes = QUORUM if earlier.confidence else earlier.least_votes  # with ``votes_needed``
+    trusted = {"quorum": None, "confidence": TASK_CONFIDENCE, "assume_faulty": TASK_FAULTY}
+    if earlier.quorum == TRUSTED:
+        earlier = replace(earlier, **trusted)
+    if earlier.confidence and asked.quorum == TRUSTED:
+        asked = replace(asked, **trusted)
     faulty = [one.assume_faulty or ASSUME_FAULTY for one in (earlier, asked)]
     if asked.audit is not None:
         audited = audit_ppm >= round(asked.audit * audit.MILLION)
@@ -112,4 +113,6 @@ def weaker_own_term(earlier: SubmitRequest, asked: SubmitRequest) -> str:
 
 def votes_needed(earlier: SubmitRequest, asked: SubmitRequest) -> int:
     """Return the votes that each reused result must have, unless the publisher executed it."""
-    return QUORUM if earlier.by_reputation and asked.quorum == QUORUM else 1
+    if asked.confidence or asked.quorum == TRUSTED:
+        return 1
+    return 1 if earlier.accepts_own and asked.quorum is None else min(QUORUM, asked.least_votes)

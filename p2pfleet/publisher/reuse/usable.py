@@ -14,11 +14,12 @@ if TYPE_CHECKING:
     from p2pfleet.tables.inputs import Array
 
 GONE, CAUGHT, SINGLE, IN_UNITS, IN_PROJECT = "gone", "caught", "single", "in_units", "in_project"
-EARLIER_PRIVATE, EARLIER_NETWORK = "earlier_private", "earlier_network"
+EARLIER_PRIVATE, EARLIER_NETWORK, SPARSE = "earlier_private", "earlier_network", "sparse"
 _CAUSES: Final = {
     GONE: "their results were deleted to make room, or are damaged",
     CAUGHT: "their volunteers were caught giving wrong results",
     SINGLE: "they rest on one signature, and this task asks for two",
+    SPARSE: "their job's audits are too sparse for a table of this size (a wider bound: {})",
     IN_UNITS: "with this model a row's result may depend on the other rows of its unit",
     IN_PROJECT: "a project's volunteers computed them, so only that project reuses them",
     EARLIER_PRIVATE: "their job was private, so only this folder's earlier key opens its results",
@@ -39,7 +40,8 @@ _CAUSES: Final = {
 
 def cause_text(cause: str) -> str:
     """Word one of the causes above, or the name of a term that earlier results do not meet."""
-    return _CAUSES.get(cause, "their job had a different {}").format(option(cause))
+    term = "max_wrong" if cause == SPARSE else cause
+    return _CAUSES.get(cause, "their job had a different {}").format(option(term))
 
 
 class Usable(NamedTuple):

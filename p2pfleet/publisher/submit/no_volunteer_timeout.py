@@ -9,6 +9,7 @@ from p2pfleet.ports.replies.jobs import TABS, JobView
 from p2pfleet.system.clocks import SleepWatch
 
 VOLUNTEER_TIMEOUT_S = 30.0
+WITHHELD = "this machine computes the job alone, since its audits would repeat every result"
 NO_HOST = "the project's host is not connected"
 
 
@@ -60,6 +61,11 @@ def alone_text(job: JobView, link: str | None) -> str:
 def says_alone(job: JobView) -> bool:
     """Whether the job's reason is the :func:`alone_text`."""
     return job.get("alone", False) and works_alone(job)
+
+
+def lone_text(job: JobView) -> str:
+    """Say what the only volunteer of a task gains, if it has only one and that needs a second."""
+    return job["waiting"].get("lone", "") if job["waiting"] else ""
 
 
 def is_summary(job: JobView) -> bool:

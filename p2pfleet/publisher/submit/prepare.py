@@ -26,7 +26,6 @@ from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.core.model.ids import Cid, Digest, JobId, NetworkId, PeerId, cid_of
 from p2pfleet.core.model.job import (
     PLAIN,
-    Confidence,
     Effort,
     Limits,
     PrivateTable,
@@ -34,6 +33,7 @@ from p2pfleet.core.model.job import (
     StopRule,
     Trust,
     UnitTable,
+    uses_snapshot,
 )
 from p2pfleet.core.model.labels import Labels
 from p2pfleet.core.model.memory import UNSHARED, Sharing
@@ -51,7 +51,7 @@ from p2pfleet.core.wire.tables import options_of, with_needs, with_options
 from p2pfleet.core.wire.tensors import decode_bundle
 from p2pfleet.jobs.effort import effort_of, too_little
 from p2pfleet.jobs.keywords import check_complete
-from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.jobs.request import TRUSTED, SubmitRequest
 from p2pfleet.models import store_model
 from p2pfleet.models.as_written import as_written
 from p2pfleet.models.generation.long_texts import needs_of
@@ -91,6 +91,7 @@ from p2pfleet.publisher.submit.submission import (
     delegate_of,
     lease_ms,
     lifetime_ms,
+    needs_no_volunteers,
     plan_of,
     shortage,
     stop_of,
@@ -132,10 +133,11 @@ class PreparedJob(msgspec.Struct, frozen=True):
         max_wrong: The error bound that was asked for.
         layout: Where the user's rows are.
         sharing: For an estimate, what this machine's children for the job would hold once.
-        weighted: It has the default rule of tasks.
+        weighted: It has the rule ``trusted``.
         most_threads: The threads that one of those children may have.
         answer_bytes: In generation, the output of an answer that reaches its limit.
         item_bytes: Otherwise, the output of an item of average size.
+        withheld: Its publisher computes it alone, and tells no peer of it.
     """
 
     manifest: Manifest
@@ -158,6 +160,7 @@ class PreparedJob(msgspec.Struct, frozen=True):
     most_threads: int = 1
     answer_bytes: int = 0
     item_bytes: int = 0
+    withheld: bool = False
 
     @property
     def options(self) -> RunOptions:
@@ -312,12 +315,13 @@ async def prepare(
         if services.adopt is not None and (warm := bench.release()) is not None:
             services.adopt(manifest, table, model.in_memory, warm)
     weights = (blob.cid for blob in model.weights)
+    audited = request, layout, len(names), audience.own_cores
     return PreparedJob(
         manifest,
         (cid, manifest.table, *weights, *table.packs, *ringers.blobs),
         names,
         (*unconfined(sandbox.report), *warnings, *files.warnings, *trial.warnings),
-        (*notes, *_on_voting(*audit_notes(request, layout, len(names)), *trial.notes)),
+        (*notes, *_on_voting(*audit_notes(*audited), *trial.notes)),
         ringers.ringers,
         ringers.secret if ringers.ringers else b"",
         table,
@@ -331,10 +335,11 @@ async def prepare(
         await sandbox.sharing(model.in_memory, manifest.limits, options_of(table))
         if publisher.estimates
         else UNSHARED,
-        request.by_reputation,
+        request.quorum == TRUSTED,
         sandbox.most_threads(model.in_memory, options_of(table)),
         0 if request.decoding is None else bench.usage.output_bytes,
         0 if request.decoding else trial.output_bytes_for(manifest.total_bytes / len(names)),
+        needs_no_volunteers(*audited),
     )
 
 
@@ -349,8 +354,7 @@ def _manifest(
 ) -> Manifest:
     """Build the manifest from a request whose limits have been fitted."""
     publisher, units = job.publisher, plan.table.units
-    # Under a fixed quorum all votes count alike, so no snapshot is handed out.
-    weighs = isinstance(job.stop, Confidence)
+    weighs = uses_snapshot(job.stop)
     snapshot = Digest(publisher.snapshot) if publisher.snapshot and weighs else None
     batches = None if job.effort.budget is None else max(1, job.effort.budget // packed.size)
     return Manifest(

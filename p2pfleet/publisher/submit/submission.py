@@ -22,6 +22,7 @@ from p2pfleet.core.model.job import (
     FixedQuorum,
     Limits,
     PrivateTable,
+    QuorumOrOwn,
     StopRule,
     Trust,
     UnitTable,
@@ -36,7 +37,7 @@ from p2pfleet.core.state.job import neighbours
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.tables import needs_of, options_of
-from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.jobs.request import TRUSTED, SubmitRequest
 from p2pfleet.ports.replies.jobs import TermsView
 from p2pfleet.ports.sandbox import ModelSignature
 from p2pfleet.runtime.executor.comparison import suggested
@@ -53,6 +54,7 @@ EXPIRES_H: Final = 24.0
 """The default of earlier releases. In notes and fingerprints it stands for "not given"."""
 KEPT_MS: Final = 14 * 24 * 3_600_000
 """How long a job outlives its expected end, so that its results can be collected."""
+NEARLY_ALL: Final = 0.9
 EXPIRY_MARGIN: Final = 4
 """For slower cores, and for the part of a long task that runs before."""
 
@@ -100,12 +102,12 @@ def comparable(request: SubmitRequest) -> dict[str, Any]:
 
 def stop_of(request: SubmitRequest) -> StopRule:
     """Return the rule that decides a unit."""
-    if request.by_reputation:
-        most = request.replicas_max or terms.TASK_STOP.replicas_max
-        return msgspec.structs.replace(terms.TASK_STOP, replicas_max=most)
+    if request.quorum == TRUSTED:
+        most = request.replicas_max or terms.TRUSTED_STOP.replicas_max
+        return msgspec.structs.replace(terms.TRUSTED_STOP, replicas_max=most)
     if request.confidence is None:
-        quorum = request.least_votes
-        return FixedQuorum(quorum, request.replicas_max or terms.replicas_for_quorum(quorum))
+        quorum, rule = request.least_votes, QuorumOrOwn if request.accepts_own else FixedQuorum
+        return rule(quorum, request.replicas_max or terms.replicas_for_quorum(quorum))
     error_ppb = _parts(1 - Decimal(str(request.confidence)), 10**9)
     faulty_ppm = max(1, _parts(Decimal(str(request.assume_faulty or ASSUME_FAULTY)), 10**6))
     most = request.replicas_max or terms.replicas_for_confidence(faulty_ppm, error_ppb)
@@ -186,27 +188,51 @@ def audit_ppm(request: SubmitRequest, units: int = 1) -> int:
     return _parts(Decimal(str(request.audit)), 10**6)
 
 
-def audit_notes(request: SubmitRequest, layout: RowLayout, items: int) -> tuple[str, ...]:
-    """Return a note if the audits make the publisher execute half of the job or more."""
-    results, noun = sum(layout.counts) or items, "rows" if layout.counts else "units"
+def audited_share(request: SubmitRequest, layout: RowLayout, items: int) -> float:
+    """Return the share of a job that its audits execute, if volunteers compute all of it."""
+    results = sum(layout.counts) or items
     if not (ppm := audit_ppm(request, results)):
+        return 0.0
+    block = audit.block_units(ppm)
+    if results > items and not layout.step:  # an audit executes the row's whole item
+        return sum(count * min(1, count / block) for count in layout.counts) / results
+    return min(1, (layout.step or 1) / block)
+
+
+def needs_no_volunteers(request: SubmitRequest, layout: RowLayout, items: int, cores: int) -> bool:
+    """Whether a publisher with own ``cores`` would execute all that volunteers compute.
+
+    Its GPU still saves it the generating. A part of a task of unknown size starts the model's
+    transfer for the later ones.
+    """
+    if not cores or request.gpu or (request.series is not None and request.series.open_ended):
+        return False
+    return audited_share(request, layout, items) >= NEARLY_ALL
+
+
+def audit_notes(
+    request: SubmitRequest, layout: RowLayout, items: int, cores: int
+) -> tuple[str, ...]:
+    """Return a note if the audits make the publisher execute half of the job or more."""
+    share, noun = audited_share(request, layout, items), "row" if layout.counts else "unit"
+    series = request.series
+    is_local = request.resume_completed and cores and not request.gpu
+    if share < 1 / 2 or request.audit is not None or is_local or (series and series.open_ended):
         return ()
-    block, shown = audit.block_units(ppm), round(results * request.scale)
-    if request.audit is None and results > items and not layout.step:
-        executed = sum(count * min(1, count / block) for count in layout.counts) / results
-        if executed >= 1 / 2 and items > 1:
-            return (
-                f"rows cannot be checked one by one with this model and these options, so this "
-                f"machine checks whole groups: about {executed:.0%} of the {shown:,} rows; a "
-                f"lower {option('audit')} saves work, and widens the error bound",
-            )
-    if request.max_wrong is None or block > 2:
-        return ()
-    part = "all" if block == 1 else "half"
+    results = sum(layout.counts) or items
+    bound = 0.01 if request.max_wrong is None else request.max_wrong
+    why = f"for a bound of {100 * bound:g} %"
+    if share > 1 / audit.block_units(audit_ppm(request, results)) + 0.01:
+        why = "rows cannot be checked one by one with this model and these options, so"
+    part, gain = f"about {share:.0%} of the {noun}s", "volunteers save it little work"
+    if needs_no_volunteers(request, layout, items, cores):
+        part, gain = f"every {noun}", "it asks no volunteer"
+    elif share >= NEARLY_ALL:
+        part, gain = f"every {noun}", gain if request.decoding else "volunteers save it no work"
+    other = f"a larger {option('max_wrong')}" if request.max_wrong else option("audit", 0.1)
     return (
-        f"for a bound of {100 * request.max_wrong:g} %, this machine executes {part} of the "
-        f"{shown:,} {noun} itself, so volunteers save it {'no' if block == 1 else 'little'} "
-        f"work; a larger {option('max_wrong')} needs fewer audits",
+        f"{why} this machine executes {part} itself, and {gain}; {other} leaves more to "
+        "volunteers, and widens the error bound",
     )
 
 
@@ -223,7 +249,8 @@ def plan_of(
         return neighbours.Plan(1, supply.crowd)
     if request.shards is None:
         size = sum(unit.length for unit in table.units)
-        return neighbours.plan(supply, units, unit_ms, request.quorum or terms.QUORUM, size)
+        replicas = terms.QUORUM if request.confidence else request.least_votes
+        return neighbours.plan(supply, units, unit_ms, replicas, size)
     if request.shards > units:
         noun = "batches" if (request.batch or 1) > 1 else "units"
         raise usage_error(
@@ -280,7 +307,7 @@ def told(
 ) -> TermsView:
     """Return the ``terms`` that ``--json`` and the Python API show. All counts are of items.
 
-    A task with the default rule is ``weighted``. Its ``quorum`` is that of untrusted volunteers.
+    A task with the rule ``TRUSTED`` is ``weighted``. Its ``quorum`` is that of newcomers.
     """
     options = PLAIN if table is None else options_of(table)
     batch, budget = options.batch or 1, manifest.effort.budget
@@ -290,7 +317,8 @@ def told(
     stop, comparison, trust = manifest.stop, manifest.comparison, manifest.trust
     decided: TermsView
     if isinstance(stop, FixedQuorum):
-        decided = {"stop": "quorum", "quorum": stop.quorum}
+        own = isinstance(stop, QuorumOrOwn)
+        decided = {"stop": "quorum or own" if own else "quorum", "quorum": stop.quorum}
     else:
         decided = {
             "stop": "confidence",

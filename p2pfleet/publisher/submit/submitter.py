@@ -27,7 +27,7 @@ from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import P2pfleetError, option, suggest, usage_error
 from p2pfleet.core.model.ids import JobId, Millis, PeerId, sha256
-from p2pfleet.core.model.job import Confidence, StopRule
+from p2pfleet.core.model.job import StopRule
 from p2pfleet.core.model.needs import CLASS, GENERATION
 from p2pfleet.core.model.notes import Note
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout, StoredLayout
@@ -40,9 +40,9 @@ from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.group import Member, unit_names
 from p2pfleet.jobs.input_files import input_files
 from p2pfleet.jobs.job_note import SUBMITTED, VERSION, JobNote
-from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.jobs.request import SubmitRequest, rule_terms
 from p2pfleet.ports.replies.jobs import Findings, SubmitReply
-from p2pfleet.publisher.own_gpu import own_gpu
+from p2pfleet.publisher.own_machines import own_machines
 from p2pfleet.publisher.project_terms import check_listed, project_warnings
 from p2pfleet.publisher.submit import legacy
 from p2pfleet.publisher.submit.batching import Audience, first_replicas
@@ -154,8 +154,8 @@ class Submitter:
             started_ms = started_ms or await trio.to_thread.run_sync(self._start, request, draft)
             note = partial(self._note, sealed_id, request, draft, retried, started_ms)
             await trio.to_thread.run_sync(note)
-            for known in await trio.to_thread.run_sync(own_gpu, self._data_dir):
-                await self._driver.submit(known)
+            if draft.withheld:
+                await self._driver.submit(ev.JobWithheld(sealed_id))
             await self._driver.publish(draft.manifest)
             if not node.book.knows(sealed_id):
                 await trio.Path(self._rows_of(sealed_id)).unlink(missing_ok=True)
@@ -271,6 +271,7 @@ class Submitter:
         if node.clock_fault:  # the job would carry the wrong time for good
             raise P2pfleetError(f"{node.clock_fault}.", "Submit the job once the clocks agree.")
         await self._check_listed()
+        await self._driver.submit(await trio.to_thread.run_sync(own_machines, self._data_dir))
         snapshot = node.snapshot_for(request.trust_class)
         rate = await trio.to_thread.run_sync(self._rate)
         publisher = PublisherContext(
@@ -403,7 +404,7 @@ class Submitter:
             ("shards", "deadline", "budget", *legacy.fitted_limits(note))
         )
         over["resume"] = False
-        over["weighted"] = isinstance(manifest.stop, Confidence)
+        over |= {} if changes.get("confidence") else rule_terms(manifest.stop, note.request)
         if manifest.trust.model_class != note.request.get("model_class"):
             over["kind"] = manifest.trust.model_class
         over["own_cores"] = None if note.own_cores_asked is msgspec.UNSET else note.own_cores_asked
@@ -478,6 +479,7 @@ class Submitter:
             output_bytes=draft.unit_output_bytes,
             started_ms=started_ms,
             follows=_follows(request, draft),
+            withheld=draft.withheld,
         ).save(self._notes, job.hex())
 
     def unit_names(self, job: JobId) -> UnitNames:

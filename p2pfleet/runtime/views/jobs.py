@@ -7,7 +7,7 @@ from typing import cast
 
 from p2pfleet.core.model.audit import RowTally
 from p2pfleet.core.model.ids import Millis, peer_text
-from p2pfleet.core.model.job import PRIORITIES, Effort, FixedQuorum, StopRule
+from p2pfleet.core.model.job import PRIORITIES, Effort, FixedQuorum, QuorumOrOwn, StopRule
 from p2pfleet.core.model.labels import Labels
 from p2pfleet.core.rules.custody import COPIES
 from p2pfleet.core.rules.energy.metering import UJ_A_J
@@ -337,7 +337,8 @@ def _job_reason(node: Node, job: Job) -> str:
 def stop_view(stop: StopRule) -> StopView:
     """Describe a stop rule: a quorum, or a confidence with the assumed share of faulty peers."""
     if isinstance(stop, FixedQuorum):
-        return {"quorum": stop.quorum, "confidence": None, "assume_faulty": None}
+        view: StopView = {"quorum": stop.quorum, "confidence": None, "assume_faulty": None}
+        return {**view, "or_own": True} if isinstance(stop, QuorumOrOwn) else view
     return {
         "quorum": None,
         "confidence": 1 - stop.error_ppb / 1_000_000_000,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from p2pfleet.core.model.ids import JobId, PeerId, peer_text
 from p2pfleet.core.model.record import family
 from p2pfleet.core.rules.reputation import CAUGHT, DIFFERED, is_trusted, on_probation, score
-from p2pfleet.core.rules.terms import TASK_STOP, trusted_checks
+from p2pfleet.core.rules.terms import TRUSTED_STOP, trusted_checks
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.peers.reputation import ReputationTable
 from p2pfleet.ports.network import Ban, Connected
@@ -29,8 +29,9 @@ def record_view(standing: ReputationTable, peer: PeerId, wall_ms: int = 0) -> Re
     record = standing.record(peer)
     classes = sorted(name for name, other in standing.current if other == peer)
     votes = any(standing.served(peer, name, wall_ms) for name in classes or [""])
-    trusted = is_trusted(record, trusted_checks(TASK_STOP)) and peer not in standing.visitors
+    trusted = is_trusted(record, trusted_checks(TRUSTED_STOP)) and peer not in standing.visitors
     status = "on probation" if on_probation(record) else "trusted" if trusted else "newcomer"
+    status = "own machine" if peer in standing.own_machines() else status
     checks = {name: standing.record(peer, name).checks for name in classes}
     if default := [checks[name] for name in classes if family(name) == "any"]:
         checks["any"] = max(default)

@@ -108,7 +108,7 @@ class HomeJob:
             return neighbours.Plan(min(setting.shards, self.units), crowd)
         slots = [setting.slots] * len(self.checks)
         supply = neighbours.Supply(crowd, slots, setting.computing_cores, setting.up_mbit)
-        replicas = setting.quorum or terms.QUORUM
+        replicas = setting.quorum if isinstance(setting.quorum, int) else terms.QUORUM
         return neighbours.plan(supply, self.units, self.unit_ms, replicas, size)
 
     @property

@@ -15,7 +15,7 @@ from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import JobId, cid_from_sha256
-from p2pfleet.core.model.job import MAX_EXPIRY_MS, Limits, Trust
+from p2pfleet.core.model.job import MAX_EXPIRY_MS, Limits, Trust, uses_snapshot
 from p2pfleet.core.rules import audit, terms
 from p2pfleet.core.rules.hosts import Host
 from p2pfleet.core.state.node.outlook import outlook
@@ -294,10 +294,11 @@ class Home(Cluster, Witness):
         laptop, world = self.laptop, self.world
         assert laptop.node is not None
         seen, salt = laptop.node.crowd(), self.kernel.random.randbytes(16)
-        records = () if self.setting.quorum else laptop.node.standing.listed(Trust().model_class)
+        records = laptop.node.standing.listed(Trust().model_class)
         known = {one.peer: one.checks for one in records}
         checks = tuple(known.get(peer, 0) for peer in sorted(laptop.node.membership.volunteers()))
-        whole = self.workload.rows if self.published else rows  # the first part awaits no count
+        is_counted = self.published or self.workload.check_share  # only prompts are counted first
+        whole = self.workload.rows if is_counted else rows
         ending = laptop.node.rate.cores if terms.ends_soon(rows, self._left) else 0
         plan = HomeJob(self.workload, self.setting, rows, seen, salt, checks, whole, ending)
         passed = [0, *accumulate(earlier.rows for earlier in self.common.jobs.values())]
@@ -311,6 +312,10 @@ class Home(Cluster, Witness):
         laptop.bulk.stored.update(plan.blobs)
         laptop.disk.inputs[job] = dict.fromkeys(range(plan.units), True)
         self._unsettled[job] = set(range(plan.units))
+        workers = tuple(one.peer for one in self.volunteers if self.setting.workers)
+        laptop.tell(ev.OwnMachinesKnown(workers=workers))
+        if self.setting.computing_cores and audit.default_ppm(self.workload.rows) == audit.MILLION:
+            laptop.tell(ev.JobWithheld(job))
         laptop.tell(ev.ManifestReceived(laptop.peer, verified))
         laptop.tell(ev.CostsKnown(job, plan.unit_ms, plan.rows_of(0) * self.workload.output_bytes))
         if follows is not None:
@@ -322,7 +327,8 @@ class Home(Cluster, Witness):
 
     def _snapshot(self) -> VerifiedSnapshot | None:
         assert self.laptop.node is not None
-        return None if self.setting.quorum else self.laptop.node.snapshot_for(Trust().model_class)
+        weighs = uses_snapshot(self.setting.stop)
+        return self.laptop.node.snapshot_for(Trust().model_class) if weighs else None
 
     def _manifest(self, plan: HomeJob, audit_ppm: int) -> Manifest:
         issued, snapshot = self.laptop.clock.wall(self.kernel.now), self._snapshot()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta
@@ -82,7 +82,8 @@ class Setting(msgspec.Struct, frozen=True, kw_only=True):
         warm: Whether volunteers have the model from an earlier job.
         headers: Whether bulk data pays for packet headers; between network namespaces it does not.
         batch: The items in a unit, in place of the product's choice; so is ``shards``.
-        quorum: So many votes must agree; without it, votes are weighed as in a task.
+        quorum: As in ``--quorum``; without it, the default rule of tasks applies.
+        workers: Whether the volunteers are the publisher's own machines.
         host_mb: The disk quota of the project's host, whose line has ``host_mbit``; 0 for no host.
         asleep_s: For how long the publisher sleeps, once, ``awake_s`` after the command.
     """
@@ -105,7 +106,8 @@ class Setting(msgspec.Struct, frozen=True, kw_only=True):
     headers: bool = True
     batch: Annotated[int, Meta(ge=1, le=65_536)] | None = None
     shards: Annotated[int, Meta(ge=1, le=4_096)] | None = None
-    quorum: Annotated[int, Meta(ge=1, le=8)] | None = None
+    quorum: Annotated[int, Meta(ge=1, le=8)] | Literal["trusted"] | None = None
+    workers: bool = False
     host_mb: Annotated[int, Meta(ge=0, le=2**30)] = 0
     host_mbit: Mbit = 1_000
     awake_s: Seconds = 7_200
@@ -114,8 +116,8 @@ class Setting(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def stop(self) -> StopRule:
         """The rule that decides a unit."""
-        if self.quorum is None:
-            return terms.TASK_STOP
+        if not isinstance(self.quorum, int):
+            return terms.TRUSTED_STOP if self.quorum else terms.TASK_STOP
         return FixedQuorum(self.quorum, terms.replicas_for_quorum(self.quorum))
 
     @property

@@ -86,7 +86,7 @@ function trustCard(job) {
       bound,
       ...(own ? [["Computed here", number(own), "without votes"]] : []),
       ["Audits", number(executed - own), `${number(wrong)} wrong and replaced`],
-      job.quorum ? ["Quorum", job.quorum, job.weighted ? "votes, or one by a trusted volunteer" : own ? "votes for each other unit" : "votes for each unit"] : ["Confidence", `${+(job.confidence * 100).toFixed(7)} %`, "for each unit"],
+      job.quorum ? ["Quorum", job.quorum, job.weighted ? "votes, or one by a trusted volunteer" : job.or_own ? "votes, or one by the publisher's own machines" : own ? "votes for each other unit" : "votes for each unit"] : ["Confidence", `${+(job.confidence * 100).toFixed(7)} %`, "for each unit"],
     ]),
     h("p", sentence(basis)),
   );

@@ -22,10 +22,10 @@ export function membersCard({ roster, status, node, members }) {
     };
     return h("button.small.danger", { "data-key": who, "aria-label": `${word} ${name}`, onclick: remove }, word);
   };
-  const member = ({ peer, name }) => {
+  const member = ({ peer, name, worker }) => {
     const called = `${name} ${shortPeer(peer)}`.trim();
     const state = connected.has(peer) ? badge("good", "Connected") : badge("idle", "Not connected");
-    return [peerName(peer), state, removal("Remove", peer, called, `Remove ${called} from the network?`)];
+    return [[peerName(peer), worker && note("your own machine: its vote alone decides a row")], state, removal("Remove", peer, called, `Remove ${called} from the network?`)];
   };
   const invitation = ({ key, name, uses, used, expires_ms: expires }) => [
     [name ? foreign(name) : "No name", note(`for ${count(uses, "machine")}${used >= uses ? ", used up" : used ? `, used by ${used}` : ""}`)],
@@ -34,8 +34,8 @@ export function membersCard({ roster, status, node, members }) {
   ];
   const invite = async (event) => {
     event.preventDefault();
-    const { guest, uses, hours } = event.target.elements;
-    const answer = await act("invite", { network, name: guest.value.trim(), uses: uses.valueAsNumber, hours: +hours.value }, node);
+    const { guest, uses, hours, whose } = event.target.elements;
+    const answer = await act("invite", { network, name: guest.value.trim(), uses: uses.valueAsNumber, hours: +hours.value, workers: whose.value === "own" }, node);
     if (answer) [made, guest.value] = [{ ...answer, network }, ""];
   };
   return wideCard(
@@ -48,6 +48,7 @@ export function membersCard({ roster, status, node, members }) {
       h("label", "Name of the new member", h("input", { name: "guest", maxlength: 40, placeholder: "Ana's laptop" })),
       h("label", "Machines", h("input.short", { name: "uses", type: "number", value: 1, min: 1, max: 256, required: true })),
       h("label", "Valid for", h("select", { name: "hours" }, LIVES.map(([name, value]) => h("option", { value, selected: value === 24 }, name)))),
+      h("label", "They belong to", h("select", { name: "whose" }, h("option", { value: "" }, "others: two votes a row"), h("option", { value: "own" }, "me: one vote a row"))),
       h("button.primary", "Invite"),
     ),
     made?.network === network && madeBox(),

@@ -35,7 +35,8 @@ HARMLESS = {
     """,
     "It sets a machine up, or only adds to a project": """
         init, join, project new, project host, project add-recovery, project unban, network new,
-        network create, network join, network invite, network add-bootstrap, network members add
+        network create, network join, network invite, network add-bootstrap, network members add,
+        network members workers
     """,
     "It changes what kind of node this is, and keeps its keys and jobs": "profile",
     "It stops new work on some volunteers, and ends no job": "project require, network require",

@@ -139,6 +139,7 @@ const COMPARISON = either({
 })
 const STOP = either({
   quorum: fields(tag('quorum'), integer(1, 32), integer(1, 64)),
+  'quorum or own': fields(tag('quorum or own'), integer(1, 32), integer(1, 64)),
   confidence: fields(
     tag('confidence'), integer(1, 500_000_000), integer(1, 500_000), integer(1, 64)
   )
@@ -180,7 +181,7 @@ export function admit (job, network, nowMs) {
   need(job.expiresMs > job.issuedMs, 'order')
   need(job.expiresMs - job.issuedMs <= 30 * DAY_MS, 'life')
   const [rule, quorum, most] = job.stop
-  need(rule !== 'quorum' || most >= quorum, 'quorum')
+  need(rule === 'confidence' || most >= quorum, 'quorum')
   need(job.shards <= job.units, 'shards')
   need(namesBlobs(job.model) && namesBlobs(job.table), 'cid')
   need(job.tableBytes <= TABLE_MAX, 'table')

@@ -15,7 +15,6 @@ from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import PLAIN, Confidence, Effort, FixedQuorum, Limits, Trust
 from p2pfleet.core.model.metering import MeterConfig
 from p2pfleet.core.model.rows import RowLayout
-from p2pfleet.core.rules.audit import default_ppm
 from p2pfleet.core.state.node.survey import JobNeeds
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.ports.sandbox import Execution
@@ -75,7 +74,7 @@ def test_an_estimate_of_a_table_bounds_its_rows(step: int, audits: int) -> None:
 
 
 def audited(units: int, ppm: int | None = None) -> Manifest:
-    trust = Trust(audit_ppm=default_ppm(units) if ppm is None else ppm)
+    trust = Trust(audit_ppm=10**6 // 24 if ppm is None else ppm)
     return msgspec.structs.replace(MANIFEST, units=units, trust=trust)
 
 

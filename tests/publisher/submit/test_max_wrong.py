@@ -66,10 +66,10 @@ def test_the_audits_do_not_grow_with_the_job():
 
 @pytest.mark.parametrize(
     ("items", "ppm", "words"),
-    [(800, 10**6, "all of the 800"), (900, 500_000, "half of the 900"), (1300, 333_333, "")],
+    [(800, 10**6, "every unit"), (900, 500_000, "about 50% of the units"), (1300, 333_333, "")],
 )
 def test_a_job_that_the_publisher_would_execute_itself_gets_a_note(items, ppm, words):
-    notes = audit_notes(asking(0.01), NO_ROWS, items)
+    notes = audit_notes(asking(0.01), NO_ROWS, items, 0)
     assert audit_ppm(asking(0.01), items) == ppm
     assert [words in note for note in notes] == ([True] if words else [])
 
@@ -103,7 +103,7 @@ def test_the_core_learns_durably_of_each_job_and_retry_that_asks_for_a_bound(pub
     assert [(one.terms()["audit"], one.terms()["max_wrong"]) for one in publisher.drafts] == [
         (0.090909, 0.05), (1, 0.05), (0.5, None), (0.25, 0.2),
     ]  # fmt: skip
-    assert any("all of the 100 units" in note for note in publisher.drafts[1].notes)
+    assert any("executes every unit" in note for note in publisher.drafts[1].notes)
 
 
 def test_a_retry_of_a_table_counts_the_rows_of_its_own_units(publisher, tmp_path):

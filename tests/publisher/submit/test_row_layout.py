@@ -10,6 +10,7 @@ from onnx import helper
 
 from p2pfleet import Client, Job
 from p2pfleet.core.model.rows import NO_ROWS
+from p2pfleet.core.rules import audit
 from tests.api.lone_computer import lone_link
 from tests.generation.tiny_model import tokenizer, write_model
 from tests.support.jobs.publisher import DOUBLE, model
@@ -39,14 +40,15 @@ CENTRED = model(
 
 
 @pytest.mark.parametrize(("batch", "step"), [("batch", 1), (4, 4)])
-def test_a_task_counts_its_rows_without_padding(lone, tmp_path, batch, step):
+def test_a_task_counts_its_rows_without_padding(lone, tmp_path, batch, step, monkeypatch):
     client, draft = lone
+    monkeypatch.setattr(audit, "AUDITS_MIN", 10)
     client.embed(text_model(tmp_path, shape=(batch, "tokens")), [*TEXTS, "", "red"])
     layout = draft().layout
     assert (sum(layout.counts), layout.step, layout.task) == (101, step, True)
     assert layout.lengths == tuple(count + -count % step for count in layout.counts)
     assert layout.outputs == (("embedding", (None, 4)),)
-    assert draft().manifest.trust.audit_ppm == 10**6 // 11, "the rate of 101 single items"
+    assert draft().manifest.trust.audit_ppm == 10**6 // 10, "the rate of 101 single items"
 
 
 def test_a_text_with_all_its_labels_is_one_row(lone, tmp_path):
@@ -71,13 +73,16 @@ def table(tmp_path):
     return path
 
 
-def test_the_rows_of_a_table_are_audited_alone_only_if_they_are_independent(lone, table):
+def test_the_rows_of_a_table_are_audited_alone_only_if_they_are_independent(
+    lone, table, monkeypatch
+):
+    monkeypatch.setattr(audit, "AUDITS_MIN", 7)
     client, draft = lone
     assert not client.publish(Job(DOUBLE, table, split="0:30")).notes[1:]
     assert (draft().layout.counts, draft().layout.step) == ((30, 30, 10), 1)
     job = client.publish(Job(CENTRED, table, split="0:30"))
     assert (draft().layout.counts, draft().layout.step) == ((30, 30, 10), 0)
-    assert any("about 100% of the 70 rows" in note for note in job.notes)
+    assert any("one by one" in note and "every row" in note for note in job.notes)
 
 
 def test_a_model_with_one_result_for_all_rows_counts_units(lone, table):

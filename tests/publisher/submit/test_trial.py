@@ -59,7 +59,7 @@ def test_memory_is_fitted_to_the_largest_unit(publisher: Publisher) -> None:
     small = publisher.draft(HUNGRY, needing(1))
     assert small.manifest.limits == Limits(512 * MIB, 60_000, 64 * MIB)
 
-    large = publisher.draft(HUNGRY, needing(1), needing(520), needing(2), ringers=1)
+    large = publisher.draft(HUNGRY, needing(1), needing(520), needing(2), ringers=1, audit=0.1)
     assert large.manifest.limits.memory_bytes in (768 * MIB, 1024 * MIB, 1536 * MIB)
     assert large.warnings == large.notes == ()
 
@@ -99,7 +99,7 @@ def test_the_trial_stops_at_what_the_node_and_the_machine_can_give(
 def test_integer_inputs_get_a_note_only_if_floats_are_compared_exactly(
     publisher: Publisher,
 ) -> None:
-    assert publisher.draft(HUNGRY, needing(1)).notes == ()
+    assert publisher.draft(HUNGRY, needing(1), audit=0.1).notes == ()
     note = publisher.draft(HUNGRY, needing(1), tolerance=False).notes[-1]
     assert "use --tolerance in place of --exact" in note
 
@@ -215,7 +215,7 @@ def test_a_batched_job_counts_items_and_retries_single_ones(publisher, private):
 
 def test_the_default_audit_rate_and_the_estimate_count_items(publisher):
     draft = publisher.draft(models.doubling(), np.ones(5000, np.float32), split="0", batch=500)
-    assert (draft.manifest.units, draft.terms()["audit"]) == (10, 0.02)
+    assert (draft.manifest.units, draft.terms()["audit"]) == (10, 1 / 16)
     network = NetworkCapacity(slots=(1, 1), publishers=0, checks=None, cpu_w=10.0, told=True)
     found = estimate(draft.manifest, draft.first, network, draft.options)
     assert (found["units"], found["executions"]) == (5000, 10_000)

@@ -18,7 +18,9 @@ from tests.support.waiting import wait_until
 class Lab:
     """An owner's node, and an invitation for one worker."""
 
-    def __init__(self, folder: Path, stack: ExitStack, code: Path | None = None) -> None:
+    def __init__(
+        self, folder: Path, stack: ExitStack, code: Path | None = None, invite: Sequence[str] = ()
+    ) -> None:
         """``code`` is the folder of the release that the owner's node runs."""
         self.folder, self._stack, file = folder, stack, folder / "network.toml"
         self.as_owner, self.at_home = (("--data-dir", folder / one) for one in ("owner", "home"))
@@ -33,7 +35,9 @@ class Lab:
         address = self.owner.client.call("status")["addresses"][0]
         self.owner._arguments[-1] = address.partition("/p2p/")[0]  # the same port after a restart
         save_network(file, msgspec.structs.replace(load_network(file), bootstrap=(address,)))
-        document("network", "invite", file, "--output", folder / "invitation", *self.as_owner)
+        document(
+            "network", "invite", file, "--output", folder / "invitation", *self.as_owner, *invite
+        )
         self.pool = pool_for(folder / "home", load_network(file))
         self.pool.mkdir(parents=True)
         self.line = ("join", folder / "invitation", "--agree", "--profile", "worker", *self.at_home)

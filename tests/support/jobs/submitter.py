@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import msgspec
 import trio
@@ -51,7 +52,10 @@ class Desk:
             cast(
                 "Any",
                 SimpleNamespace(
-                    node=self.node, publish=self.publish, durable=trio.lowlevel.checkpoint
+                    node=self.node,
+                    publish=self.publish,
+                    submit=AsyncMock(),
+                    durable=trio.lowlevel.checkpoint,
                 ),
             ),
             FilePacks(folder / "packs", 2**30, 0),

@@ -52,6 +52,7 @@ class JobRegistry(msgspec.Struct):
         rejudged: The open jobs whose next refusal may stem from an earlier back end.
         closures: Those of the jobs worked for that have left ``ended``, until they expire. A peer
             that was off keeps a job's data until it gets the closure.
+        withheld: The own jobs that no peer is told of, because this node computes them alone.
     """
 
     open: dict[JobId, Job] = {}
@@ -68,6 +69,7 @@ class JobRegistry(msgspec.Struct):
     unmet: dict[JobId, bool] = {}
     rejudged: dict[JobId, bool] = {}
     closures: dict[JobId, Sealed] = {}
+    withheld: dict[JobId, bool] = {}
 
     def knows(self, job: JobId) -> bool:
         """Whether the job is open here, or has ended."""

@@ -283,7 +283,7 @@ class Node(NodeState):
                 continue
             if job.publisher is not None and announce:
                 self.announce_later(now)
-                effects.append(Gossip(job.sealed.sealed))
+                effects += [] if job.id in self.book.withheld else [Gossip(job.sealed.sealed)]
             if job.joined and job.frame_sync.due_at is not None and job.frame_sync.due_at <= now:
                 wants: tuple[int, ...] = ()
                 if job.publisher is not None and not (job.deferred or job.halted):
@@ -381,8 +381,9 @@ _HANDLERS: dict[type, Callable[[Node, Any, Millis], list[Effect]]] = {
     ev.RowsKnown: audits.on_rows_known,
     ev.TaskStarted: audits.on_task_started,
     ev.CostsKnown: audits.on_costs_known,
+    ev.JobWithheld: audits.on_job_withheld,
     ev.OwnCoresSet: audits.on_own_cores_set,
-    ev.OwnGpuKnown: audits.on_own_gpu_known,
+    ev.OwnMachinesKnown: audits.on_own_machines_known,
     ev.SeriesContinued: audits.on_series_continued,
     ev.ChallengeAnswered: blobs.on_challenge_answered,
     ev.BlobFailed: blobs.on_blob_failed,

@@ -76,7 +76,7 @@ class Repair(msgspec.Struct):
         first: list[Job] = []
         others: list[Job] = []
         for job_id, job in sorted(book.open.items(), key=lambda o: (o[1].manifest.issued_ms, o[0])):
-            if job_id not in known:
+            if job_id not in known and job_id not in book.withheld:
                 vouched = job.joined or book.sources.get(job_id) == job.manifest.publisher
                 (first if vouched else others).append(job)
         most = max(0, JOBS_MAX - len(theirs.open)) + BEYOND_ROOM

@@ -140,8 +140,7 @@ def _context(job: Job, around: RoundContext, now: Millis) -> Context:
         return around.standing.record(peer, job.manifest.trust.model_class).checks
 
     def earned(peer: PeerId) -> int:
-        record = around.standing.record(peer, job.manifest.trust.model_class)
-        return record.own >> record.catches
+        return around.standing.record(peer, job.manifest.trust.model_class).own
 
     def keeper_away() -> bool:
         return not all(map(around.present, filter(counting, job.custody.table.custodians)))

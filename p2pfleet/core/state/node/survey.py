@@ -13,6 +13,7 @@ from typing import Literal, get_args
 import msgspec
 
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
+from p2pfleet.core.model.job import QuorumOrOwn
 from p2pfleet.core.model.memory import as_held
 from p2pfleet.core.model.needs import (
     ALL_CONTRIB_OPS,
@@ -83,6 +84,7 @@ class Survey(msgspec.Struct, frozen=True):
     ``entry`` tells whether a node through which volunteers enter the project is connected: a host,
     or without hosts the owner, if that is another node. It is ``None`` if that says nothing.
     ``stopped`` counts the volunteers here and at the hosts that lack what is ``required``.
+    With ``lone``, a task's only able volunteer needs the publisher's execution as a second vote.
     """
 
     groups: tuple[Group, ...]
@@ -91,6 +93,7 @@ class Survey(msgspec.Struct, frozen=True):
     entry: bool | None = None
     required: Required = Required()
     stopped: int = 0
+    lone: bool = False
 
     @property
     def able_tabs(self) -> int:
@@ -141,7 +144,10 @@ def survey(node: NodeState, terms: JobNeeds, needed: int, now: Millis) -> Survey
     by_reason = tuple(TabGroup(count, reason) for reason, count in sorted(tabs.items()))
     required = node.consent.required
     stopped = outcomes(node, required)["stop"] if required else 0
-    return Survey(tuple(groups), needed, by_reason, _entry(node), required, stopped)
+    able = {peer for cause in ABLE for peer in found[cause]}
+    lone = isinstance(terms.manifest.stop, QuorumOrOwn) and len(able) == 1 and not tabs[""]
+    lone = lone and able.isdisjoint(node.standing.own_machines())
+    return Survey(tuple(groups), needed, by_reason, _entry(node), required, stopped, lone)
 
 
 def tab_offers(node: NodeState, now: Millis) -> Iterator[tuple[PeerId, TabsOffer]]:
@@ -159,7 +165,8 @@ def short_of_volunteers(node: NodeState, job: Job, now: Millis) -> bool:
         return False
     joined = len(job.participants.peers.keys() & node.membership.candidates())
     joined += len(settlement.gateways)
-    return joined < settlement.at_first or not settlement.running(now)
+    needed = settlement.at_first if settlement.trusting else settlement.of_newcomers
+    return joined < needed or not settlement.running(now)
 
 
 def offers_needed(node: NodeState, now: Millis) -> bool:
@@ -187,10 +194,10 @@ def job_survey(node: NodeState, job: Job, now: Millis) -> Survey | None:
         job.id,
         "" if job.private is None else PRIVATE,
     )
-    # In a task the publisher seconds a lone newcomer, unless that is a visitor.
+    # In a task the publisher seconds a lone volunteer, unless that is a visitor.
     seconded = job.settlement.vets_voters and not job.settlement.gateways
     found = survey(node, terms, 1 if seconded else job.settlement.at_first, now)
-    return found if len(found.peers("working")) < found.needed else None
+    return found if found.lone or len(found.peers("working")) < found.needed else None
 
 
 def _entry(node: NodeState) -> bool | None:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from p2pfleet.core.effects import Effect, SaveRecords, SaveReputationUpdates
 from p2pfleet.core.model.ids import Millis
-from p2pfleet.core.model.job import Confidence
+from p2pfleet.core.model.job import Confidence, QuorumOrOwn
 from p2pfleet.core.rules import terms
-from p2pfleet.core.rules.reputation import PROVED
+from p2pfleet.core.rules.reputation import PROVED, Gate
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.peers.reputation import ReputationTable
 from p2pfleet.core.state.voting import decision
@@ -45,7 +45,8 @@ def follow_records(job: Job, standing: ReputationTable, now: Millis, counts: Cou
     ]
     if weighs:
         standing.note_visitors(settlement.gateways, manifest.trust.model_class)
-    checks = terms.trusted_checks(manifest.stop) if weighs else None
-    return decision.gated(
-        settlement, standing.gate(manifest.trust.model_class, checks), now, counts
-    )
+        gate = standing.gate(manifest.trust.model_class, terms.trusted_checks(manifest.stop))
+    else:
+        own = standing.own_machines() if isinstance(manifest.stop, QuorumOrOwn) else None
+        gate = Gate(standing.probation(), own)
+    return decision.gated(settlement, gate, now, counts)

@@ -14,6 +14,7 @@ import msgspec
 
 from p2pfleet.core.effects import RecordRow, ReputationUpdate
 from p2pfleet.core.model.ids import JobId, PeerId
+from p2pfleet.core.model.job import OWN_MACHINE_CHECKS
 from p2pfleet.core.model.record import Record, family
 from p2pfleet.core.rules import reputation as rule
 from p2pfleet.core.wire.messages import SNAPSHOT_PEERS_MAX, PeerChecks
@@ -21,8 +22,6 @@ from p2pfleet.core.wire.verified import VerifiedSnapshot
 
 Key = tuple[str, PeerId]
 SNAPSHOT_PAGES_MAX = 64
-OWN_MACHINE_CHECKS = 1_000_000
-"""What a snapshot lists for the owner's machines: its maximum, which no record reaches."""
 
 
 class ReputationTable(msgspec.Struct):
@@ -33,7 +32,9 @@ class ReputationTable(msgspec.Struct):
         catches: How often, by family of classes.
         issued: When each open job was published; ``latest_ms`` is the latest of any job.
         visitors: Keys of browser tabs, which a snapshot lists with too few checks for trust.
-        own_gpu: The key of this machine's GPU, which is trusted until it is caught.
+        own_gpu: The key of this machine's GPU.
+        workers: The members of a closed network that are this publisher's own machines.
+        worker_keys: The ids of such members, and the keys of invitations for them.
         version: Grows whenever a gate may have changed.
         signed: By class, the pages of the latest trust snapshot.
     """
@@ -49,6 +50,8 @@ class ReputationTable(msgspec.Struct):
     latest_ms: int = 0
     visitors: dict[PeerId, bool] = {}
     own_gpu: PeerId | None = None
+    workers: frozenset[PeerId] = frozenset()
+    worker_keys: frozenset[PeerId] = frozenset()
     version: int = 0
     signed: dict[str, list[VerifiedSnapshot]] = {}
 
@@ -89,21 +92,23 @@ class ReputationTable(msgspec.Struct):
             peer in self.proved or self.caught.get(peer, -1) >= issued_ms for peer in voters
         )
 
-    def gate(self, model_class: str, checks: int | None) -> rule.Gate:
-        """Return the gate of a job. ``checks`` are those for trust in a task that weighs votes."""
-        known = {key[1]: one for key, one in self.current.items() if key[0] == model_class}
-        caught = (peer for name, peer in self.catches if name == family(model_class))
-        records = (known | {peer: self.record(peer, model_class) for peer in caught}).items()
-        probation = frozenset(peer for peer, one in records if rule.on_probation(one))
-        if checks is None:
-            return rule.Gate(probation)
-        earned = (peer for peer, one in records if rule.is_trusted(one, checks))
-        return rule.Gate(probation, self.own_machines().union(earned))
+    def probation(self) -> frozenset[PeerId]:
+        """Return the peers that were ever caught, in any class."""
+        records = self.current.items()
+        return frozenset(self.caught).union(key[1] for key, one in records if one.contradicted)
+
+    def gate(self, model_class: str, checks: int) -> rule.Gate:
+        """Return the gate of a task in which a volunteer with ``checks`` is trusted."""
+        probation, records = self.probation(), self.current.items()
+        earned = {
+            p for (of, p), one in records if of == model_class and rule.is_trusted(one, checks)
+        }
+        return rule.Gate(probation, self.own_machines() | (earned - probation))
 
     def own_machines(self) -> frozenset[PeerId]:
-        """Return the owner's keys that are trusted without checks."""
-        keys = [] if self.own_gpu is None else [self.own_gpu]
-        return frozenset(key for key in keys if key not in self.caught and key not in self.proved)
+        """Return the owner's keys, whose vote suffices without checks until they are caught."""
+        keys = self.workers if self.own_gpu is None else self.workers | {self.own_gpu}
+        return keys.difference(self.caught, self.proved)
 
     def note_visitors(self, peers: Iterable[PeerId], model_class: str) -> None:
         """Keep these visitors from trust in snapshots, so that volunteers second their votes."""
@@ -229,10 +234,9 @@ class ReputationTable(msgspec.Struct):
 
     def snapshot(self, model_class: str) -> tuple[PeerChecks, ...]:
         """Return the records of a trust snapshot: by page, the most checks first, then by key."""
-        most, doubtful = rule.OWN_CHECKS - 1, self.gate(model_class, None).probation
-        doubtful = doubtful.union(self.visitors)
+        most, doubtful = rule.OWN_CHECKS - 1, self.probation().union(self.visitors)
         checks = {
-            peer: min(record.checks, most if peer in doubtful else OWN_MACHINE_CHECKS)
+            peer: min(record.checks, most if peer in doubtful else OWN_MACHINE_CHECKS - 1)
             for (name, peer), record in self.current.items()
             if name == model_class and record.checks and peer not in self.proved
         } | dict.fromkeys(self.own_machines(), OWN_MACHINE_CHECKS)

@@ -71,6 +71,11 @@ class Roster(msgspec.Struct):
         """Whether the owner's list removes ``peer``, or withdraws the invitation that it used."""
         return not self.member(peer) and (peer in self.entries or peer in self.named)
 
+    def admitted_by(self, keys: frozenset[PeerId]) -> frozenset[PeerId]:
+        """Return the members that have one of these keys, or used an invitation that has."""
+        invitees = (peer for peer, by in self.named.items() if by.admission.key in keys)
+        return frozenset(filter(self.member, keys.union(invitees)))
+
     def outside(self, peer: PeerId) -> str:
         """Return why ``peer`` is no member, with advice for its owner; empty for a member."""
         if self.member(peer):

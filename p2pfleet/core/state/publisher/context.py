@@ -21,7 +21,7 @@ class Context(msgspec.Struct, frozen=True):
         undelivered: Returns the certified units whose output is overdue.
         late: Whether the job is halted, or its deadline has passed.
         volunteers: How many volunteers are connected.
-        earned: The publisher's own checks of a peer, halved for each time that it was caught.
+        earned: The publisher's own checks of a peer.
         lost: Only in a halted job: returns the certified units whose output nobody delivers.
         own_gpu: The key of this machine's GPU.
     """

@@ -102,6 +102,7 @@ class Judge(JudgeState):
     def compute(self, settlement: Settlement, cores: int, unit_ms: int) -> None:
         """Let the own share take ``cores`` from now on."""
         self.share.cores, self.share.unit_ms = cores, max(1, unit_ms)
+        self.repeats.has_share = bool(cores)
         if cores:
             self.share.charge(settlement)
 

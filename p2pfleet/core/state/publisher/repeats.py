@@ -1,7 +1,7 @@
-"""Second executions: whole units that the publisher repeats to test their voters.
+"""Second executions: whole units that the publisher repeats to second or test their voters.
 
-They build a newcomer's reputation and expose a trusted volunteer that lies rarely
-(``protocol/audits.md``). The error bound does not depend on them.
+They complete a lone volunteer's votes, build a newcomer's reputation and expose a trusted volunteer
+that lies rarely (``protocol/audits.md``). The error bound does not depend on them.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import msgspec
 
 from p2pfleet.core.model.ids import PeerId, sha256
-from p2pfleet.core.model.job import Confidence
+from p2pfleet.core.model.job import QuorumOrOwn
 from p2pfleet.core.rules import audit as plan
 from p2pfleet.core.rules.claims import GROUP_MS
 from p2pfleet.core.state.publisher.context import Context
@@ -24,12 +24,14 @@ class Repeats(msgspec.Struct):
         running: Those that are being executed or compared.
         vetted: How many were started for voters without trust.
         behind: Whether the publisher cannot keep up. It then drops some that were drawn before.
+        has_share: Whether it computes an own share, which takes a lone volunteer's units last.
     """
 
     queue: dict[int, bool] = {}
     running: dict[int, bool] = {}
     vetted: int = 0
     behind: bool = False
+    has_share: bool = False
     unit_ms: int = 0
 
     def __contains__(self, number: int) -> bool:
@@ -76,15 +78,15 @@ class Repeats(msgspec.Struct):
         return int.from_bytes(ticket, "big") % plan.MILLION < plan.repeated_ppm(checks, self.behind)
 
     def _vets(self, settlement: Settlement, number: int, context: Context) -> bool:
-        """Whether a unit has a voter on probation, or a newcomer that nobody seconds."""
+        """Whether a unit has a voter whose vote does not suffice, and whom nobody seconds."""
         unit, gate, manifest = settlement.units[number], settlement.gate, settlement.manifest
         doubtful = not gate.probation.isdisjoint(unit.voters_for)
         if unit.final or not unit.voters_for or not (doubtful or settlement.vets_voters):
             return False
+        if isinstance(manifest.stop, QuorumOrOwn):
+            return not self.has_share and _has_lone_vote(settlement, number, context)
         if self.vetted >= plan.vetted_units(manifest.units):
             return False
-        if doubtful and isinstance(manifest.stop, Confidence):
-            return True
         # A long batch is a costly way to one check, and another voter usually comes.
         busy = settlement.manifest.lease_ms > GROUP_MS and (self.behind or self.running)
         if unit.certificate is not None or (busy and not doubtful):
@@ -95,6 +97,15 @@ class Repeats(msgspec.Struct):
         if doubtful:
             return not gate.admits([*unit.voters_for, *flying], settlement.gateways)
         return any(lacks_checks(settlement, peer, context) for peer in unit.voters_for)
+
+
+def _has_lone_vote(settlement: Settlement, number: int, context: Context) -> bool:
+    """Whether an open unit was answered by the only volunteer there is. Tabs come and go unseen."""
+    unit = settlement.units[number]
+    if unit.certificate is not None or context.volunteers > 1 or settlement.gateways:
+        return False
+    holders = (peer for peer, held in settlement.leases.holding.items() if held)
+    return all(peer in unit.voters_for or not context.counts(peer) for peer in holders)
 
 
 def lacks_checks(settlement: Settlement, peer: PeerId, context: Context) -> bool:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable
 import msgspec
 
 from p2pfleet.core.model.ids import Millis
-from p2pfleet.core.model.job import FixedQuorum
+from p2pfleet.core.model.job import FixedQuorum, QuorumOrOwn
 from p2pfleet.core.state.publisher.context import Context
 from p2pfleet.core.state.publisher.executions import UNAVAILABLE, Fault
 from p2pfleet.core.state.voting.settlement import Counts, Settlement
@@ -123,11 +123,12 @@ def _hopeless(settlement: Settlement, number: int) -> bool:
     """Whether a unit that got answers should not wait for further volunteers.
 
     A fixed quorum promises that many independent answers, so a unit that only lacks them waits.
+    The default rule of tasks accepts the publisher's execution in their place.
     """
     unit = settlement.units.get(number)
     if unit is None or not (unit.votes or unit.failures):
         return False
     stop = settlement.manifest.stop
-    if not isinstance(stop, FixedQuorum) or settlement.caught:
+    if not isinstance(stop, FixedQuorum) or isinstance(stop, QuorumOrOwn) or settlement.caught:
         return True
     return unit.replicas >= stop.quorum or len({v[0].digest for v in unit.votes.values()}) > 1

@@ -41,6 +41,8 @@ def begin(
     """Compare every answer that counts with the trial's, which is known to be right."""
     unit = settlement.unit(number)
     trial.certified = None if unit.certificate is None else unit.certificate.digest
+    if number in judge.repeats.running:  # this execution is the second vote
+        trial.certified = trial.certified or unit.leading
     judge.trials[number] = trial
     judge.settling.remove(number)
     others = {votes[0].digest for peer, votes in unit.votes.items() if context.counts(peer)}
@@ -175,7 +177,6 @@ def items_checked(
         if check.items and not output.credited:
             output.credited = True
             opened = {peer for (peer, _), held in unit.opened.items() if held}
-            opened -= settlement.gate.probation  # one that lies rarely would pass single items
             judge.conduct.updates += [
                 ReputationUpdate(number, p, "audited") for p in voters if p in opened
             ]

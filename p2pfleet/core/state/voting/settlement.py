@@ -17,7 +17,7 @@ import msgspec
 from p2pfleet.core.effects import UnitRow
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import Digest, FrameHash, JobId, Millis, PeerId
-from p2pfleet.core.model.job import FixedQuorum
+from p2pfleet.core.model.job import OWN_MACHINE_CHECKS, FixedQuorum
 from p2pfleet.core.rules import certificate as rule
 from p2pfleet.core.rules import shards, sortition
 from p2pfleet.core.rules.claims import gives_way, run_of
@@ -99,10 +99,9 @@ class Settlement(msgspec.Struct):
     - ``answered``, ``failed_by``: by peer, the units that it voted on or reported as failed.
     - ``touched``: units changed since the node's last round.
     - ``dirty``: units that may have gained a surplus claimant (``all_dirty``: any unit).
-    - ``weights``: the snapshot's checks. ``typical``: their median, assumed for the next voter.
+    - ``weights``: the snapshot's checks that count. ``typical``: their median, for the next voter.
     - ``snapshot``: the hash of its first page. ``pages``: that of each peer on a further one.
-    - ``trusting``: whether a snapshot weighs votes. Never under a fixed quorum, whose volunteers do
-      not have the snapshot and must still agree with the publisher.
+    - ``trusting``: whether a snapshot weighs votes and holds newcomers back. Never under a quorum.
     - ``at_first``: the replicas that an unanswered unit needs; ``of_newcomers``: with no snapshot.
     - ``tried``, ``spent``: with a budget, each author's executions and their count by shard.
     - ``whole``: the publisher's settled units that are not pruned yet, oldest first.
@@ -190,7 +189,7 @@ class Settlement(msgspec.Struct):
 
     @property
     def vets_voters(self) -> bool:
-        """Whether this is an own task with audits in which volunteers can earn trust."""
+        """Whether this is an own task with audits in which some single votes can suffice."""
         return self.gate.trusted is not None and bool(self.manifest.trust.audit_ppm)
 
     def unit(self, number: int) -> Unit:
@@ -260,7 +259,8 @@ class Settlement(msgspec.Struct):
 
     def suffices(self, peer: PeerId) -> bool:
         """Whether a peer's record lets its vote certify a unit alone."""
-        return self.trusting and rule.holds(self.manifest.stop, (self.checks(peer),), (), True)
+        checks = self.checks(peer)
+        return bool(checks) and rule.holds(self.manifest.stop, (checks,), (), True)
 
     @property
     def soft(self) -> bool:
@@ -396,7 +396,8 @@ class Settlement(msgspec.Struct):
         displace nobody.
         """
         unit = self.units.get(number)
-        if not self.trusting and (unit is None or (unit.state == "open" and not unit.failures)):
+        alike = not (self.trusting or self.weights)
+        if alike and (unit is None or (unit.state == "open" and not unit.failures)):
             ever = {peer, *self.leases.units.get(number, ()), *(unit.commits if unit else ())}
             if len(ever) <= (1 if self._awaits_draft(unit) else self.at_first):  # the usual case
                 return False
@@ -510,7 +511,13 @@ class Settlement(msgspec.Struct):
 
     def weigh(self, snapshot: VerifiedSnapshot) -> None:
         """Weigh votes by this trust snapshot from now on, or by this further page too."""
-        listed = {each.peer: each.checks for each in snapshot.snapshot.records}
+        stop = self.manifest.stop
+        self.trusting = not isinstance(stop, FixedQuorum)
+        listed = {
+            each.peer: each.checks
+            for each in snapshot.snapshot.records
+            if self.trusting or each.checks == OWN_MACHINE_CHECKS
+        }
         if snapshot.snapshot.number == self.snapshot_number:
             self.pages.update(dict.fromkeys(listed, snapshot.hash))
             self.weights.update(listed)
@@ -519,8 +526,6 @@ class Settlement(msgspec.Struct):
             self.weights, self.pages = listed, {}
         checks = sorted(self.weights.values())
         self.typical = checks[len(checks) // 2] if checks else 0
-        stop = self.manifest.stop
-        self.trusting = not isinstance(stop, FixedQuorum)
         self.at_first = rule.missing(stop, (), (), self.typical, self.trusting)
         self.all_dirty = True
 

@@ -16,6 +16,7 @@ from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.project.owner.entry_points import own_addresses
+from p2pfleet.node.project.owner.members import name_workers
 from p2pfleet.node.project.owner.records import Issued, folder_key, issued_file
 
 MAX_HOURS: Final = 720
@@ -24,9 +25,11 @@ _ISSUED_KEPT: Final = 2048
 
 
 def issue_invitation(
-    network: NetworkFile, folder: Path, name: str, hours: float, uses: int
+    network: NetworkFile, folder: Path, name: str, hours: float, uses: int, workers: bool = False
 ) -> dict[str, Any]:
     """Sign an invitation with the key in ``folder``, record it there, and return its document.
+
+    The machines that use an invitation for ``workers`` are the owner's own.
 
     Raises:
         P2pfleetError: The key is not the owner's, the network is open, or the name is invalid.
@@ -56,11 +59,14 @@ def issue_invitation(
     record = issued_file(folder)
     issued = Issued(network.id.hex(), peer_text(body.key), name, uses, body.expires_ms)
     record.save((*record.load(), issued)[-_ISSUED_KEPT:])
+    if workers:
+        name_workers(network, folder, [issued.key])
     return {
         "invitation": text,
         "key": issued.key,
         "name": name,
         "uses": uses,
+        "workers": workers,
         "expires_ms": body.expires_ms,
         "addresses": list(addresses),
         "pages": [one.url for one in routes],

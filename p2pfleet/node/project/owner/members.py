@@ -57,6 +57,29 @@ def remove_members(file: Path, folder: Path, who: Sequence[str]) -> Change:
     return _change(file, folder, removals)
 
 
+def name_workers(
+    network: NetworkFile, folder: Path, who: Sequence[str], undo: bool = False
+) -> None:
+    """Let one vote of these members, or of the users of these invitations, decide a row.
+
+    Raises:
+        P2pfleetError: The key in ``folder`` is not the owner's, or a name is unknown or ambiguous.
+    """
+    from p2pfleet.publisher.own_machines import workers_file
+    from p2pfleet.runtime.crypto.membership import check_owner
+
+    check_owner(network, folder_key(folder, existing=True))
+    rows, invitations = known_members(network, folder), issued_invitations(network, folder)
+    keys, file = {_named(text, rows, invitations).peer for text in who}, workers_file(folder)
+    known = file.load()
+    if undo:  # the other users of its invitation stay workers
+        used = [(parse_peer(r["peer"]), r.get("invitation_key")) for r in rows if r.get("worker")]
+        ended = {parse_peer(key) for peer, key in used if key and peer in keys} & known
+        known = known.union(peer for peer, key in used if key and parse_peer(key) in ended) - ended
+    file.save(known - keys if undo else known | keys)
+    _update_folder(folder, network)
+
+
 def removed_peers(network: NetworkFile, folder: Path, who: Sequence[str]) -> set[str]:
     """Return the peers that :func:`remove_members` would remove. It raises the same errors."""
     rows, invitations = known_members(network, folder), issued_invitations(network, folder)
@@ -67,6 +90,7 @@ def removed_peers(network: NetworkFile, folder: Path, who: Sequence[str]) -> set
 def known_members(network: NetworkFile, folder: Path) -> list[Member]:
     """Return the owner, the listed keys, and the invited peers that the folder's node knows."""
     from p2pfleet.node.project.owner.names import machine_names_file
+    from p2pfleet.publisher.own_machines import workers_file
     from p2pfleet.runtime.crypto.membership import listed
 
     owner = network.owner
@@ -85,6 +109,10 @@ def known_members(network: NetworkFile, folder: Path) -> list[Member]:
     for peer, name in machine_names_file(folder).load().items():
         if peer in merged:
             merged[peer]["machine"] = name
+    workers = set(map(peer_text, workers_file(folder).load()))
+    for row in merged.values():
+        if row["admitted"] and not workers.isdisjoint((row["peer"], row.get("invitation_key"))):
+            row["worker"] = True
     return list(merged.values())
 
 
@@ -154,9 +182,20 @@ def with_uses(invitations: Sequence[Issued], rows: Sequence[Member]) -> list[dic
 def _removal(text: str, rows: list[Member], invitations: list[Issued]) -> MemberEntry:
     """Return the entry that removes whom ``text`` names.
 
-    A name that no known member has may be that of an invitation. Withdrawing it also removes a peer
-    that another member admitted without the owner's node hearing of it.
+    Withdrawing an invitation also removes a peer that another member admitted without the owner's
+    node hearing of it.
     """
+    entry = _named(text, rows, invitations)
+    if any(one["peer"] == peer_text(entry.peer) and one["how"] == "owner" for one in rows):
+        raise usage_error(
+            "The owner cannot be removed from the network.",
+            "The owner's key signs the member list, so its holder can always rejoin.",
+        )
+    return msgspec.structs.replace(entry, admitted=False)
+
+
+def _named(text: str, rows: list[Member], invitations: list[Issued]) -> MemberEntry:
+    """Return whom ``text`` names. A name that no known member has may be that of an invitation."""
     names = {one.key: one.name for one in invitations} | {one["peer"]: one["name"] for one in rows}
     found = [one["peer"] for one in rows if text and one["name"] == text and one["admitted"]]
     found = found or [one.key for one in invitations if text and one.name == text]
@@ -179,12 +218,7 @@ def _removal(text: str, rows: list[Member], invitations: list[Issued]) -> Member
             f"No member or invitation is named {text!r:.60}, and it is not a peer id.",
             suggest("For the names, run: {}", "network members list"),
         ) from error
-    if any(one["peer"] == peer and one["how"] == "owner" for one in rows):
-        raise usage_error(
-            "The owner cannot be removed from the network.",
-            "The owner's key signs the member list, so its holder can always rejoin.",
-        )
-    return msgspec.structs.replace(_entry(peer, names.get(peer, "")), admitted=False)
+    return _entry(peer, names.get(peer, ""))
 
 
 def _entry(text: str, name: str) -> MemberEntry:

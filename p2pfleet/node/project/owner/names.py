@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
@@ -11,7 +11,9 @@ import trio
 from p2pfleet.adapters.store import JsonFile
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
+from p2pfleet.core.model.notes import Note
 from p2pfleet.core.wire.messages import DisplayName
+from p2pfleet.node.data_dir import folder_option
 
 HEARD_MAX = 4096
 KEPT_MAX = 16_384
@@ -27,6 +29,17 @@ def machine_names_file(folder: Path) -> JsonFile[dict[str, str]]:
     """Return where each worker of a closed network last ran, by peer id. No page shows that."""
     advice = "Delete it; workers tell their machines' names again when they connect."
     return JsonFile(folder / "worker-names.json", {}, advice, dict[str, DisplayName])
+
+
+def note_on_workers(folder: Path, members: Iterable[PeerId]) -> list[Note]:
+    """Name those ``members`` that run as workers. Only the owner can say that they are hers."""
+    found = sorted(machine_names_file(folder).load().keys() & map(peer_text, members))
+    text = (
+        f"the rows of {len(found):,} of the workers need a second vote. If they are your own "
+        "machines, name them or their invitation: p2pfleet network members workers "
+        f"{found[0] if len(found) == 1 else 'WHO...'}{folder_option(folder)}"
+    )
+    return [Note(text)] if found else []
 
 
 class Names:

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Millis
-from p2pfleet.core.model.job import PLAIN, FixedQuorum, RunOptions
+from p2pfleet.core.model.job import PLAIN, FixedQuorum, QuorumOrOwn, RunOptions
 from p2pfleet.core.model.memory import UNSHARED, Sharing, slots_that_fit
 from p2pfleet.core.model.metering import MeterConfig
 from p2pfleet.core.model.notes import Note
@@ -22,10 +22,11 @@ from p2pfleet.core.model.rows import NO_ROWS, RowLayout
 from p2pfleet.core.rules import audit, certificate, error_bound
 from p2pfleet.core.rules.custody import COPIES
 from p2pfleet.core.rules.energy.metering import cpu_w
-from p2pfleet.core.rules.terms import trusted_checks
+from p2pfleet.core.rules.terms import TRUSTED_STOP, trusted_checks
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.node.survey import ABLE, JobNeeds, Survey, survey
 from p2pfleet.core.wire.messages import Manifest
+from p2pfleet.jobs.request import TRUSTED
 from p2pfleet.ports.replies.jobs import Estimate, Figures, Findings, Forecast, QuorumForecast
 from p2pfleet.ports.sandbox import Execution
 from p2pfleet.publisher.submit.estimate.duration import LIMITS, Split, split
@@ -56,7 +57,8 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
     median in the publisher's trust snapshot, ``None`` without one. ``cpu_w`` is the power of a busy
     thread, and ``told`` whether this machine's owner configured it. ``auditors`` is how many
     cores this machine can use, and ``own_cores`` how many it gives the job. A ``weighted`` job has
-    the default rule of tasks. ``hosts`` of the project are connected.
+    the rule ``trusted``. ``hosts`` of the project are connected. ``own_slots`` are those of the
+    publisher's own machines. A ``withheld`` job is offered to no volunteer.
     """
 
     slots: tuple[int, ...]
@@ -70,6 +72,8 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
     line: Line = Line()
     weighted: bool = False
     hosts: int = 0
+    own_slots: int = 0
+    withheld: bool = False
 
     @classmethod
     def of(
@@ -88,7 +92,9 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
         snapshot = node.snapshot_for(terms.manifest.trust.model_class)
         checks = [] if snapshot is None else [one.checks for one in snapshot.snapshot.records]
         middle = median_high(checks or [0]) if snapshot is not None else None
-        found = survey(node, terms, 1 if weighted else _replicas(terms.manifest, middle), now)
+        seconded = weighted or isinstance(terms.manifest.stop, QuorumOrOwn)
+        found = survey(node, terms, 1 if seconded else _replicas(terms.manifest, middle), now)
+        own = node.standing.own_machines().intersection(found.peers(*ABLE))
         fitting = slots_that_fit(memory_for_own_jobs(), terms.manifest.limits.memory_bytes, sharing)
         return cls(
             (*(max(1, records[peer].slots) for peer in found.peers(*ABLE)), *[1] * found.able_tabs),
@@ -100,6 +106,7 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
             math.prod(divide_cores(usable_cores(), fitting, most_threads)),
             weighted=weighted,
             hosts=len(node.connected_hosts()),
+            own_slots=sum(max(1, records[peer].slots) for peer in own),
         )
 
     @property
@@ -118,7 +125,11 @@ def with_offers(
     assert network.survey is not None
     view = waiting_view(network.survey, manifest.limits, published=False, weights_bytes=weights)
     why = f"{view['summary']}. {view['advice']}"
-    if view["connected"] and not network.enough:
+    if network.withheld:
+        pass  # a note on the audits says why volunteers do not matter
+    elif "lone" in view:
+        told["notes"].append(Note(view["lone"]))
+    elif view["connected"] and not network.enough:
         who = "too few volunteers" if view["able"] else "no volunteer"
         told["warnings"].append(f"{who} can take the job now; {why}")
     elif view["able"] < view["connected"]:
@@ -131,7 +142,8 @@ def with_offers(
 def _replicas(manifest: Manifest, checks: int | None) -> int:
     stop = manifest.stop
     trusting = checks is not None and not isinstance(stop, FixedQuorum)
-    return min(certificate.missing(stop, (), (), checks or 0, trusting), stop.replicas_max)
+    typical = checks or 0 if trusting else 0
+    return min(certificate.missing(stop, (), (), typical, trusting), stop.replicas_max)
 
 
 def estimate(
@@ -155,7 +167,7 @@ def estimate(
     pass while the job runs. ``rests_on`` has the assumption behind each figure.
     The publisher executes ``audits`` units; if none is wrong, the job prints the bound
     ``wrong_share_max``, which ``ratchet`` (a bound was asked for) affects. ``quorums`` repeats
-    these figures for quorum 2 and quorum 1. Units and executions count items. If ``layout`` counts
+    these figures for other quorums. Units and executions count items. If ``layout`` counts
     ``rows``, the bound refers to them, and ``audits`` is the work of auditing them, in units.
     """
     if scale != 1:
@@ -165,6 +177,7 @@ def estimate(
         options = replace(options, items=items) if options.batch else options
         layout = replace(layout, counts=(round(sum(layout.counts) * scale),))
     replicas = _replicas(manifest, network.checks)
+    network = replace(network, slots=(), hosts=0) if network.withheld else network
     items, volunteers, line = options.items or manifest.units, len(network.slots), network.line
     # The trial has one thread, so its processor time is what a unit takes on an idle machine.
     unit_s = first.cpu_us / 1e6 if options.batch else max(1, first.cpu_ms) / 1000
@@ -173,18 +186,20 @@ def estimate(
         manifest, options, layout, ratchet, unit_s, outputs, shrinking, prepared_s, overlapped_s
     )
     course = partial(_course, job, network)
-    mean: float = replicas
+    mean, is_task = float(replicas), isinstance(manifest.stop, QuorumOrOwn)
     if network.weighted:
-        # A batch earns each of its two voters a check. The publisher seconds a lone volunteer.
-        lacking = max(0, trusted_checks(manifest.stop) - (network.checks or 0))
-        mean = 1 + min(1, lacking * max(2, volunteers) / 2 / manifest.units)
-        replicas = round(mean)
-    forecast, found = course(mean, network.weighted)
+        mean = _trusted_replicas(manifest, network)
+    elif is_task and network.own_slots:
+        mean = replicas / (1 + (replicas - 1) * network.own_slots / max(1, sum(network.slots)))
+    forecast, found = course(mean, network.weighted or is_task)
+    replicas = round(mean)
     executions, share = forecast["executions"], 1.0 if found is None else found.share
     theirs = executions / items - (1 - share)
     moved = _moved(job, share, theirs, volunteers) if share else 0
     moved += network.hosts * job.copy_bytes
     quorums: list[QuorumForecast] = [{"quorum": one, **course(one)[0]} for one in (2, 1)]
+    if is_task:
+        quorums.append({"quorum": TRUSTED, **course(_trusted_replicas(manifest, network), True)[0]})
     short = (manifest.effort.budget or math.inf) * job.batch < items * replicas
     limit = None if found is None else found.limit
     if found is not None and prepared_s > found.seconds - (0 if share else overlapped_s):
@@ -200,7 +215,9 @@ def estimate(
         "energy_kwh": _digits(executions * unit_s * network.cpu_w / J_A_KWH),
         "volunteers": volunteers,
         "quorums": [
-            one if volunteers >= one["quorum"] or network.own_cores else {**one, "seconds": None}
+            one
+            if one["quorum"] != 2 or volunteers > 1 or network.own_cores
+            else {**one, "seconds": None}
             for one in quorums
         ],
         "seconds_alone": _digits(prepared_s + job.here_s(network.auditors)),
@@ -226,6 +243,15 @@ def estimate(
             "limited_by": LIMITS.get(limit or "", "nobody can compute the job now"),
         },
     }
+
+
+def _trusted_replicas(manifest: Manifest, network: NetworkCapacity) -> float:
+    """Return the mean executions of a unit under the rule ``trusted``.
+
+    A batch earns each of its two voters a check. The publisher seconds a lone volunteer.
+    """
+    lacking = max(0, trusted_checks(TRUSTED_STOP) - (network.checks or 0))
+    return 1 + min(1, lacking * max(2, len(network.slots)) / 2 / manifest.units)
 
 
 class _Job(NamedTuple):
@@ -258,6 +284,10 @@ class _Job(NamedTuple):
         """The bytes that a host downloads: the model and all inputs."""
         inputs = self.manifest.total_bytes * self.shrinking.inputs
         return inputs + self.model_bytes * self.shrinking.model
+
+    def audited_in_full(self) -> _Job:
+        trust = replace(self.manifest.trust, audit_ppm=audit.MILLION)
+        return self._replace(manifest=replace(self.manifest, trust=trust))
 
     def here_s(self, cores: int) -> float:
         """Return the time of the whole job on ``cores`` of this machine."""
@@ -300,7 +330,13 @@ class _Job(NamedTuple):
 def _course(
     job: _Job, network: NetworkCapacity, replicas: float, weighted: bool = False
 ) -> tuple[Forecast, Split | None]:
-    """Return the executions, time, audits and bound of the job with ``replicas`` for each unit."""
+    """Return the executions, time, audits and bound of the job with ``replicas`` for each unit.
+
+    In a ``weighted`` job single votes can suffice, and the publisher seconds the others if it must.
+    """
+    if weighted and replicas == 2 and len(network.slots) == 1:
+        job, replicas = job.audited_in_full(), 1
+        network = replace(network, slots=()) if network.own_cores else network
     budget, executions = job.manifest.effort.budget, math.ceil(job.items * replicas)
     if budget is not None:
         executions = min(budget * job.batch, executions)
@@ -353,6 +389,8 @@ def _reasons(manifest: Manifest, network: NetworkCapacity, short: bool) -> dict[
     votes = "the minimum if all volunteers agree"
     if network.weighted:
         votes = "two until a volunteer is trusted and then one"
+    elif isinstance(manifest.stop, QuorumOrOwn):
+        votes = "two, or one by your own machines"
     busy = f", shared with {network.publishers} other publishers" if network.publishers else ""
     found = network.survey or Survey((), 1)
     tabs, nodes = sum(group.count for group in found.tabs), volunteers - found.able_tabs
@@ -368,7 +406,9 @@ def _reasons(manifest: Manifest, network: NetworkCapacity, short: bool) -> dict[
         f"transfers, settlement and the audits here, on {cores_text(network.auditors)}"
     )
     nobody = "no connected volunteer can take it" if connected else "no volunteer is connected now"
-    if found.not_for_tabs:
+    if network.withheld:
+        nobody = "no volunteer is asked"
+    elif found.not_for_tabs:
         nobody = (
             f"browser tabs skip the job because {found.not_for_tabs}, and no volunteer can take it"
         )

@@ -15,6 +15,7 @@ from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Digest, JobId
 from p2pfleet.core.model.job import Confidence, Limits, Trust
 from p2pfleet.core.rules import audit as plan
+from p2pfleet.core.rules.error_bound import wrong_share_max
 from p2pfleet.core.state.publisher.conduct import Conduct
 from p2pfleet.core.state.publisher.lots import Lots
 from p2pfleet.core.state.publisher.publisher import UNCHECKED_BYTES
@@ -57,8 +58,8 @@ def answer(unit: int) -> Digest:
 
 
 def sampled(units: int) -> tuple[Bench, JobId, Poll]:
-    """The publisher of a job with a quorum of two and the default sample."""
-    made = publishing(votes=(), units=units, trust=Trust(audit_ppm=plan.default_ppm(units)))
+    """The publisher of a job with a quorum of two that audits a tenth of its results."""
+    made = publishing(votes=(), units=units, trust=Trust(audit_ppm=100_000))
     made[0].seasoned(ALICE, BOB, CAROL, DAVE, MALLORY)
     return made
 
@@ -72,10 +73,11 @@ def vote(bench: Bench, poll: Poll, units: range, voters=(ALICE, BOB), said=answe
     ("units", "audits"),
     [
         (1, 1),
-        (19, 1),
-        (200, 20),
-        (2_000, 84),
-        (5_000, 100),
+        (19, 19),
+        (599, 599),
+        (600, 300),
+        (2_000, 334),
+        (5_000, 313),
         (15_000, 300),
         (90_000, 300),
         (250_000, 500),
@@ -87,7 +89,15 @@ def test_the_default_sample_grows_like_the_square_root_of_a_large_job(units, aud
     assert plan.optional_checks(units) <= max(plan.OPTIONAL_MIN, 4 * audits)
 
 
-@pytest.mark.parametrize(("units", "share"), [(200, 0.05), (2_000, 0.01), (100_000, 0.01)])
+def test_the_default_sample_bounds_every_table_to_about_one_percent() -> None:
+    for units in (*range(1, 3_000), *range(3_000, 200_000, 97), 10**6, 10**8):
+        block = plan.block_units(plan.default_ppm(units))
+        audits = math.ceil(units / block)
+        assert audits >= min(units, 300), units
+        assert wrong_share_max(AuditTally(audits, covered=units - audits), block, units) <= 0.011
+
+
+@pytest.mark.parametrize(("units", "share"), [(600, 0.01), (2_000, 0.01), (100_000, 0.01)])
 def test_the_best_single_attempt_on_a_lot_gains_less_than_the_target(units, share) -> None:
     ppm = plan.default_ppm(units)
     lot, block = plan.lot_units(ppm, units), plan.block_units(ppm)
@@ -165,7 +175,7 @@ def test_one_passed_check_does_not_put_a_returning_key_beside_those_with_many() 
 
 @pytest.mark.parametrize(("units", "levels"), [(10_000, [1, 0, 0]), (2_000, [2, 2, 2])])
 def test_a_clean_lot_lowers_a_raised_rate_only_in_a_job_of_many_lots(units, levels) -> None:
-    lots = Lots(plan.default_ppm(units), units, level=2)
+    lots = Lots(10**6 // {2_000: 24, 10_000: 50}[units], units, level=2)
     found, audits = [], 0
     for number in range(11_000):
         lots.add(number)

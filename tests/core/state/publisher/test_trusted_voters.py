@@ -4,19 +4,32 @@ import pytest
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
+from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.model.job import RunOptions, Trust
 from p2pfleet.core.model.record import MILLI, Record
 from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.rules import audit
 from p2pfleet.core.rules.certificate import check_certificate
-from p2pfleet.core.rules.terms import TASK_STOP
+from p2pfleet.core.rules.terms import TASK_STOP, TRUSTED_STOP
 from p2pfleet.core.state.publisher.stalls import STALLED_MS
 from p2pfleet.core.state.voting.grants import Grants
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.runtime.views.peers import record_view
 from tests.core.bench import Bench, arrive, executed_units, only, restarted
 from tests.core.judge_bench import attend, foreigner, kinds
-from tests.core.samples import ALICE, BAD, BOB, CAROL, PAULA, WALL_MS, Poll, peer, unseal
+from tests.core.samples import (
+    ALICE,
+    BAD,
+    BOB,
+    CAROL,
+    PAULA,
+    WALL_MS,
+    Poll,
+    manifest,
+    peer,
+    seal,
+    unseal,
+)
 from tests.support.core.votes import agrees, answer, lie, vote
 
 TRUSTED = Record(agreed=40, milli=40 * MILLI, own=40)
@@ -33,7 +46,7 @@ def publisher(alice=None, caught_ms=0):
     return bench
 
 
-def task(bench, units=400, audit_ppm=RARE, stop=TASK_STOP, **how):
+def task(bench, units=400, audit_ppm=RARE, stop=TRUSTED_STOP, **how):
     """Publish a task of batches; return its state and its voters."""
     bench.wait(10)
     snapshot = bench.node.snapshot_for("any") if stop else None
@@ -64,7 +77,7 @@ def status(bench):
 
 @pytest.mark.parametrize(
     ("record", "before", "checks"),
-    [(None, "newcomer", 11), (VOUCHED_FOR, "newcomer", 10), (CAUGHT, "on probation", 11)],
+    [(None, "newcomer", 11), (VOUCHED_FOR, "newcomer", 10)],
 )
 def test_a_lone_volunteer_earns_trust_by_whole_batches(record, before, checks, monkeypatch):
     monkeypatch.setattr(audit, "REPEATED_PERCENT", 0)
@@ -85,7 +98,7 @@ def test_two_newcomers_earn_trust_by_single_rows():
 
 def test_units_of_one_row_earn_trust_on_all_cores():
     bench = publisher()
-    job = bench.publish(units=400, stop=TASK_STOP, trust=Trust(audit_ppm=RARE))
+    job = bench.publish(units=400, stop=TRUSTED_STOP, trust=Trust(audit_ppm=RARE))
     bench.tell(ev.RowsKnown(job, RowLayout((1,) * 400, (1,) * 400, step=1, task=True), 0))
     bench.tell(ev.JobOpened(job, 3))
     bench.screens = True
@@ -163,19 +176,20 @@ def test_second_executions_fall_with_the_record_only_while_the_publisher_is_behi
     assert [audit.is_behind(repeats, 480_000, 4) for repeats in (1, 2)] == [False, True]
 
 
-@pytest.mark.parametrize(("catches", "checks"), [(1, 20), (2, 40)])
-def test_each_catch_doubles_the_probation_in_every_kind_of_task(catches, checks, monkeypatch):
-    monkeypatch.setattr(audit, "REPEATED_PERCENT", 0)
-    rows = (ef.RecordRow("task:generate", ALICE, CAUGHT, 1, catches),)
+@pytest.mark.parametrize("kind", ["any", "task:generate", "named by a user"])
+@pytest.mark.parametrize("terms", [{}, {"stop": None, "quorum": 1}])
+def test_a_caught_key_never_decides_alone_again(kind, terms):
+    reformed = Record(agreed=9_000, milli=320 * MILLI, own=9_000)
+    rows = ef.RecordRow(kind, ALICE, reformed, 1, 1), ef.RecordRow("any", ALICE, reformed)
     bench = Bench(PAULA, slots=0, restore=[ev.RecordsRestored(rows)])
-    bench.meet(ALICE)
+    bench.meet(ALICE, BOB)
     bench.screens = False
-    settlement, poll = task(bench)
-    assert executed_units(alone(bench, poll, range(checks - 1))) == list(range(checks - 1))
+    settlement, poll = task(bench, **terms)
+    alone(bench, poll, range(60))
     assert (status(bench), settlement.suffices(ALICE)) == ("on probation", False)
-    assert executed_units(alone(bench, poll, range(50, 60))) == [50]
-    assert ALICE in settlement.gate.trusted
-    assert bench.node.standing.gate("task:generate", 10).probation == {ALICE}
+    assert all(unit.certificate is None or unit.audit for unit in settlement.units.values())
+    vote(bench, poll, [99])
+    assert len(settlement.units[99].certificate.votes) == 2
 
 
 def test_a_catch_takes_away_the_trust_of_other_kinds_also_after_a_restart():
@@ -268,18 +282,11 @@ def test_a_key_on_probation_certifies_nothing_alone_at_quorum_one():
     settlement, poll = task(bench, stop=None, quorum=1)
     catch(bench, poll)
     assert settlement.units[0].certificate.digest == answer(0)
-    assert (bench.publisher().judge.settling.tally.wrong, list(settlement.excluded)) == (0, [ALICE])
+    assert (bench.publisher().judge.settling.tally.wrong, list(settlement.excluded)) == (1, [ALICE])
 
 
-def test_single_rows_do_not_end_a_probation():
-    bench = publisher(CAUGHT)
-    _, poll = task(bench, audit_ppm=EVERY_BATCH, stop=None)
-    vote(bench, poll, range(20))
-    assert (bench.node.standing.record(BOB).own, status(bench)) == (20, "on probation")
-
-
-@pytest.mark.parametrize(("minutes", "after"), [(59, "ignored"), (60, "trusted")])
-def test_a_repaired_machine_with_the_worst_record_can_earn_trust_again(minutes, after):
+@pytest.mark.parametrize(("minutes", "after"), [(59, "ignored"), (60, "on probation")])
+def test_a_repaired_machine_with_the_worst_record_votes_again(minutes, after):
     bench = publisher(Record(contradicted=9), caught_ms=WALL_MS - 60_000 * minutes)
     alone(bench, task(bench)[1], range(12))
     assert status(bench) == after
@@ -307,14 +314,95 @@ def test_the_publisher_computes_a_later_part_if_only_a_caught_tab_is_there(visit
     assert later.count("settled") == (3 if visiting else 0)
 
 
-def test_the_own_gpu_decides_alone_from_its_first_batch_until_it_is_caught():
+# ---- the default rule ------------------------------------------------------------------------
+
+
+def test_by_default_no_record_lets_a_stranger_decide_alone():
+    bench = publisher(Record(agreed=10**6, milli=320 * MILLI, own=10**6))
+    settlement, poll = task(bench, stop=TASK_STOP)
+    assert executed_units(alone(bench, poll, range(5))) == [], "others may still second it"
+    assert (settlement.count("certified"), settlement.missing(0, (), bench.now)) == (0, 1)
+    vote(bench, poll, [9], voters=(BOB, CAROL))
+    assert settlement.units[9].state == "certified", "two newcomers suffice"
+    told = attend(bench, bench.wait(2 * STALLED_MS), answer, check=agrees)
+    assert sorted(executed_units(told)) == [*range(5)], "nobody came"
+
+
+def test_the_publisher_seconds_a_lone_volunteer_at_once_and_catches_its_one_lie():
+    bench = Bench(PAULA, slots=0)
+    bench.meet(ALICE)
+    bench.screens = False
+    settlement, poll = task(bench, stop=TASK_STOP)
+    assert executed_units(alone(bench, poll, range(1, 60))) == [*range(1, 60)]
+    catch(bench, poll)
+    assert settlement.units[0].certificate.digest == answer(0)
+    assert (bench.publisher().judge.settling.tally.wrong, status(bench)) == (1, "on probation")
+
+
+@pytest.mark.parametrize("stop", [TASK_STOP, TRUSTED_STOP])
+@pytest.mark.parametrize(
+    ("known", "repeats"),
+    [
+        (ev.OwnMachinesKnown(gpu=ALICE), range(1)),
+        (ev.OwnMachinesKnown(workers=(ALICE,)), range(5, 45)),
+    ],
+)
+def test_an_own_machine_decides_alone_from_its_first_batch_until_it_is_caught(stop, known, repeats):
     bench = publisher()
-    bench.tell(ev.OwnGpuKnown(ALICE))
-    settlement, poll = task(bench)
-    bench.wait(2_500)
-    assert executed_units(alone(bench, poll, range(100))) == [], "no batch is repeated"
-    assert settlement.count("certified") == 100
-    assert [one.peer for one in bench.node.standing.listed("any")] == [ALICE]
+    bench.tell(known)
+    settlement, poll = task(bench, stop=stop)
+    told = [e for n in range(0, 380, 20) for e in vote(bench, poll, range(n, n + 20), (ALICE,))]
+    assert len(executed_units(told)) in repeats
+    assert (settlement.count("open"), status(bench)) == (20, "own machine")
+    pages = [unseal(one.snapshot) for one in only(ef.SaveSnapshot, bench.effects)]
+    frames = [unseal(one.frame) for one in only(ef.SaveFrame, bench.effects)]
+    evidence = {one.hash: one for one in frames}, {one.hash: one for one in pages}
+    single = next(
+        one.certificate for one in settlement.units.values() if one.certificate and not one.audit
+    )
+    assert check_certificate(settlement.manifest, settlement.job, single, *evidence) is None
     bench.node.standing.catch(settlement.job, [ALICE], WALL_MS)
     assert not bench.node.standing.gate("any", 10).admits([ALICE], ())
     assert bench.node.standing.snapshot("any") == ()
+
+
+def test_a_quorum_that_was_asked_for_binds_own_machines_too():
+    bench = publisher()
+    bench.tell(ev.OwnMachinesKnown(workers=(ALICE,)))
+    settlement, poll = task(bench, stop=None, quorum=2)
+    alone(bench, poll, range(3))
+    assert settlement.count("certified") == 0
+
+
+def test_a_worker_can_be_named_and_dropped_while_a_task_runs():
+    bench = publisher()
+    settlement, poll = task(bench, stop=TASK_STOP)
+    alone(bench, poll, [0])
+    bench.tell(ev.OwnMachinesKnown(gpu=None, workers=(ALICE,)))
+    bench.wait(100)
+    assert settlement.units[0].certificate is not None
+    bench.tell(ev.OwnMachinesKnown())
+    alone(bench, poll, [1])
+    assert (settlement.units[1].certificate, settlement.suffices(ALICE)) == (None, False)
+
+
+@pytest.mark.parametrize(
+    "ends", [lambda job: ev.OwnCoresSet(job, 0), lambda job: ev.PublisherLeaving(job, PAULA)]
+)
+def test_no_peer_hears_of_a_withheld_job_until_its_publisher_wants_volunteers(ends):
+    bench, sealed = publisher(), seal(manifest(units=200))
+    job, before = JobId(sealed.hash), len(bench.effects)
+    bench.tell(ev.JobWithheld(job))
+    bench.tell(ev.ManifestReceived(PAULA, unseal(sealed)))
+    bench.tell(ev.OwnCoresSet(job, 2))
+    bench.tell(ev.JobsSummaryReceived(ALICE, (), ()))
+    bench.wait(600_000)
+
+    def announced():
+        told = bench.effects[before:]
+        sent = [one for one in only(ef.Send, told) if one.message == ms.Deliver(sealed)]
+        return bool(sent), ef.Gossip(sealed) in told
+
+    assert (job in bench.node.jobs, announced()) == (True, (False, False))
+    bench.tell(ends(job))
+    assert announced() == (True, True)

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.rules.shards import count_for
-from p2pfleet.core.rules.terms import TASK_STOP
+from p2pfleet.core.rules.terms import TRUSTED_STOP
 from p2pfleet.core.state.node.fleet_rate import FleetRate
 from p2pfleet.core.state.node.outlook import outlook
 from p2pfleet.core.wire import messages as ms
@@ -86,7 +86,7 @@ def test_a_volunteer_goes_on_if_earlier_parts_have_no_work_for_it():
 def test_newcomers_do_not_spend_the_night_on_units_that_only_wait_for_a_check(away):
     bench = member(CAROL, slots=1)
     meet(bench, ALICE, BOB, *([] if away else [PAULA]))
-    job = opened(bench, units=1, stop=TASK_STOP).job
+    job = opened(bench, units=1, stop=TRUSTED_STOP).job
     known = bench.node.jobs[job]
     known.volunteer.leases.give_back(known.settlement, list(known.volunteer.held))
     known.volunteer.listens_until = bench.now + 5_000

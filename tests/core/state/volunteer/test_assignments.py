@@ -7,7 +7,7 @@ import pytest
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.rules.claims import rank
-from p2pfleet.core.rules.terms import TASK_STOP
+from p2pfleet.core.rules.terms import TRUSTED_STOP
 from p2pfleet.core.state.job.outbox import FLUSH_MAX_MS
 from p2pfleet.core.state.volunteer.assignments import (
     SYNC_MIN_MS,
@@ -168,7 +168,7 @@ def test_a_third_newcomer_joins_a_unit_only_if_it_has_no_other_work(checks, unit
 
 
 def joins_claimants(newcomers, checks, units):
-    bench, job = working(units=units, stop=TASK_STOP)
+    bench, job = working(units=units, stop=TRUSTED_STOP)
     records = {THIRD: 10} | ({bench.node.me: checks} if checks else {})
     bench.tell(ev.SnapshotReceived(PAULA, snapshot(records)))
     bench.wait(15_000)
@@ -204,7 +204,7 @@ def test_a_trusted_volunteer_overtakes_a_newcomer_only_if_it_has_no_other_work(
 def test_a_trusted_volunteer_leaves_the_second_vote_on_a_long_batch_to_newcomers(
     checks, units, lease_s, waited_s, joins
 ):
-    bench, job = working(units=units, stop=TASK_STOP, lease_ms=1000 * lease_s)
+    bench, job = working(units=units, stop=TRUSTED_STOP, lease_ms=1000 * lease_s)
     bench.tell(ev.SnapshotReceived(PAULA, snapshot({bench.node.me: checks})))
     bench.wait(15_000)
     volunteer = bench.volunteer()

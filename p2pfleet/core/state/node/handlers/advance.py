@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from p2pfleet.core.effects import Effect, SaveRecords, Sign
+from p2pfleet.core.effects import Effect, Gossip, SaveRecords, Sign
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.job import Confidence
 from p2pfleet.core.rules.terms import trusted_checks
@@ -24,7 +24,7 @@ from p2pfleet.core.state.node.rounds import (
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.peers.reputation import pages_of
 from p2pfleet.core.state.volunteer.volunteer import Volunteer
-from p2pfleet.core.wire.messages import Closure, Snapshot
+from p2pfleet.core.wire.messages import Closure, Deliver, Snapshot
 
 SNAPSHOT_EVERY_MS = 2_000
 SNAPSHOT_MS_A_PEER = 100
@@ -229,6 +229,24 @@ def _goes_first(other: Job, job: Job) -> bool:
     return higher or (not lower and other.id == job.publisher.judge.settling.follows)
 
 
+def announce(node: NodeState, job: Job, now: Millis) -> list[Effect]:
+    """Tell the peers of an own job, unless it is withheld."""
+    if job.id in node.book.withheld:
+        return []
+    node.announce_later(now)
+    sealed, present = job.sealed.sealed, node.membership.present()
+    return [
+        Gossip(sealed),
+        *node.broadcast(Deliver(sealed)),
+        *job.frame_sync.introduce(job, present, now),
+    ]
+
+
+def release(node: NodeState, job: Job, now: Millis) -> list[Effect]:
+    """Announce a withheld job, because its publisher now wants volunteers to compute it."""
+    return announce(node, job, now) if node.book.withheld.pop(job.id, False) else []
+
+
 def close(node: NodeState, job: Job, completed: bool, now: Millis) -> list[Effect]:
     """Sign the closure of an own job, once."""
     assert job.publisher is not None
@@ -254,9 +272,10 @@ def sign_snapshot(node: NodeState, model_class: str, now: Millis) -> list[Effect
 
 
 def _drop_caught(node: NodeState, job: Job, effects: list[Effect], now: Millis) -> list[Effect]:
-    """After a catch in ``job``, sign the snapshots of the other classes without that peer."""
-    saved = (row.model_class for one in effects if type(one) is SaveRecords for row in one.rows)
-    names = sorted(set(saved) - {job.manifest.trust.model_class})
+    """After a catch in ``job``, sign snapshots without that peer, unless one is due anyway."""
+    saved = {row.model_class for one in effects if type(one) is SaveRecords for row in one.rows}
+    periodic = {job.manifest.trust.model_class} if isinstance(job.manifest.stop, Confidence) else ()
+    names = sorted(saved.difference(periodic))
     return [effect for name in names for effect in sign_snapshot(node, name, now)]
 
 

@@ -6,7 +6,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.ids import Millis
-from p2pfleet.core.state.node.handlers.advance import advance
+from p2pfleet.core.state.node.handlers.advance import advance, release, sign_snapshot
 from p2pfleet.core.state.node.state import NodeState
 
 
@@ -53,13 +53,29 @@ def on_own_cores_set(node: NodeState, event: ev.OwnCoresSet, now: Millis) -> lis
     if job is None or job.publisher is None:
         return []
     job.publisher.judge.compute(job.settlement, event.cores, event.unit_ms)
-    return advance(node, job, now)
+    return [*(() if event.cores else release(node, job, now)), *advance(node, job, now)]
 
 
-def on_own_gpu_known(node: NodeState, event: ev.OwnGpuKnown, now: Millis) -> list[Effect]:
-    node.standing.own_gpu = event.peer
-    node.standing.version += 1
+def on_job_withheld(node: NodeState, event: ev.JobWithheld, now: Millis) -> list[Effect]:
+    node.book.withheld[event.job] = True
     return []
+
+
+def on_own_machines_known(node: NodeState, event: ev.OwnMachinesKnown, now: Millis) -> list[Effect]:
+    node.standing.own_gpu, node.standing.worker_keys = event.gpu, frozenset(event.workers)
+    node.standing.version += 1
+    return follow_workers(node, now)
+
+
+def follow_workers(node: NodeState, now: Millis) -> list[Effect]:
+    """Find the owner's workers among the members, and tell the volunteers of its open jobs."""
+    standing, workers = node.standing, node.roster.admitted_by(node.standing.worker_keys)
+    if workers == standing.workers:
+        return []
+    standing.workers = workers
+    standing.version += 1
+    names = {job.manifest.trust.model_class for job in node.jobs_of(node.me) if node.restored}
+    return [effect for name in sorted(names) for effect in sign_snapshot(node, name, now)]
 
 
 def on_series_continued(node: NodeState, event: ev.SeriesContinued, now: Millis) -> list[Effect]:

@@ -12,7 +12,7 @@ from p2pfleet.core.state.job import neighbours
 from p2pfleet.core.state.job.aggregator import FED_SHARDS_MAX
 from p2pfleet.core.state.job.private import Private
 from p2pfleet.core.state.node.handlers import abandoned, models, shards
-from p2pfleet.core.state.node.handlers.advance import advance, open_next
+from p2pfleet.core.state.node.handlers.advance import advance, open_next, release
 from p2pfleet.core.state.node.handlers.jobs import end, must_keep
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.volunteer.volunteer import LISTEN_MS
@@ -110,6 +110,8 @@ def on_leaving(node: NodeState, event: ev.PublisherLeaving, now: Millis) -> list
     job = node.jobs.get(event.job)
     if job is None or event.peer != job.manifest.publisher:
         return []
+    if told := release(node, job, now):  # the publisher repeats this event until it may leave
+        return told
     if job.own and job.custody.table.host_has_inputs(node.membership.here):
         return []
     job.custody.repair.pacing.leaves(now)

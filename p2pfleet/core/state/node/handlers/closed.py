@@ -15,6 +15,7 @@ from p2pfleet.core.effects import (
 )
 from p2pfleet.core.errors import Accept
 from p2pfleet.core.model.ids import Millis, PeerId
+from p2pfleet.core.state.node.handlers.audits import follow_workers
 from p2pfleet.core.state.node.handlers.consent import look_again
 from p2pfleet.core.state.node.handlers.departures import drop_strangers
 from p2pfleet.core.state.node.state import NodeState
@@ -77,4 +78,4 @@ def _roster_changed(node: NodeState, source: PeerId, sealed: Sealed, now: Millis
         effects.append(Report(source, Accept()))
     if peers := tuple(one for one in node.membership.present() if one != source):
         effects.append(Send(peers, Deliver(sealed)))  # removed peers learn why they are dropped
-    return effects + drop_strangers(node, now) + look_again(node, now)
+    return effects + drop_strangers(node, now) + look_again(node, now) + follow_workers(node, now)

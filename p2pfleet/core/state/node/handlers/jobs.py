@@ -20,14 +20,20 @@ from p2pfleet.core.effects import (
 )
 from p2pfleet.core.errors import Accept, Ignore, Reject
 from p2pfleet.core.model.ids import JobId, Millis, PeerId
-from p2pfleet.core.model.job import Confidence
+from p2pfleet.core.model.job import uses_snapshot
 from p2pfleet.core.rules import claims, custody, sortition
 from p2pfleet.core.rules.admission import judge_closure, judge_manifest
 from p2pfleet.core.state.job import archiving
 from p2pfleet.core.state.job.job import REMOVED, Ended, Heard, Job
 from p2pfleet.core.state.node import eviction, job_registry
 from p2pfleet.core.state.node.handlers import hosts, models, shards
-from p2pfleet.core.state.node.handlers.advance import advance, close, continue_series, sign_snapshot
+from p2pfleet.core.state.node.handlers.advance import (
+    advance,
+    announce,
+    close,
+    continue_series,
+    sign_snapshot,
+)
 from p2pfleet.core.state.node.handlers.trust import weigh
 from p2pfleet.core.state.node.rounds import counts, rows
 from p2pfleet.core.state.node.state import NodeState
@@ -94,14 +100,13 @@ def on_manifest(node: NodeState, event: ev.ManifestReceived, now: Millis) -> lis
     effects: list[Effect] = [*room, SaveJob(job.id, sealed.sealed, own)]
     if own:
         node.directory.changed(now)
-        effects.append(Gossip(sealed.sealed))
-        pages = node.standing.signed.get(sealed.manifest.trust.model_class, ())
+        name, weighs = sealed.manifest.trust.model_class, uses_snapshot(sealed.manifest.stop)
+        effects += announce(node, job, now)
         # A running job may have replaced the manifest's snapshot while this one was prepared.
-        for page in pages if isinstance(sealed.manifest.stop, Confidence) else ():
+        for page in node.standing.signed.get(name, ()) if weighs else ():
             effects.extend(weigh(node, job, page, now))
-        node.announce_later(now)
-        effects.extend(node.broadcast(Deliver(sealed.sealed)))
-        effects.extend(job.frame_sync.introduce(job, node.membership.present(), now))
+        if weighs and node.standing.own_machines():
+            effects.extend(sign_snapshot(node, name, now))
     else:
         node.book.sources[job.id] = source
         job.heard = Heard(source, event.gossiped)
@@ -292,6 +297,7 @@ def drop_unlisted(node: NodeState) -> list[Effect]:
 
 def _release(node: NodeState, job: Job) -> None:
     node.repair.forget_job(job.id)
+    node.book.withheld.pop(job.id, None)
     node.openings.end(job.manifest.publisher, job.id)
     for known in _CACHES:  # else its entries stay until thousands of others evict them
         known.cache_clear()

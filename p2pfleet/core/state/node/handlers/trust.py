@@ -6,7 +6,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Report, SaveProof, SaveSnapshot, SaveSpent, Send
 from p2pfleet.core.errors import Accept, Ignore, Proven, Reject
 from p2pfleet.core.model.ids import Millis
-from p2pfleet.core.model.job import Confidence
+from p2pfleet.core.model.job import uses_snapshot
 from p2pfleet.core.model.puzzle import fits
 from p2pfleet.core.rules.admission import judge_snapshot
 from p2pfleet.core.rules.evidence import fault
@@ -40,7 +40,7 @@ def on_snapshot(node: NodeState, event: ev.SnapshotReceived, now: Millis) -> lis
     effects: list[Effect] = []
     for job in node.jobs.values():
         # A job that is not open yet takes no disk; its first summary brings the snapshot.
-        if job.joined and isinstance(job.manifest.stop, Confidence):
+        if job.joined and uses_snapshot(job.manifest.stop):
             effects.extend(weigh(node, job, snapshot, now))
     return effects
 
