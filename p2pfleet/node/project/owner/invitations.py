@@ -85,7 +85,7 @@ def address_warning(addresses: Sequence[str], folder: Path) -> str | None:
         )
     if all(at_home(one) or one.startswith("/ip6/") for one in addresses):
         return (
-            "It has no public IPv4 address. For machines outside this LAN, forward the port on the "
-            f"router, set 'announce' in {folder / NODE_FILE}, and invite again."
+            "It has no public IPv4 address. For machines outside this LAN, set 'upnp = true' in "
+            f"{folder / NODE_FILE}, or forward the port and set 'announce'. Then invite again."
         )
     return None
