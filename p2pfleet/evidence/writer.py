@@ -21,7 +21,7 @@ import json
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import Any, NamedTuple
 
 import msgspec
@@ -373,6 +373,7 @@ def write_results(
     frames = {frame_hash(sealed): sealed for sealed in job.store.job_frames(job.stored.job)}
     texts = _evidence(job, decided, frames)
     report = _report(job, decided, frames, texts) | fields
+    report["job"] = _without_folders(report["job"])
     if job.void:
         report["format"] = USAGE_FORMAT
     if job.earlier_votes:
@@ -496,6 +497,12 @@ def _report(
         "keys_given": _readers(store, stored.job, batching) if private else None,
         "key_delegate": job.delegate and _delegated(store, stored.job, job.delegate),
     }
+
+
+def _without_folders(view: Mapping[str, Any]) -> dict[str, Any]:
+    """Results are passed on, and a file's whole path often has its owner's name."""
+    paths = {key: PurePath(view[key]).name for key in ("input", "output") if view.get(key)}
+    return {**view, **paths}
 
 
 def _verdicts(

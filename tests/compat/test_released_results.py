@@ -116,6 +116,7 @@ def test_a_stored_job_gives_the_same_results(
     for file in ("manifest.json", "certificates.jsonl"):
         assert content(folder / file) == content(old / file), file
     report, released = (json.loads(content(each / "report.json")) for each in (folder, old))
+    assert "/example/" not in str(report), "it names a folder of the publisher"
     del released["job"]  # as in `job show`, and counters that a restart resets
     released.get("parts", {}).pop("reports", None)  # hashes of reports with such counters
     assert restricted(report, released) == released
