@@ -1,6 +1,8 @@
 """Write the files of a release that every later version must open.
 
-    PYTHONPATH=RELEASE_CHECKOUT python tests/compat/make_files.py tests/compat/data/0.6.0
+    PYTHONPATH=RELEASE_CHECKOUT python tests/compat/make_files.py tests/compat/data/0.7.0
+
+Some files name the working folder, so set ``TMPDIR`` to a tmpfs at ``/srv``, in a mount namespace.
 
 It starts a few nodes on loopback. All keys are made for this purpose and protect nothing. The
 files of 0.1.0 were written by this script as commit 14400b0 has it, those of 0.2.0 as 645a7a3 has

@@ -4,6 +4,7 @@
 
 The archive has a working folder for each of ``CASES``, with the model, the input, the user's cache,
 any data folders, and ``facts.json``. ``test_stored_tasks.py`` goes on there with today's code.
+Set ``TMPDIR`` as for ``make_files.py``.
 An archive lacks the cases that were ``ADDED`` for a later release.
 """
 
@@ -36,7 +37,7 @@ from tests.compat.interrupted import (
     environment,
     write_inputs,
 )
-from tests.e2e.hosted_locally import LocalProject, configure
+from tests.e2e.hosted_locally import LocalProject, configure, executed
 from tests.e2e.local import STARTER, node
 from tests.generation import tiny
 from tests.generation.tiny_model import END, TEMPLATE, write_model
@@ -47,6 +48,7 @@ from tests.tasks.tiny import WORDS, text_model
 TEXTS = [" ".join(words) for words in product(WORDS[5:9], repeat=3)][:32]
 PROMPTS = [str(row) for row in range(8)]
 MANY_PROMPTS = [str(row) for row in range(200)]
+DETACHED_PROMPTS = [str(row) for row in range(600)]
 MAX_TOKENS = 4
 ENDS = (END, 193)
 """With the second token, three of ``PROMPTS`` get a whole answer. The others are cut."""
@@ -179,18 +181,20 @@ def hosted(closed: bool = False) -> Facts:
 
 def hosted_unfinished(closed: bool) -> Facts:
     """Stop the host, ``ann`` and ``bob`` in the middle of a detached task."""
-    write_decoder(MANY_PROMPTS)
+    write_decoder(DETACHED_PROMPTS)
     with hosted_project(closed) as project:
         job = run(f"{GENERATE} --batch 1 --detach --data-dir laptop")["job"]["id"]
-        folders = [project.join(name, slots=1, cpu_percent=10) for name in ("ann", "bob")]
+        folders = [project.join(name, slots=1, cpu_percent=3) for name in ("ann", "bob")]
         volunteers = list(map(project.run, folders))
         view = partial(project.hosts[0].client.call, "job", job=job)
-        wait_until("a third is certified", lambda: 3 * view()["certified"] > len(MANY_PROMPTS))
+        wait_until("rows are certified", lambda: view()["certified"])
+        assert max(map(executed, volunteers)) < len(DETACHED_PROMPTS) * 3 // 4
+        for volunteer in volunteers:
+            volunteer.client.call("stop")
         for volunteer in volunteers:
             volunteer.stop()
             configure(volunteer.data_dir, cpu_percent=100)
         finished = view()["certified"]
-    assert finished < len(MANY_PROMPTS)
     return {"job": job, "finished": finished}
 
 

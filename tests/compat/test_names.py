@@ -20,6 +20,8 @@ from tests.compat import surface
 RELEASES = pytest.mark.parametrize(
     "file", sorted(Path(__file__).parent.glob("data/*/names.json")), ids=lambda p: p.parent.name
 )
+GONE = {"p2pfleet.core.model.needs:known_before_1_7"}
+"""Only a release's generator of protocol vectors imports these, for rules that no longer exist."""
 
 
 @RELEASES
@@ -34,7 +36,7 @@ def test_no_released_name_is_missing(file: Path, kind: str) -> None:
 def test_every_released_import_works(file: Path) -> None:
     released = json.loads(file.read_text())["imports"]
     assert len(released) > 200
-    assert [name for name in released if not surface.exists(name)] == []
+    assert [name for name in released if not (name in GONE or surface.exists(name))] == []
 
 
 def test_every_old_path_leads_to_a_module() -> None:

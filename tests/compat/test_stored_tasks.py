@@ -26,6 +26,7 @@ from tests.compat.releases import PREVIOUS, since
 from tests.compat.stored_tasks import (
     ADDED,
     CASES,
+    DETACHED_PROMPTS,
     EMBED,
     ENDS,
     GENERATE,
@@ -225,9 +226,8 @@ def test_an_upgraded_host_delivers_the_results_of_volunteers_who_have_left(
 
 
 @pytest.mark.parametrize("release", since("0.7.0"), indirect=True)
-@pytest.mark.parametrize(
-    "case", ["closed-unfinished", pytest.param("hosted-unfinished", marks=pytest.mark.long)]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("case", ["closed-unfinished", "hosted-unfinished"])
 def test_upgraded_volunteers_finish_a_detached_task_and_repeat_no_certified_row(
     enter: Enter, case: str
 ) -> None:
@@ -236,12 +236,13 @@ def test_upgraded_volunteers_finish_a_detached_task_and_repeat_no_certified_row(
         for name in ("host-0", "ann", "bob"):
             stack.enter_context(running(Path(name).absolute(), facts["written_ns"] + DAY_NS))
         view = partial(ControlClient(Path("host-0")).call, "job", job=facts["job"])
-        wait_until("all rows are certified", lambda: view()["certified"] == len(MANY_PROMPTS))
+        units = len(DETACHED_PROMPTS)
+        wait_until("all rows are certified", lambda: view()["certified"] == units, 600)
         executed = [run(f"status --data-dir {name}")["executed"] for name in ("ann", "bob")]
         run(f"job results {facts['job']} {OUTPUT} --data-dir laptop")
-    assert 0 < min(executed) <= max(executed) <= len(MANY_PROMPTS) - facts["finished"]
-    assert column("text") == MANY_PROMPTS
-    check_answers(read_rows()[::19])
+    assert 0 < min(executed) <= max(executed) <= units - facts["finished"]
+    assert column("text") == DETACHED_PROMPTS
+    check_answers(read_rows()[::59])
     assert run("verify rows.jsonl --data-dir laptop")["basis"]["own"] == 0
 
 
