@@ -70,10 +70,6 @@ def receive(network: Body, state: State, encoding: str) -> tuple[str, State]:
     faults += _faults(network, offered)
     if offered and description["owner"] != _owner(network, offered):
         faults.append("end")
-    if message.get("parting"):
-        parting = _opened(message["parting"])
-        if (parting["network"], parting["owner"]) != (network_id(**network), network["owner"]):
-            faults.append("parting")
     if faults:
         return f"reject {faults[0]}", state
     chain, held = state

@@ -81,9 +81,8 @@ def message_event(
             if len(opened) < len(sent):
                 return Reject("another body among statements of work")
             return ev.StatementsReceived(peer, after, opened)
-        case ms.Succession(changes=changes, description=description, parting=parting):
-            last = None if parting is None else verify(parting)
-            whole = vf.with_changes(verify(description), map(verify, changes), last)
+        case ms.Succession(changes=changes, description=description):
+            whole = vf.with_changes(verify(description), map(verify, changes))
             return ev.DescriptionReceived(peer, whole)
         case ms.KeysWanted(job=job, recipient=recipient, units=units):
             return ev.KeysRequested(peer, job, recipient, units)

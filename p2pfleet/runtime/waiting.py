@@ -171,6 +171,9 @@ def waiting_view(
         advice = [*(advice if causes else ()), _WORDS["required"][1]]
     if more > 0 or found.peers("required") or (found.stopped and found.peers("runtime")):
         summary += f"; {found.required.text} is required"
+    if able < found.needed and found.outdated:
+        summary += f"; peers that must upgrade p2pfleet first: {found.outdated:,}"
+        advice = [*(advice if causes else ()), _WORDS["version"][1]]
     if able < found.needed and found.peers("numeric_class"):
         summary += f"; {option('audit', 0)} accepts other classes, without an error bound"
     view: WaitingView = {

@@ -105,10 +105,6 @@ def _cases() -> Iterable[tuple[str, str, NetworkParameters, Any, Any]]:
     yield "a change of another network", "reject network", PLAIN, None, replace(
         planned, changes=foreign.changes
     )  # fmt: skip
-    for by, expected in (("first", "accept"), ("thief", "reject parting")):
-        parting: Any = _message(PLAIN, [f"{by} {SEQUENCE_MAX}"])
-        offer = replace(planned, parting=parting.sealed)
-        yield f"a parting description by the {by} key", expected, PLAIN, None, offer
 
 
 def succession() -> Iterable[dict[str, Any]]:

@@ -30,6 +30,7 @@ from p2pfleet.runtime.views.idle import idle_reason, upgrade_reason
 from tests.core.bench import Bench
 from tests.core.samples import OWNER
 from tests.sandbox.guarded import PATIENCE_S
+from tests.support.core.offers import publisher, view
 from tests.support.core.project import DESCRIBED, FIRST
 
 VECTORS = Path(__file__).parents[2] / "protocol" / "vectors" / "speaking.json"
@@ -168,6 +169,14 @@ def test_an_older_node_gets_the_description_and_a_goodbye_and_may_soon_return() 
     assert "must upgrade" in idle_reason(bench.node)
     bench.meet(OWNER)
     assert bench.node.membership.outdated() == []
+
+
+def test_a_waiting_job_counts_the_peers_that_must_upgrade() -> None:
+    bench, job = publisher({})
+    bench.tell(ev.VersionsDiffer(BOB.peer, 1, 1, told=False))
+    waiting = view(bench, job)["waiting"]
+    assert waiting["summary"].endswith("must upgrade p2pfleet first: 1")
+    assert "p2pfleet upgrade" in waiting["advice"]
 
 
 def test_the_person_at_the_older_node_is_told_once_in_the_log_and_by_the_status(

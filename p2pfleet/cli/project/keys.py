@@ -90,7 +90,7 @@ def replace_key(
     running = node_runs(folder)
     collect_first(output, holder, no_collect, _HOSTS_DELETE, ends_jobs=True)
     now = owned(folder, holder)  # the node may have heard of changes meanwhile
-    project, members = hand_over(folder, holder, now, running, partial(make_identity, output))
+    project, members = hand_over(folder, holder, now, partial(make_identity, output))
     if now.project.description.sequence == SEQUENCE_MAX:
         output.note(
             "The last description was probably a thief's, so its publishers, other nodes' "
@@ -225,14 +225,6 @@ def _finish(
             f"Members listed by the new key: {members}. Unused invitations no longer work: "
             "invite whoever is missing again, or run 'p2pfleet network members add'."
         )
-    if project.verified.parting is None:
-        output.note(
-            "Nodes of release 0.3.0 and older cannot follow this change; they must upgrade."
-        )
-    elif project.parameters.closed and not (
-        running and project.changes[-1].change.kind == "replace"
-    ):
-        output.note("Members with release 0.3.0 or older must upgrade to reach the new key.")
     project = note_spread(output, folder, project, running)
     kept = {"kept_before_ms": kept_before(project.description.addresses) or None}
     go_on = f"p2pfleet {'status' if running else 'run'}{folder_option(folder)}"

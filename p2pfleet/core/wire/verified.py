@@ -103,13 +103,12 @@ KeyChain = tuple[VerifiedKeyChange, ...]
 class VerifiedDescription(msgspec.Struct, frozen=True, tag="description"):
     """A project description signed by the owner it names, who need not be the network's.
 
-    ``changes`` and ``parting`` are the other parts of the Succession that it came in, if any.
+    ``changes`` are those of the Succession that it came in, if any.
     """
 
     sealed: Sealed
     description: Description
     changes: KeyChain = ()
-    parting: VerifiedDescription | None = None
 
     @property
     def message(self) -> Deliver | Succession:
@@ -220,15 +219,11 @@ def key_chain(changes: Iterable[Verified]) -> KeyChain:
     return tuple(chain)
 
 
-def with_changes(
-    description: Verified, changes: Iterable[Verified], parting: Verified | None
-) -> VerifiedDescription:
+def with_changes(description: Verified, changes: Iterable[Verified]) -> VerifiedDescription:
     """Join the parts of a Succession. Raises :class:`Malformed` if one is of the wrong kind."""
-    if not isinstance(description, VerifiedDescription) or not (
-        parting is None or isinstance(parting, VerifiedDescription)
-    ):
+    if not isinstance(description, VerifiedDescription):
         raise Malformed("key changes come with another kind of body than a description")
-    return msgspec.structs.replace(description, changes=key_chain(changes), parting=parting)
+    return msgspec.structs.replace(description, changes=key_chain(changes))
 
 
 def as_verified(

@@ -172,7 +172,7 @@ directly), repair (anti-entropy), or disk (the node has restarted, and no longer
 
 
 class SourceView(TypedDict, total=False):
-    """Another publisher's job has ``heard``, except on nodes of 0.6.0 or earlier."""
+    """Another publisher's job has ``heard``."""
 
     heard: HeardView
 

@@ -18,7 +18,7 @@ class Score(TypedDict):
 
 
 class PeerView(Score):
-    """A connected peer. Nodes of 0.6.0 or earlier do not say how they found it.
+    """A connected peer.
 
     Attributes:
         found_by: The source that led to this connection: bootstrap, dht, mdns, inbound (the peer
@@ -111,7 +111,7 @@ class Conduct(TypedDict):
 
 
 class VolunteerView(Conduct):
-    """``last_result_ms`` is as in ``Store.last_results``. Nodes of 0.6.0 or earlier omit it.
+    """``last_result_ms`` is as in ``Store.last_results``.
 
     A volunteer that holds units and should have answered has ``silent_s``.
     """
@@ -154,7 +154,7 @@ class AmountView(TypedDict):
 
 
 class JobCredit(CreditSum):
-    """``did`` is missing until the publisher has told it, which none up to release 0.4.0 does."""
+    """``did`` is missing until the publisher has told it."""
 
     job: str
     name: str

@@ -35,11 +35,9 @@ class Published:
 
     @property
     def files(self) -> dict[str, bytes]:
-        """The page's documents by name. Release 0.3.0 reads only ``project.json`` in format 1."""
-        if not self.project.changes:
-            return {PROJECT_FILE: self.document}
-        older = self.project.for_older_nodes or self.project
-        return {KEYS_FILE: self.document, PROJECT_FILE: older.document}
+        """The page's documents by name."""
+        names = (KEYS_FILE, PROJECT_FILE) if self.project.changes else (PROJECT_FILE,)
+        return dict.fromkeys(names, self.document)
 
 
 @dataclass(frozen=True)

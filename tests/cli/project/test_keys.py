@@ -16,7 +16,7 @@ from p2pfleet.config.network_file import load_network
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import parse_peer, peer_text
 from p2pfleet.core.model.network import NetworkFile
-from p2pfleet.core.wire.messages import REPLACEMENTS_MAX, SEQUENCE_MAX
+from p2pfleet.core.wire.messages import REPLACEMENTS_MAX
 from p2pfleet.node.project.description import parse_project, read_project
 from p2pfleet.node.project.folders import make_place
 from p2pfleet.node.project.owner.records import folder_key
@@ -81,10 +81,8 @@ def test_a_replacement_keeps_the_link_the_colleagues_and_the_requirement(
     run("project", "update", "--name", "Songs")
 
     run("project", "export", tmp_path / "www")
-    older = parse_project((tmp_path / "www/project.json").read_bytes())
-    assert (older.changes, older.description.sequence) == ((), SEQUENCE_MAX)
-    assert parse_peer(key) in older.description.publishers
-    assert parse_project((tmp_path / "www/keys.json").read_bytes()) == read_project(home)
+    for name in ("project.json", "keys.json"):
+        assert parse_project((tmp_path / "www" / name).read_bytes()) == read_project(home)
     show(site, home)
     joined = run("join", before["link"], "--agree", "--data-dir", tmp_path / "guest")["project"]
     assert (joined["name"], joined["owner"]) == ("Songs", key)

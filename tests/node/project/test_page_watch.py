@@ -45,6 +45,7 @@ class Watching:
         pins(folder).save(tuple(one.partition("://")[2] for one in joined))
         self.keeper, driver = keeper_of(folder, me, MOVED)
         self.peers, self.traffic = driver.node.peers, SimpleNamespace(offline=False)
+        self.foreign = driver.node.membership.foreign = {}
         self.traffic.may_connect = lambda: not self.traffic.offline
         self.watch = PageWatch(folder, self.keeper, driver, self.traffic)  # type: ignore[arg-type]
         trio.run(self.keeper.reload)
@@ -114,8 +115,7 @@ def test_only_a_newer_description_by_the_owner_is_taken(site: Site, tmp_path: Pa
 def test_a_new_key_is_taken_from_the_page(site: Site, tmp_path: Path) -> None:
     held = signed(tmp_path, LAN, page=site.url)
     after = replaced(held, SIGNER, OTHER, 5)
-    assert after.for_older_nodes is not None
-    bodies = {"/keys.json": after.document, "/project.json": after.for_older_nodes.document}
+    bodies = {"/keys.json": after.document, "/project.json": held.document}
     site.answer = lambda request: reply(request, bodies[request.path])
     assert Watching(tmp_path / "member", held, site.url).read() == after
 
@@ -229,6 +229,9 @@ def test_a_lost_member_is_told_the_remedy(page: Any, tmp_path: Path) -> None:
         page.serves, member.peers[:] = [held], []
         await trio.sleep(130)
         assert "tell its owner (b@c)" in member.said()["lost"]
+        member.foreign[SIGNER.peer] = 1
+        assert member.said() == {}, "the owner is too old, which another notice says"
+        member.foreign.clear()
         member.peers.append(SIGNER.peer)
         assert member.said() == {}
 

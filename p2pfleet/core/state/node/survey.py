@@ -84,6 +84,7 @@ class Survey(msgspec.Struct, frozen=True):
     ``entry`` tells whether a node through which volunteers enter the project is connected: a host,
     or without hosts the owner, if that is another node. It is ``None`` if that says nothing.
     ``stopped`` counts the volunteers here and at the hosts that lack what is ``required``.
+    ``outdated`` peers were turned away for their version of the protocol.
     With ``lone``, a task's only able volunteer needs the publisher's execution as a second vote.
     """
 
@@ -93,6 +94,7 @@ class Survey(msgspec.Struct, frozen=True):
     entry: bool | None = None
     required: Required = Required()
     stopped: int = 0
+    outdated: int = 0
     lone: bool = False
 
     @property
@@ -147,7 +149,8 @@ def survey(node: NodeState, terms: JobNeeds, needed: int, now: Millis) -> Survey
     able = {peer for cause in ABLE for peer in found[cause]}
     lone = isinstance(terms.manifest.stop, QuorumOrOwn) and len(able) == 1 and not tabs[""]
     lone = lone and able.isdisjoint(node.standing.own_machines())
-    return Survey(tuple(groups), needed, by_reason, _entry(node), required, stopped, lone)
+    entry, outdated = _entry(node), len(node.membership.outdated())
+    return Survey(tuple(groups), needed, by_reason, entry, required, stopped, outdated, lone)
 
 
 def tab_offers(node: NodeState, now: Millis) -> Iterator[tuple[PeerId, TabsOffer]]:

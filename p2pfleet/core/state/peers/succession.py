@@ -114,7 +114,7 @@ def judge_description(
     newer = body.sequence > held.description.sequence
     if not (newer or advanced):
         return Ignore("the description is not newer than the one that applies"), held
-    return ACCEPT, replace(offered if newer else held, changes=chain, parting=held.parting)
+    return ACCEPT, replace(offered if newer else held, changes=chain)
 
 
 def not_the_owners(chain: KeyChain, what: str) -> Verdict:
@@ -133,7 +133,4 @@ def _offer_fault(
         return fault
     if offered.description.owner != owner_after(first, offered.changes):
         return "the description is not by the key that its key changes end in"
-    parting = None if offered.parting is None else offered.parting.description
-    if parting is not None and (parting.network, parting.owner) != (network, first):
-        return "the parting description is not by the project's first key"
     return ""

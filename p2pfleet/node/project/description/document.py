@@ -99,21 +99,16 @@ class _Description(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     memory_mb: int
 
 
-class _Parting(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    description: _Description
-    signature: _Signature
-
-
 class _Document(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     format: Literal["p2pfleet-project/1", "p2pfleet-project/2"]
     network: NetworkText
     description: _Description
     signature: _Signature
     changes: Annotated[tuple[ChangeText, ...], msgspec.Meta(max_length=KEY_CHANGES_MAX)] = ()
-    parting: _Parting | None = None
+    parting: dict[str, Any] | None = None  # in some stored files; it has no effect
 
     def __post_init__(self) -> None:
-        if self.format.endswith("2") != bool(self.changes) or (self.parting and not self.changes):
+        if self.format.endswith("2") != bool(self.changes):
             raise ValueError("key changes belong in format 2, which needs at least one")
 
 
@@ -179,7 +174,7 @@ class Project:
     def network(self) -> NetworkFile:
         """The network, with the description's addresses as its bootstrap addresses.
 
-        It has the key changes only if the key was replaced, since older releases cannot read them.
+        It has the key changes only if the key was replaced.
         """
         usable = (one for one in self.description.addresses if check_bootstrap(one) is None)
         network = NetworkFile(self.parameters, tuple(usable))
@@ -201,23 +196,13 @@ class Project:
     @property
     def document(self) -> bytes:
         """The content of ``project.json`` in a data folder."""
-        parting = self.verified.parting
         document = _Document(
             "p2pfleet-project/2" if self.changes else "p2pfleet-project/1",
             NetworkText.of(self.parameters),
             *_signed(self.verified),
             tuple(map(ChangeText.of, self.changes)),
-            None if parting is None else _Parting(*_signed(parting)),
         )
         return msgspec.json.format(msgspec.json.encode(document)) + b"\n"
-
-    @property
-    def for_older_nodes(self) -> Project | None:
-        """The project as nodes without key changes can verify it, if there is such a form."""
-        found = self.verified.parting if self.retired else self.verified
-        if found is None:
-            return None
-        return Project(self.parameters, VerifiedDescription(found.sealed, found.description))
 
     def updated(self, offered: Project) -> Project:
         """Return what a node that holds this project holds after it was ``offered`` another."""
@@ -275,11 +260,9 @@ def parse_project(document: bytes) -> Project:
         changes = [one.sealed(network) for one in found.changes]
         keys = [parse_peer(one.key) for one in found.changes if one.kind != "appoint"]
         description = _sealed(found, network, keys[-1] if keys else first)
-        parting = None if found.parting is None else _sealed(found.parting, network, first)
     except (msgspec.MsgspecError, ValueError, OverflowError, RecursionError) as error:
         raise Malformed(ascii(str(error))[1:-1][:200]) from error
-    last = None if parting is None else open_sealed(parting)
-    verified = with_changes(open_sealed(description), map(open_sealed, changes), last)
+    verified = with_changes(open_sealed(description), map(open_sealed, changes))
     verdict, _ = _judged(parameters, verified, None)
     if not isinstance(verdict, Accept):
         raise Malformed(verdict.reason)
@@ -311,7 +294,7 @@ def _changed(struct: msgspec.Struct, **replaced: Any) -> dict[str, Any]:
     return asdict(struct) | replaced
 
 
-def _sealed(found: _Document | _Parting, network: NetworkId, owner: PeerId) -> Sealed:
+def _sealed(found: _Document, network: NetworkId, owner: PeerId) -> Sealed:
     publishers = tuple(map(parse_peer, found.description.publishers))
     body = Description(network, owner, **_changed(found.description, publishers=publishers))
     return Sealed(encode(body), owner, bytes.fromhex(found.signature))

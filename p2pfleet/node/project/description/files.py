@@ -196,7 +196,7 @@ def sign_project(
         values |= fields | {"sequence": max(values["sequence"] + 1, now_ms)}
         signed = sign_description(parameters, signer, now_ms, values)
         if known is not None:
-            signed = replace(signed, changes=known.changes, parting=known.verified.parting)
+            signed = replace(signed, changes=known.changes)
         project = Project(parameters, signed)
         _replace(folder, known, project, signer.peer)
     return project

@@ -120,7 +120,7 @@ def parse_source(text: str) -> Source:
 
 
 def named_source(folder: Path) -> JsonFile[str]:
-    """Return the file with the owner's ``--source``. Release 0.3.0 would refuse it elsewhere."""
+    """Return the file with the owner's ``--source``."""
     from p2pfleet.adapters.store import JsonFile
 
     return JsonFile(folder / "source.json", "", "Delete it, and give --source again.")

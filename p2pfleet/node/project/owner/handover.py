@@ -7,15 +7,12 @@ import time
 from pathlib import Path
 
 from p2pfleet.adapters.store.sqlite_store import active_own_jobs
-from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.core.errors import usage_error
-from p2pfleet.core.model.ids import peer_text
 from p2pfleet.jobs.job_note import SUBMITTED, JobNote
 from p2pfleet.node.project import folders
 from p2pfleet.node.project.description import Project, put_project
 from p2pfleet.node.project.owner import hosts, key_changes
 from p2pfleet.node.project.owner.held_key import MakeKey, Owned, next_key, node_runs
-from p2pfleet.node.project.owner.members import add_members
 from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.node.project.owner.recovery_file import TEXTS, Recovery, check_place, write_recovery
 from p2pfleet.runtime.crypto.signing import Signer
@@ -66,9 +63,7 @@ def check_handover(known: Project, holder: Path, abandon_jobs: bool) -> None:
         )
 
 
-def hand_over(
-    folder: Path, holder: Path, now: Owned, running: bool, make: MakeKey
-) -> tuple[Project, int]:
+def hand_over(folder: Path, holder: Path, now: Owned, make: MakeKey) -> tuple[Project, int]:
     """Give the project to a new key in ``holder``. Return it, and the number of its members."""
     network, known, old = now
     closed = network.parameters.closed
@@ -77,7 +72,5 @@ def hand_over(
         now_ms = time.time_ns() // 10**6
         project = key_changes.replaced(known, old, new, now_ms, hosts.own_hosts(folder).load())
         after = key_changes.signed_again(network, project, new, members, now_ms)
-        if closed and running and not known.retired:  # older nodes must know it as a member
-            add_members(folder / NETWORK_FILE, holder, [peer_text(new.peer)])
         put_project(folder, project, new.peer if holder == folder else None, after)
     return project, len(members)

@@ -77,13 +77,12 @@ def replaced(
     }
     change = KeyChange(about.network, old.peer, "replace", new.peer, now_ms)
     changes = (*known.changes, _signed(old, change))
-    return _described(known.parameters, changes, old, new, now_ms, fields)
+    return _described(known.parameters, changes, new, now_ms, fields)
 
 
 def recovered(
     recovery: Recovery,
     seen: Sequence[Project],
-    old: Signer | None,
     new: Signer,
     now_ms: int,
     fields: dict[str, Any],
@@ -93,7 +92,6 @@ def recovered(
     Args:
         recovery: The recovery key.
         seen: The states of the project that are known. They may be a thief's.
-        old: The key that the data folder had, if any.
         new: The project's next key.
         now_ms: The wall clock, which outbids an earlier recovery that is not ``seen``.
         fields: The description.
@@ -107,7 +105,7 @@ def recovered(
         network_id(parameters), signer.peer, "recover", new.peer, now_ms, sequence, revoked
     )
     changes = (*recovery.changes, _signed(signer, change))
-    return _described(parameters, changes, old, new, now_ms, fields)
+    return _described(parameters, changes, new, now_ms, fields)
 
 
 def _signed(signer: Signer, change: KeyChange) -> VerifiedKeyChange:
@@ -117,21 +115,13 @@ def _signed(signer: Signer, change: KeyChange) -> VerifiedKeyChange:
 def _described(
     parameters: NetworkParameters,
     changes: tuple[VerifiedKeyChange, ...],
-    old: Signer | None,
     new: Signer,
     now_ms: int,
     fields: dict[str, Any],
 ) -> Project:
-    """Sign the new key's first description, and with the first key the same for older nodes.
-
-    That one has the largest sequence, so that nobody who gets the old key later can replace it.
-    """
-    parting = None
-    if old is not None and old.peer == parameters.owner:
-        last = {"publishers": (new.peer,)} | fields | {"sequence": SEQUENCE_MAX}
-        parting = sign_description(parameters, old, now_ms, last)
+    """Sign the new key's first description."""
     signed = sign_description(parameters, new, now_ms, fields)
-    return Project(parameters, replace(signed, changes=changes, parting=parting))
+    return Project(parameters, replace(signed, changes=changes))
 
 
 def with_peer(address: str, peer: PeerId) -> str:

@@ -148,7 +148,7 @@ class Recovering:
                 "required": plan.required,
             }
             now_ms = time.time_ns() // 10**6
-            project = recovered(self._recovery, plan.seen, old, new, now_ms, fields)
+            project = recovered(self._recovery, plan.seen, new, now_ms, fields)
             after = signed_again(network, project, new, members, now_ms)
             adopted_file(folder).save(-1 if self._before_ms else None)
             put_project(folder, project, new.peer, after)

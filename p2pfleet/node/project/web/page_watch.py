@@ -225,7 +225,9 @@ class PageWatch:
                 f"{__version__}.",
                 f"{UPGRADE} Your identity and settings are kept.",
             )
-        if lasts and not (self._node.outside or self._node.clock_fault or self._is_refused()):
+        turned_away = self._node.consent.name_readers.intersection(self._node.membership.foreign)
+        is_explained = self._node.outside or self._node.clock_fault or self._is_refused()
+        if lasts and not (is_explained or turned_away):
             present = self._node.membership.present()
             publisher = any(one in present for one in about.publishers)
             whom = f"its owner ({about.contact})" if about.contact else "its owner"

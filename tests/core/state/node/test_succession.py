@@ -76,15 +76,6 @@ def test_a_key_change_and_what_the_new_key_signs_are_passed_on() -> None:
     assert ms.Deliver(requirement(NEXT, 1)) in sent_to(effects, CAROL)
 
 
-def test_a_parting_description_cannot_be_slipped_in_later() -> None:
-    bench, plain = Bench(consent=DESCRIBED), replace(PLANNED, parting=None)
-    bench.tell(told(BOB, plain))
-    bench.tell(told(BOB, succession(*PLANNED.changes, parting=PARTING, sequence=9)))
-    assert bench.node.consent.description is not None
-    assert bench.node.consent.description.description.sequence == 9
-    assert bench.node.consent.description.parting is None
-
-
 def test_the_old_keys_requirement_ends_with_it_and_its_sender_is_not_blamed() -> None:
     bench, thiefs = Bench(consent=DESCRIBED), requirement(OWNER, ms.SEQUENCE_MAX)
     bench.tell(received(BOB, thiefs))
@@ -105,7 +96,7 @@ def test_a_recovery_ends_the_work_for_a_stolen_key_even_if_it_was_allowed_by_nam
     assert (bench.node.consent.serves(PAULA), bench.node.consent.serves(NEXT)) == (False, True)
 
 
-@pytest.mark.parametrize("part", ["changes", "description", "parting"])
+@pytest.mark.parametrize("part", ["changes", "description"])
 def test_a_part_of_another_kind_is_malformed(part: str) -> None:
     other = record(BOB).sealed
     with pytest.raises(Malformed):
