@@ -116,7 +116,7 @@ class Notices:
 
     def refused(self) -> str:
         """Like :meth:`outside`, but empty while waiting may still make the node a member."""
-        asked = self.network.refusals() or self.network.turned_away
+        asked = self.network.refusals()
         # The owner may have added a removed node again while it was off.
         return "" if self.node.roster.removed(self.node.me) and not asked else self._certain()
 

@@ -96,7 +96,7 @@ def test_only_public_jobs_of_listed_publishers_are_shown_and_counted(own_project
     local.finished(node.client, shown)
 
     def stated(count):
-        jobs = [job for job in figures(own_project)["jobs"] if job["counted"]]
+        jobs = figures(own_project)["jobs"]
         return jobs if len(jobs) == count else None
 
     def total(publishers=None):

@@ -12,8 +12,6 @@ import pytest
 from p2pfleet.core.effects import CloseJob, DeleteJob, ForgetJob, SaveUnits, UnitRow
 from p2pfleet.core.model.ids import cid_of, sha256
 from p2pfleet.node.job_cleanup import delete_foreign_data
-from p2pfleet.node.project.figures.page import PublicFigures
-from p2pfleet.runtime.crypto.signing import stored_manifest
 from tests.support.node.stored_jobs import DAY_S, MODEL, TABLE, Node
 
 
@@ -172,12 +170,3 @@ def test_leaving_deletes_open_jobs_of_others_from_a_publishers_folder(node):
     delete_foreign_data(node.folder)
     assert not any(map(node.holds, (node.output(1), b"a secret", b"their weights")))
     assert node.holds(node.output(2))
-
-
-def test_a_page_still_knows_a_job_as_public_after_its_table_has_gone(node):
-    job, unseen = node.work(1), node.work(2)
-    manifest = stored_manifest(node.store.job(job).manifest)
-    page = PublicFigures(None, None, None, node.packs, None, None, None, node.folder / "marks")
-    assert page._is_public(job, manifest)
-    node.end(job), node.end(unseen)
-    assert (page._is_public(job, manifest), page._is_public(unseen, manifest)) == (True, None)

@@ -87,7 +87,7 @@ def test_only_the_owners_page_removes_a_member(key, cause):
 
 def test_a_stored_removal_is_final_only_after_a_member_has_refused_the_node(tmp_path):
     heard = {}
-    network = SimpleNamespace(refusals=lambda: heard, turned_away=0)
+    network = SimpleNamespace(refusals=lambda: heard)
     clock = SimpleNamespace(wall_ms=lambda: WALL_MS)
     notices = Notices(tmp_path, gate_of(GUEST, GUEST, GUEST).node, network, clock, None)
     assert (notices.refused(), "removed" in notices.outside()) == ("", True)

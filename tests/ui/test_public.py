@@ -80,20 +80,18 @@ def test_figures_are_never_overstated(tmp_path):
     assert "Work done" not in html, "a node that is no publisher has no receipts"
 
 
-def test_the_page_says_what_is_estimated_and_what_is_not_counted(tmp_path):
+def test_the_page_says_what_is_estimated(tmp_path):
     jobs = (
-        Progress("a", "", False, 7_200_000, 1_800_000, True, "speech", "about", counted=True),
-        Progress("b", "", False, 300, 150, False, "texts", estimated=True, counted=True),
-        Progress("c", "", True, 300, 300, True, "pictures", counted=True),
-        Progress("of release 0.4.0", "", True, 14, 9, False),
+        Progress("a", "", False, 7_200_000, 1_800_000, True, "speech", "about"),
+        Progress("b", "", False, 300, 150, False, "texts", estimated=True),
+        Progress("c", "", True, 300, 300, True, "pictures"),
     )
     html = render(describe(tmp_path), Figures(0, jobs, Work()), 0, live=True).decode()
-    assert re.findall(r'"state">([^<]*)', html) == ["about 25 %", "about 50 %", *["✓ Finished"] * 2]
+    assert re.findall(r'"state">([^<]*)', html) == ["about 25 %", "about 50 %", "✓ Finished"]
     assert re.findall(r'(?s)"state">.*?"note">([^<]*)', html) == [
         "Results for 0.5 of about 2 hours of recordings",
         "Results for about 150 of 300 texts · its publisher is not connected now",
         "Results for 300 pictures",
-        "14 items · not in the totals, because its publisher has not reported it",
     ]
     assert "about 620 MiB on disk" in html
 

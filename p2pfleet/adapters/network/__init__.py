@@ -92,11 +92,6 @@ class OpenNetwork(Network, Protocol):
         ...
 
     @property
-    def turned_away(self) -> int:
-        """How many dials in a row ended right after the handshake, without a reason."""
-        ...
-
-    @property
     def through_pages(self) -> tuple[str, ...]:
         """The URLs of the pages through which this node has dialled a connected peer."""
         ...

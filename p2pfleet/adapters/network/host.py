@@ -63,11 +63,6 @@ class Host:
         return self._parts.copies.copied
 
     @property
-    def turned_away(self) -> int:
-        """How many dials in a row ended right after the handshake, without a reason."""
-        return self._parts.admission.turned_away
-
-    @property
     def through_pages(self) -> tuple[str, ...]:
         """The URLs of the pages through which this node has dialled a connected peer."""
         routes = (

@@ -19,7 +19,6 @@ from p2pfleet.node.job_cleanup import FinishedJobs
 from p2pfleet.node.jobs.job_service import JobService
 from p2pfleet.node.notices import Notices
 from p2pfleet.node.own_machines import OwnMachines, Reporter
-from p2pfleet.node.project.figures.counting import REMOVED_PUBLIC
 from p2pfleet.node.project.figures.page import PublicFigures
 from p2pfleet.node.project.figures.reporter import WorkReporter
 from p2pfleet.node.project.figures.service import FiguresService
@@ -120,16 +119,13 @@ async def load_services(
 def _figures(
     parts: Parts, stated: FigureStore, jobs: JobService, keeper: ProjectKeeper, visitors: Visitors
 ) -> FiguresService:
-    config, _, store, packs = parts.folder
+    config, _, store, _ = parts.folder
     folder, driver, clock = config.data_dir, parts.driver, parts.machine.clock
-    marks = folder / REMOVED_PUBLIC
     figures = FiguresService(
         driver=driver,
         store=stated,
         reporter=WorkReporter(folder, driver, store, stated, jobs.counter, parts.signer, clock),
-        page=PublicFigures(
-            driver.node, stated, keeper.names, packs, parts.executor.fetch, jobs.job, clock, marks
-        ),
+        page=PublicFigures(driver.node, stated, keeper.names, clock),
         names=keeper.names,
         holders=NameHolders(folder, driver.node),
         visitors=visitors.view,

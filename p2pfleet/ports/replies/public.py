@@ -14,7 +14,6 @@ class Progress(msgspec.Struct, frozen=True):
     Attributes:
         exact: Otherwise at least ``done`` has a result or, if ``estimated``, about that much.
         size: How well ``items`` is known.
-        counted: Its publisher has stated these figures, so the page's totals include its work.
     """
 
     name: str
@@ -26,7 +25,6 @@ class Progress(msgspec.Struct, frozen=True):
     kind: str = ITEMS
     size: Size = "exact"
     estimated: bool = False
-    counted: bool = False
 
     @property
     def percent(self) -> int:
@@ -36,7 +34,7 @@ class Progress(msgspec.Struct, frozen=True):
     @property
     def text(self) -> str:
         """The progress as a phrase, such as ``at least 120 of 300 texts``."""
-        if self.completed and (self.done == self.items or not self.exact):
+        if self.completed and self.done == self.items:
             return amount_text(self.kind, self.items)
         how = "about " if self.estimated else "" if self.exact else "at least "
         return how + progress_text(self.kind, self.done, self.items, self.size)

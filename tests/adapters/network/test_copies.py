@@ -94,15 +94,3 @@ async def test_on_the_lan_only_a_handshake_with_another_process_counts(closed: b
             assert not await parts(one).copies._is_copy(Multiaddr(innocent))
         parts(one).heard_on_lan(one.peer, [way(copy)])
         await until(lambda: one.copied)
-
-
-@trio_test()
-async def test_refusals_after_the_handshake_are_counted_until_one_dial_succeeds() -> None:
-    gate = Gate(1)
-    async with node(1, gate=gate) as member, node(2, member.addresses, gate=Gate(1)) as newcomer:
-        parts(member).gater.explain = None
-        await until(lambda: newcomer.turned_away >= 2)
-        assert member.turned_away == 0
-        gate.members.add(newcomer.peer)
-        await meet(member, newcomer)
-        assert newcomer.turned_away == 0

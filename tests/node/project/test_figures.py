@@ -247,7 +247,7 @@ def test_the_first_measurement_of_the_cpu_is_no_fault(sensor, uptime_s, measurin
 def test_a_banned_volunteer_does_not_count_as_online(store):
     bench = Bench(PAULA)
     bench.meet(ALICE, BOB)
-    page = PublicFigures(bench.node, store, None, None, None, None, SystemClock(), None)
+    page = PublicFigures(bench.node, store, None, SystemClock())
     assert trio.run(page.view, ())["online"] == 2
     bench.tell(ev.BansChanged((BOB,)))
     assert trio.run(page.view, ())["online"] == 1

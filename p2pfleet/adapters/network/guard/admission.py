@@ -114,7 +114,6 @@ class Admission:
         self._returns = Buckets(_RETURNS_PER_S, _RETURNS_AT_ONCE)
         self.came_back = 0
         """The number of handshakes by banned peers."""
-        self.turned_away = 0
         """How many dials in a row ended right after the handshake, without a reason."""
         self._adding: Counter[PeerId] = Counter()
         self._dials: dict[Any, trio.Event] = {}
@@ -228,16 +227,11 @@ class Admission:
             refused(identity, text)
             raise _NotAdmitted(text, banned=False)
         try:
-            muxed = await self._upgrade(secured, identity)
+            return await self._upgrade(secured, identity)
         except Exception as error:
             if secured.is_initiator and isinstance(error.__cause__, NoPlace):
                 await self._refusals.hear(secured, identity, error.__cause__)
-                self.turned_away = 0
-            elif secured.is_initiator:
-                self.turned_away += 1
             raise
-        self.turned_away = 0
-        return muxed
 
     def _take_place(self, identity: Any) -> str | None:
         """Count a peer for its site; return the protocol name of the reason if it gets no place.

@@ -43,7 +43,7 @@ from p2pfleet.publisher.results.outcomes import Outcomes
 from p2pfleet.runtime.crypto.signing import stored_manifest
 
 REMOVED_PUBLIC: Final = "public-jobs"
-"""Marks public jobs whose tables are gone. Releases up to 0.4.0 marked removed own jobs here."""
+"""Releases up to 0.4.0 marked the public jobs here that they removed."""
 _SETTLED, _CERTIFIED = LETTERS["settled"], LETTERS["certified"]
 
 

@@ -37,7 +37,6 @@ async def test_a_refused_peer_learns_why_and_the_owner_gets_in(limits, reason):
                 {late.peer: reason},
             )
             assert not parts(host).sessions.has(late.peer)
-            assert not late.turned_away
         async with node(4, host.addresses, config=LONELY) as owner:
             await meet(host, owner)
 
