@@ -169,7 +169,7 @@ def waiting_view(
     if (more := found.stopped - found.connected) > 0:
         summary += f"; at the hosts, the project's requirement stops {found.stopped:,}"
         advice = [*(advice if causes else ()), _WORDS["required"][1]]
-    if more > 0 or found.peers("required") or (found.stopped and found.peers("runtime")):
+    if more > 0 or _lack_a_version(found):
         summary += f"; {found.required.text} is required"
     if able < found.needed and found.outdated:
         summary += f"; peers that must upgrade p2pfleet first: {found.outdated:,}"
@@ -193,6 +193,11 @@ def waiting_view(
             "passed your checks decides rows alone, and its errors get through up to the bound"
         )
     return view
+
+
+def _lack_a_version(found: Survey) -> bool:
+    """Whether the project's requirement stops a connected volunteer."""
+    return bool(found.peers("required") or (found.stopped and found.peers("runtime")))
 
 
 def _tabs_text(group: TabGroup) -> str:

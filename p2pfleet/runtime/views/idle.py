@@ -42,6 +42,12 @@ def _host_text(node: Node) -> str:
     return text
 
 
+def _why_alone(node: Node) -> str:
+    if node.membership.outdated():
+        return "the peers that it has found must upgrade p2pfleet first"
+    return "no peer until the clocks agree" if node.clock_fault else "no peer is connected yet"
+
+
 def idle_reason(node: Node) -> str:
     """Return why the node computes nothing, or an empty string if it is working."""
     if node.permission.action != "run":
@@ -59,10 +65,8 @@ def idle_reason(node: Node) -> str:
     refused = node.consent.strangers()
     if refused and not any(job.volunteer is not None for job in node.jobs.values()):
         return refused
-    if not node.membership.present() and node.membership.outdated():
-        return "the peers that it has found must upgrade p2pfleet first"
     if not node.membership.present():
-        return "no peer until the clocks agree" if node.clock_fault else "no peer is connected yet"
+        return _why_alone(node)
     active = [job for job in node.jobs.values() if job.volunteer is not None]
     if any(node.me in job.participants.banned for job in active):
         return "a publisher has banned this node from its jobs; ask the project's contact why"

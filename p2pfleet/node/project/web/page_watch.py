@@ -162,6 +162,12 @@ class PageWatch:
         entries = (project.description.owner, *(one.peer for one in project.hosts))
         return self._node.me in entries or any(map(self._node.membership.here, entries))
 
+    def _knows_why_alone(self) -> bool:
+        """Whether another warning explains why the project's nodes are not connected."""
+        node = self._node
+        turned_away = node.consent.name_readers.intersection(node.membership.foreign)
+        return bool(node.outside or node.clock_fault or self._is_refused() or turned_away)
+
     def notices(self) -> list[ProjectNotice]:
         """Return this project's part of ``project_notices`` in ``status``."""
         project = self._keeper.project
@@ -225,9 +231,7 @@ class PageWatch:
                 f"{__version__}.",
                 f"{UPGRADE} Your identity and settings are kept.",
             )
-        turned_away = self._node.consent.name_readers.intersection(self._node.membership.foreign)
-        is_explained = self._node.outside or self._node.clock_fault or self._is_refused()
-        if lasts and not (is_explained or turned_away):
+        if lasts and not self._knows_why_alone():
             present = self._node.membership.present()
             publisher = any(one in present for one in about.publishers)
             whom = f"its owner ({about.contact})" if about.contact else "its owner"
