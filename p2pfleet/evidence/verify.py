@@ -177,6 +177,11 @@ class Examined(msgspec.Struct, frozen=True):
         """Return how many votes a unit rests on; 0 if the publisher executed it."""
         return len(line.votes or ()) if line.audit is None else self.earlier_votes.get(line.unit, 0)
 
+    def has_single_strangers(self) -> bool:
+        """Whether a result has one vote, under a rule that accepts that from a stranger."""
+        is_strict = isinstance(self.manifest.manifest.stop, QuorumOrOwn)
+        return bool(self.verification.single) and not is_strict
+
     def voted(self) -> Counter[tuple[int, frozenset[PeerId]]]:
         """See ``Verification``."""
         found, rows = Counter[tuple[int, frozenset[PeerId]]](), self.used or self.rows
@@ -269,12 +274,8 @@ def examine(
     found = replace(
         found,
         voters=len(voters),
-        voted=sum((one.voted() for one in jobs), Counter()),
-        own_signatures=all(
-            isinstance(one.manifest.manifest.stop, QuorumOrOwn)
-            for one in jobs
-            if one.verification.single
-        ),
+        voted=sum(map(Examined.voted, jobs), Counter()),
+        own_signatures=not any(map(Examined.has_single_strangers, jobs)),
         basis=None if problems.found else found.basis,
         problems=tuple(problems.found),
         unsigned=tuple(unsigned),

@@ -48,16 +48,7 @@ def row_summary(
         lines.append(f"reused: {counted(reused, noun)} of earlier runs (--anew reuses none)")
     if checks and job["settled"] and job["basis"]:
         lines.append(f"checks: {worded(job['basis'], noun, caught='caught' in job)}")
-        if job["basis"]["wrong_share_max"] != 0 and _has_unused_rows(job):
-            lines.append(
-                f"the checks also count earlier {noun}s that are not in this table, which widens "
-                "the bound; --max-wrong narrows it, but may compute all rows again"
-            )
-        elif WIDE_BOUND < (job["basis"]["wrong_share_max"] or 0) < 1:
-            lines.append(
-                "the bound counts only the checks that were drawn at random; --max-wrong 5% "
-                "narrows it, but computes the rows again"
-            )
+        lines += _why_wide(job, job["basis"]["wrong_share_max"], noun)
     if (single := job.get("one_signature")) and not is_all_checked(job):
         text = one_signature_text(single, noun, job.get("or_own", False))
         lines.append(f"votes: {text} (--quorum 2 asks for two)")
@@ -71,6 +62,21 @@ def row_summary(
     if advice := job["waiting"] and job["waiting"]["advice"]:
         lines.append(f"to do: {advice}")
     return lines
+
+
+def _why_wide(job: JobView, bound: float | None, noun: str) -> list[str]:
+    """Explain a bound that is wider than the number of checks suggests."""
+    if bound != 0 and _has_unused_rows(job):
+        return [
+            f"the checks also count earlier {noun}s that are not in this table, which widens "
+            "the bound; --max-wrong narrows it, but may compute all rows again"
+        ]
+    if WIDE_BOUND < (bound or 0) < 1:
+        return [
+            "the bound counts only the checks that were drawn at random; --max-wrong 5% "
+            "narrows it, but computes the rows again"
+        ]
+    return []
 
 
 def _has_unused_rows(job: JobView) -> bool:

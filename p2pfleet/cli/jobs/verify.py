@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -108,16 +108,8 @@ def verify(
 
         found = verify_results(results_dir, own_trust)
     problems += found.problems
-    if withdrawn := _withdrawn(found, data_dir):
-        problems.append(
-            f"{counted(withdrawn, 'result')} withdrawn: only volunteers that you have since caught "
-            "giving wrong results have signed them. Run the job's command again to correct them"
-        )
-    if not found.prepared:
-        problems.append(
-            "these are the results of only the first rows: the job was interrupted or cancelled "
-            "before the rest of its input was published"
-        )
+    withdrawn = _withdrawn(found, data_dir)
+    problems += _gaps(found, withdrawn)
     unsigned = _unsigned(found, problems)
     if page is not None and page.text is False and not problems:
         problems.append("the report's text does not match its evidence: do not trust it")
@@ -196,6 +188,20 @@ def _withdrawn(found: Verification, data_dir: Path | None) -> int:
         for (issued_ms, voters), count in found.voted.items()
         if all(any(table.voids([peer], issued_ms) for table in tables) for peer in voters)
     )
+
+
+def _gaps(found: Verification, withdrawn: int) -> Iterator[str]:
+    """Yield the reasons why validly signed results are not the whole job's."""
+    if withdrawn:
+        yield (
+            f"{counted(withdrawn, 'result')} withdrawn: only volunteers that you have since caught "
+            "giving wrong results have signed them. Run the job's command again to correct them"
+        )
+    if not found.prepared:
+        yield (
+            "these are the results of only the first rows: the job was interrupted or cancelled "
+            "before the rest of its input was published"
+        )
 
 
 def _unsigned(found: Verification, problems: list[str]) -> list[str]:

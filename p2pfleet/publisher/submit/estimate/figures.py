@@ -186,11 +186,7 @@ def estimate(
         manifest, options, layout, ratchet, unit_s, outputs, shrinking, prepared_s, overlapped_s
     )
     course = partial(_course, job, network)
-    mean, is_task = float(replicas), isinstance(manifest.stop, QuorumOrOwn)
-    if network.weighted:
-        mean = _trusted_replicas(manifest, network)
-    elif is_task and network.own_slots:
-        mean = replicas / (1 + (replicas - 1) * network.own_slots / max(1, sum(network.slots)))
+    mean, is_task = _mean_replicas(manifest, network), isinstance(manifest.stop, QuorumOrOwn)
     forecast, found = course(mean, network.weighted or is_task)
     replicas = round(mean)
     executions, share = forecast["executions"], 1.0 if found is None else found.share
@@ -214,12 +210,7 @@ def estimate(
         "transfer_bytes": round(_digits(moved)),
         "energy_kwh": _digits(executions * unit_s * network.cpu_w / J_A_KWH),
         "volunteers": volunteers,
-        "quorums": [
-            one
-            if one["quorum"] != 2 or volunteers > 1 or network.own_cores
-            else {**one, "seconds": None}
-            for one in quorums
-        ],
+        "quorums": [_if_reachable(one, network) for one in quorums],
         "seconds_alone": _digits(prepared_s + job.here_s(network.auditors)),
         "preparation_seconds": _digits(prepared_s),
         "own_cores": min(network.own_cores, network.auditors),
@@ -243,6 +234,21 @@ def estimate(
             "limited_by": LIMITS.get(limit or "", "nobody can compute the job now"),
         },
     }
+
+
+def _if_reachable(forecast: QuorumForecast, network: NetworkCapacity) -> QuorumForecast:
+    """Remove the duration of a quorum of two if nobody can give the second vote."""
+    can = forecast["quorum"] != 2 or len(network.slots) > 1 or network.own_cores
+    return forecast if can else {**forecast, "seconds": None}
+
+
+def _mean_replicas(manifest: Manifest, network: NetworkCapacity) -> float:
+    """Return the mean executions of a unit by volunteers. An own machine needs no second."""
+    replicas = _replicas(manifest, network.checks)
+    if network.weighted:
+        return _trusted_replicas(manifest, network)
+    own = network.own_slots if isinstance(manifest.stop, QuorumOrOwn) else 0
+    return replicas / (1 + (replicas - 1) * own / max(1, sum(network.slots)))
 
 
 def _trusted_replicas(manifest: Manifest, network: NetworkCapacity) -> float:

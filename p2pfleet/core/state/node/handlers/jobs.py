@@ -100,13 +100,7 @@ def on_manifest(node: NodeState, event: ev.ManifestReceived, now: Millis) -> lis
     effects: list[Effect] = [*room, SaveJob(job.id, sealed.sealed, own)]
     if own:
         node.directory.changed(now)
-        name, weighs = sealed.manifest.trust.model_class, uses_snapshot(sealed.manifest.stop)
-        effects += announce(node, job, now)
-        # A running job may have replaced the manifest's snapshot while this one was prepared.
-        for page in node.standing.signed.get(name, ()) if weighs else ():
-            effects.extend(weigh(node, job, page, now))
-        if weighs and node.standing.own_machines():
-            effects.extend(sign_snapshot(node, name, now))
+        effects += [*announce(node, job, now), *_latest_trust(node, job, now)]
     else:
         node.book.sources[job.id] = source
         job.heard = Heard(source, event.gossiped)
@@ -115,6 +109,18 @@ def on_manifest(node: NodeState, event: ev.ManifestReceived, now: Millis) -> lis
             job.participants.join(source)
         effects += hosts.tell(node, (publisher,), now)
     return effects + advance(node, job, now)
+
+
+def _latest_trust(node: NodeState, job: Job, now: Millis) -> list[Effect]:
+    """Give a new own job the latest trust snapshot, which a running job may have replaced."""
+    if not uses_snapshot(job.manifest.stop):
+        return []
+    name = job.manifest.trust.model_class
+    pages = node.standing.signed.get(name, ())
+    effects = [effect for page in pages for effect in weigh(node, job, page, now)]
+    if node.standing.own_machines():
+        effects.extend(sign_snapshot(node, name, now))
+    return effects
 
 
 def _recall(node: NodeState, source: PeerId, sealed: VerifiedManifest, now: Millis) -> list[Effect]:
