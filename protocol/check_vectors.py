@@ -291,6 +291,9 @@ def commitments(case: dict[str, Any]) -> Iterator[Any]:
 
 
 def sortition(case: dict[str, Any]) -> Iterator[Any]:
+    if "unanswered" in case:
+        yield trust.unanswered(case["answered"], case["prompts"]), case["unanswered"]
+        return
     if "allowance" in case:
         yield trust.allowance(case["committed"], case["lapsed"]), case["allowance"]
         return

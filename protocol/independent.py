@@ -189,6 +189,8 @@ ENTRY = tagged(
     (9, "Keep", record(digests=ascending(None, many(HASH, 1, 256)))),
     (10, "Drop", record(digests=ascending(None, many(HASH, 1, 256)))),
     (11, "Draft", record(unit=UNIT, tokens=octets(1, 20 * 1024))),
+    (12, "Read", record(units=UNITS)),
+    (13, "Gave", record(peer=HASH, digests=many(HASH, 0, 256), units=many(UNIT, 0, 4096))),
 )  # fmt: skip
 SHARD = whole(0, 4095)
 SEALED = record(body=octets(1, 32 * 1024), signer=HASH, signature=KEY_SIGNATURE)
@@ -362,7 +364,7 @@ BULK_MESSAGE = tagged(
 )  # fmt: skip
 
 INPUTS_MESSAGE = tagged(
-    ("inputs", "InputsRequest", record(job=HASH, units=many(UNIT, 1, 256), fetch=boolean)),
+    ("inputs", "InputsRequest", record(job=HASH, units=many(UNIT, 0, 256), fetch=boolean)),
     ("states", "InputStates", record(states=many(whole(0, 3), 1, 256))),
 )
 
@@ -659,7 +661,8 @@ def judge_frame(frame: dict[str, Any], manifest: dict[str, Any], bits: int) -> s
     if frame["shard"] >= manifest["shards"]:
         return "reject shard"
     for entry in frame["entries"]:
-        if (entry["is"] in ("Audit", "OpenRingers")) != (frame["author"] == manifest["publisher"]):
+        published = frame["author"] == manifest["publisher"]
+        if entry["is"] != "Gave" and (entry["is"] in ("Audit", "OpenRingers")) != published:
             return "reject publisher"
         if max(units_of(entry), default=0) >= manifest["units"]:
             return "reject unit"
@@ -683,7 +686,7 @@ def judge_frame(frame: dict[str, Any], manifest: dict[str, Any], bits: int) -> s
 def units_of(entry: dict[str, Any]) -> list[int]:
     """The units that an entry is about."""
     if "digests" in entry:
-        return []
+        return list(entry.get("units", []))
     listed = entry.get("items", entry.get("ringers"))
     if listed is not None:
         return [one["unit"] for one in listed]

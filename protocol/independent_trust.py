@@ -59,6 +59,12 @@ def eligible_after_ms(drawn: int, crowd: int, wanted: int, step_ms: int, known: 
     return steps * step_ms
 
 
+def unanswered(answered: int, prompts: int) -> int:
+    """The limit of ``readers.md``; a unit has ``prompts`` only in a generation job."""
+    more = prompts and min(2048 // prompts, max(0, 64 // prompts - 16) + 32 * answered)
+    return 16 + 3 * answered + more
+
+
 def allowance(committed: int, lapsed: int) -> int:
     return max(1, min(4096, 4 + 2 * committed) >> min(lapsed, 16))
 

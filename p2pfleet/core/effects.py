@@ -430,8 +430,7 @@ class OpenJob(_Effect, frozen=True, tag="OpenJob"):
 class Execute(_Effect, frozen=True, tag="Execute"):
     """Fetch a unit's input and execute it. ``draft`` is a peer's answer to check, not regenerate.
 
-    The input is taken from one of ``holders`` that has it, else from one of ``proxies``, which
-    download it from the publisher if they can, and only then from ``sources``.
+    A volunteer finds the input by ``input_routes``, and a publisher that lacks it at ``sources``.
 
     Exactly one UnitExecuted, UnitFaulted or UnitUnavailable follows, unless the unit is withdrawn.
 
@@ -445,8 +444,6 @@ class Execute(_Effect, frozen=True, tag="Execute"):
     draft: bytes = b""
     cores: int = 0
     left_ms: int = 0
-    holders: tuple[PeerId, ...] = ()
-    proxies: tuple[PeerId, ...] = ()
 
 
 class Withdraw(_Effect, frozen=True, tag="Withdraw"):

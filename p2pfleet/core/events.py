@@ -691,6 +691,22 @@ KnownPacks = tuple[tuple[Digest, int, tuple[int, ...]], ...]
 """A job's packs: SHA-256, length in bytes, and the shards (ascending) with inputs in the pack."""
 
 
+class InputsAsked(_Event, frozen=True, tag="InputsAsked"):
+    """A peer asks for inputs that this node has; with ``fetch``, or would download as its proxy."""
+
+    job: JobId
+    peer: PeerId
+    units: tuple[int, ...]
+    fetch: bool = False
+
+
+class BlobGiven(_Event, frozen=True, tag="BlobGiven"):
+    """A peer is served a pack or an output as a new keeper."""
+
+    peer: PeerId
+    digest: Digest
+
+
 class InputsKnown(_Event, frozen=True, tag="InputsKnown"):
     """A job's unit table was read.
 
@@ -994,6 +1010,8 @@ Event = (
     | HaltRequested
     | CancelRequested
     | RemovalRequested
+    | InputsAsked
+    | BlobGiven
     | InputsKnown
     | ChallengeAnswered
     | JobOpened

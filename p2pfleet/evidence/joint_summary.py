@@ -53,9 +53,17 @@ def joint_summary(members: Sequence[Member], summaries: Sequence[JobSummary]) ->
 def joint_account(group: JobGroup, accounts: Sequence[Account], prepared: bool) -> Account:
     """Merge the accounts of a group's members."""
     made = joint_summary(group.members, accounts)
-    executed = sum((Counter(account.executed) for account in accounts), Counter[str]())
     course = joint_course(group, [account.course for account in accounts], prepared)
-    return Account(made.replicas, made.shares, made.disputed, made.disputes, dict(executed), course)
+
+    def total(field: str) -> dict[str, int]:
+        counts = Counter[str]()
+        for account in accounts:
+            counts.update(getattr(account, field))
+        return dict(counts)
+
+    executed, readers, claimed = map(total, ("executed", "readers", "claimed"))
+    summary = made.replicas, made.shares, made.disputed, made.disputes
+    return Account(*summary, executed, course, readers, claimed)
 
 
 def joint_course(group: JobGroup, courses: Sequence[Course], prepared: bool) -> Course:

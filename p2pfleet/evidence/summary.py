@@ -32,6 +32,7 @@ from p2pfleet.core.wire.messages import (
 )
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.evidence.batches import Batching
+from p2pfleet.evidence.readers import JobRows, rows_read
 from p2pfleet.evidence.verdicts import Verdicts, recorded
 from p2pfleet.jobs.job_note import is_copy
 from p2pfleet.ports.control import ControlMethod
@@ -90,10 +91,16 @@ class Course(TypedDict):
 
 
 class Account(JobSummary, frozen=True):
-    """A summary, with the items that each peer ``executed``."""
+    """A summary, with the items that each peer ``executed``.
+
+    For an own job, ``readers`` has the rows that each peer could read, and ``claimed`` those of
+    them that it claimed. It had the others as a host, keeper, proxy, gateway or key delegate.
+    """
 
     executed: dict[str, int]
     course: Course
+    readers: dict[str, int] = {}
+    claimed: dict[str, int] = {}
 
 
 ACCOUNT = ControlMethod[Account | None]("account")
@@ -245,6 +252,7 @@ def account_at(
     job: JobId,
     batching: Batching = _PLAIN,
     earlier_votes: Mapping[int, int] | None = None,
+    own_rows: JobRows | None = None,
 ) -> Account | None:
     """Summarise a job in ``store``, if it is there. Reads all its frames: call it in a thread."""
     stored = store.job(job)
@@ -263,7 +271,8 @@ def account_at(
     by_peer = executed(frames.values(), batching)
     counts = {peer_text(peer): by_peer[peer] for peer in sorted(by_peer)}
     course = course_at(store, stored, frames.values(), batching)
-    return Account(made.replicas, made.shares, made.disputed, made.disputes, counts, course)
+    read = () if own_rows is None else rows_read(store, job, frames.values(), own_rows, batching)
+    return Account(made.replicas, made.shares, made.disputed, made.disputes, counts, course, *read)
 
 
 def opened(sealed: Sealed) -> Frame:

@@ -94,8 +94,8 @@ class BlobReader(Protocol):
         ...
 
 
-BlobGate = Callable[[PeerId, Cid], bool]
-"""Whether a peer may fetch a blob, or a range of it. Must be quick and must not raise."""
+BlobGate = Callable[[PeerId, Cid, int, int], bool]
+"""Whether a peer may fetch a blob's range (offset, length). Must be quick and must not raise."""
 
 
 class Bulk(Protocol):
@@ -204,6 +204,10 @@ class Packs(BlobReader, Protocol):
 
     def add_models(self, owner: bytes, cids: Sequence[Cid]) -> None:
         """Mark these blobs as the model of another publisher's job, so that they outlast it."""
+        ...
+
+    def models(self) -> set[Cid]:
+        """Return the blobs that are marked as models."""
         ...
 
     def release(self, owner: bytes, cids: Sequence[Cid] | None = None) -> None:

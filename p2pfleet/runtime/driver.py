@@ -171,11 +171,17 @@ class Driver:
     async def submit(self, event: Event) -> None:
         """Queue an event; waits while too many are queued."""
         await trio.lowlevel.checkpoint_if_cancelled()  # drops the events of a job that was shut
+        # Do not yield, so that events submitted together reach the core in one batch.
+        if not self.try_submit(event):
+            await self._send_events.send((event, None))
+
+    def try_submit(self, event: Event) -> bool:
+        """Queue an event and return ``True``, unless too many are queued."""
         try:
-            # Do not yield, so that events submitted together reach the core in one batch.
             self._send_events.send_nowait((event, None))
         except trio.WouldBlock:
-            await self._send_events.send((event, None))
+            return False
+        return True
 
     async def carry_out(self, event: Event) -> None:
         """Queue an event, and wait until its writes are durable and its acts have started."""

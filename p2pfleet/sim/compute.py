@@ -35,6 +35,7 @@ INPUT_BYTES = 100
 PACK_UNITS = 16
 FETCH_MS = (10, 150)
 READ_MS = (1, 10)
+CLAIM_WAIT_MS = 30_000
 
 Task = tuple[JobId, int]
 Answer = tuple[Digest, bool]
@@ -57,6 +58,11 @@ def right_digests(
 ) -> frozenset[Digest]:
     """Return the digests that honest machines of these numeric classes get."""
     return frozenset(right_digest(salt, unit, one, divergent) for one in classes)
+
+
+def claim_poll_ms(waited_ms: int) -> int:
+    """Return when to ask again whether a claim has arrived. A real node holds the request."""
+    return 25 + waited_ms // 4
 
 
 @lru_cache(maxsize=64)
@@ -122,7 +128,9 @@ class Host(Protocol):
 
     def right_digests(self, job: JobId, unit: int) -> Collection[Digest]: ...
 
-    def reach(self, sources: Sequence[PeerId], output: Digest | None = None) -> list[Disk]: ...
+    def reach(self, sources: Sequence[PeerId], blob: Digest | None = None) -> list[Disk]: ...
+
+    def take_input(self, job: JobId, unit: int) -> bool | None: ...
 
 
 Order = (
@@ -285,7 +293,7 @@ class Compute:
 
     def _fetched_pack(self, effect: ef.Fetch, digest: Digest) -> None:
         job, ref, disk = effect.job, effect.ref, self.host.disk
-        near = [disk, *self.host.reach(effect.sources)]
+        near = [disk, *self.host.reach(effect.sources, digest)]
         if any(digest in each.packs.get(job, {}) for each in near):
             disk.packs.setdefault(job, {})[digest] = True
             mine = disk.inputs.setdefault(job, {})
@@ -299,7 +307,7 @@ class Compute:
         if not disk.has_blob(job, digest):
             verdict = "lost"
         else:
-            public = disk.is_input(job, digest)
+            public = disk.is_model(job, digest)
             near = self.host.reach((effect.peer,), None if public else digest)
             verdict = "good" if any(each.has_blob(job, digest) for each in near) else "absent"
         self.host.tell(ev.ChallengeAnswered(job, digest, effect.peer, verdict))
@@ -311,7 +319,8 @@ class Compute:
         disks = [self.host.disk, *self.host.reach(sources, digest)]
         return any(disk.outputs.get(job, {}).get(digest) == length for disk in disks)
 
-    def has_input(self, task: Task, sources: tuple[PeerId, ...]) -> bool:
+    def _has_own_input(self, task: Task, sources: tuple[PeerId, ...]) -> bool:
+        """Whether a publisher has an input, or gets it back from those that have it."""
         job, unit = task
         mine = self.host.disk.inputs.setdefault(job, {})
         if unit not in mine and any(
@@ -386,7 +395,7 @@ class Compute:
             manifest = self._manifest(job)
             if count or (effect.failures and manifest and manifest.trust.audit_ppm):
                 wait_ms = self.kernel.draw(FETCH_MS)
-                if not self.has_input((job, unit), effect.sources):
+                if not self._has_own_input((job, unit), effect.sources):
                     verdict, count = "unavailable", 0
         self.executed += count
         self.audited += count
@@ -437,9 +446,20 @@ class Compute:
                 self.host.later(wait_ms, self._begin, task, self._tokens, sources)
 
     def _begin(self, task: Task, token: int, sources: tuple[PeerId, ...]) -> None:
+        self._await_input(task, token, sources, 0)
+
+    def _await_input(
+        self, task: Task, token: int, sources: tuple[PeerId, ...], waited_ms: int
+    ) -> None:
         if self._under_way.get(task) != token:
             return
-        if not self.has_input(task, sources):
+        own = self._is_own(task)
+        arrived = self._has_own_input(task, sources) if own else self.host.take_input(*task)
+        if arrived is None and waited_ms < CLAIM_WAIT_MS:
+            wait_ms = claim_poll_ms(waited_ms)
+            self.host.later(wait_ms, self._await_input, task, token, sources, waited_ms + wait_ms)
+            return
+        if not arrived:
             del self._under_way[task]
             self.host.tell(ev.UnitUnavailable(*task, "nobody here has the input"))
             self._work()

@@ -347,15 +347,13 @@ class Disk:
             case VerifiedRecord() | VerifiedInvitation() | VerifiedAdmission():
                 return True
 
-    def is_input(self, job: JobId, digest: Digest) -> bool:
-        """Whether the blob is a stored model or pack, which any peer may fetch."""
-        return digest in self.packs.get(job, {}) or self._is_model(job, digest)
-
     def has_blob(self, job: JobId, digest: Digest) -> bool:
         """Whether the blob is stored here as the model, a pack or an output."""
-        return self.is_input(job, digest) or digest in self.outputs.get(job, {})
+        rows = (self.packs.get(job, {}), self.outputs.get(job, {}))
+        return any(digest in some for some in rows) or self.is_model(job, digest)
 
-    def _is_model(self, job: JobId, digest: Digest) -> bool:
+    def is_model(self, job: JobId, digest: Digest) -> bool:
+        """Whether the blob is a stored model, which any peer may fetch."""
         if job not in self.models or job not in self.jobs:
             return False
         return opened(self.jobs[job].manifest, VerifiedManifest).manifest.model == cid_from_sha256(

@@ -18,6 +18,7 @@ from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.ids import Digest, JobId, PeerId, cid_from_sha256
 from p2pfleet.core.rules.energy.metering import UJ_A_J
 from p2pfleet.core.rules.spending import told_step
+from p2pfleet.core.state.node.access import Right
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire import messages as ms
@@ -432,24 +433,63 @@ class Machine:
         divergent = self.world.divergent.get(job, 0.0)
         return right_digests(self.world.salts.get(job, job), unit, sorted(classes), divergent)
 
-    def reach(self, sources: Sequence[PeerId], output: Digest | None = None) -> list[Disk]:
-        """Return the disks of the connected sources; with ``output``, of those that serve it."""
+    def reach(self, sources: Sequence[PeerId], blob: Digest | None = None) -> list[Disk]:
+        """Return the disks of the connected sources; with a ``blob``, of those that serve it."""
         found = []
         for peer in sources:
             other = self.world.by_peer.get(peer)
             if other is None or not self.world.network.connected(self.number, peer):
                 continue
-            if output is None or other.gives(self.peer, output):
+            if blob is None or other.gives(self.peer, blob):
                 found.append(other.disk)
         return found
 
-    def gives(self, peer: PeerId, output: Digest) -> bool:
-        """Whether ``peer`` may fetch this output from the machine."""
+    def gives(self, peer: PeerId, blob: Digest) -> bool:
+        """Whether ``peer`` may fetch this output or pack from the machine."""
         if self.node is None:
             return False
         if not self.honest:
-            return self.behaviour.gives(output)
-        return self.node.may_fetch(peer, cid_from_sha256(output))
+            return self.behaviour.gives(blob)
+        right = self.node.may_fetch(peer, cid_from_sha256(blob))
+        if right is Right.NEW:
+            self.tell(ev.BlobGiven(peer, blob))
+        return bool(right)
+
+    def admits(self, peer: PeerId, job: JobId, unit: int, fetch: bool = False) -> bool | None:
+        """Whether ``peer`` may have a unit's input from the machine; ``None`` to ask again."""
+        if self.node is not None and self.node.input_right(job, peer, unit) == "claimed":
+            self.tell(ev.InputsAsked(job, peer, (unit,), fetch))
+        right = "refused" if self.node is None else self.node.input_right(job, peer, unit)
+        return {"given": True, "refused": False}.get(right)
+
+    def take_input(self, job: JobId, unit: int, as_proxy: bool = False) -> bool | None:
+        """Get the input of a claimed unit by its route; ``None`` while it may still come."""
+        mine, machines = self.disk.inputs.setdefault(job, {}), self.world.by_peer
+        if unit in mine or self.node is None or job not in self.node.jobs:
+            return unit in mine
+        pack = next(one for one, (_, units) in self.packs(job).items() if unit in units)
+        route, publisher = (
+            self.node.input_route(job, unit, pack),
+            self.node.jobs[job].manifest.publisher,
+        )
+        answers: list[bool | None] = []
+        for peer in (
+            *(() if as_proxy else route.holders),
+            *[publisher] * route.direct,
+            *route.proxies,
+        ):
+            other, fetch = machines[peer], peer in route.proxies
+            if not self.world.network.connected(self.number, peer) or other.node is None:
+                continue
+            is_there = unit in other.disk.inputs.get(job, {})
+            if is_there or (fetch and other.node.downloads_for(job, self.peer, unit, pack, True)):
+                admitted = other.admits(self.peer, job, unit, not is_there)
+                answers.append(admitted and (is_there or other.take_input(job, unit, True)))
+            if answers and (answers[-1] or (fetch and answers[-1] is None)):
+                break
+        if any(answers):
+            mine[unit] = True
+        return unit in mine or (None if None in answers else False)
 
 
 class Behaviour:

@@ -10,7 +10,7 @@ from typing import Literal, NamedTuple
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.ids import Digest, JobId, PeerId
-from p2pfleet.sim.compute import OUTPUT_BYTES, READ_MS, Compute
+from p2pfleet.sim.compute import CLAIM_WAIT_MS, OUTPUT_BYTES, READ_MS, Compute, claim_poll_ms
 from p2pfleet.sim.signatures import peer_of
 
 TABS_CLASS = "wasm"
@@ -162,7 +162,17 @@ class Tabs:
         took = kernel.draw(plan.colluding_ms if tab.role == "colluding" else plan.unit_ms)
         tab.free_at = max(kernel.now, tab.free_at) + took
         wait = tab.free_at - kernel.now
-        self.compute.for_job(act.job, (wait, wait), self._finish, peer, act, took)
+        self.compute.for_job(act.job, (wait, wait), self._fetch, peer, act, took)
+
+    def _fetch(self, peer: PeerId, act: ef.Execute, took: int, waited_ms: int = 0) -> None:
+        """Let a unit end once its input is here, or no longer expected."""
+        if self.machine.take_input(act.job, act.unit) is None and waited_ms < CLAIM_WAIT_MS:
+            wait = claim_poll_ms(waited_ms)
+            self.compute.for_job(
+                act.job, (wait, wait), self._fetch, peer, act, took, waited_ms + wait
+            )
+        else:
+            self._finish(peer, act, took)
 
     def _finish(self, peer: PeerId, act: ef.Execute, took: int) -> None:
         machine, job, unit, tab = self.machine, act.job, act.unit, self._open.get(peer)
@@ -175,7 +185,7 @@ class Tabs:
             return
         tab.held.remove(act)
         event: ev.UnitExecuted | ev.UnitUnavailable
-        if self.compute.has_input((job, unit), act.sources):
+        if unit in machine.disk.inputs.get(job, {}):
             tab.answers += 1
             digest = self._answer(job, unit, tab.role)
             machine.disk.outputs.setdefault(job, {})[digest] = OUTPUT_BYTES

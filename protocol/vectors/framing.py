@@ -45,9 +45,11 @@ from p2pfleet.core.wire.messages import (
     Entry,
     Failure,
     Frame,
+    Gave,
     Keep,
     Manifest,
     OpenRingers,
+    Read,
     Release,
     Reveal,
     RevealItem,
@@ -92,6 +94,11 @@ def job_frames() -> Iterable[Case]:
         ("the publisher's word", "accept", exact, PUBLISHER, [Audit(last, digest), RINGERS]),
         ("blobs kept and dropped", "accept", exact, ALICE, [Keep(BLOBS[:2]), Drop(BLOBS[:1])]),
         ("a blob kept by the publisher", "reject publisher", exact, PUBLISHER, [Keep(BLOBS[:1])]),
+        ("a unit read and a blob given", "accept", exact, ALICE, [Read((last,)), gave(0)]),
+        ("a blob given by the publisher", "accept", exact, PUBLISHER, [gave(last)]),
+        ("a unit read by the publisher", "reject publisher", exact, PUBLISHER, [Read((0,))]),
+        ("reads a unit that is not there", "reject unit", exact, ALICE, [Read((last + 1,))]),
+        ("gives one", "reject unit", exact, PUBLISHER, [gave(last + 1)]),
         ("by the publisher", "reject publisher", exact, PUBLISHER, [Claim((0,))]),
         ("a vote of the publisher", "reject publisher", exact, PUBLISHER, [reveal(0)]),
         ("an audit by somebody else", "reject publisher", exact, ALICE, [Audit(3, digest)]),
@@ -131,6 +138,10 @@ def job_frames() -> Iterable[Case]:
         yield _frame(f"frame of a shard: {about}", verdict, parted, signer, entries, changed)
     elsewhere = {"network": network_id(OTHER_NETWORK)}
     yield _frame("frame: another network", "reject network", exact, ALICE, [Claim((0,))], elsewhere)
+
+
+def gave(unit: int) -> Gave:
+    return Gave(ALICE.peer, BLOBS[:1], (unit,))
 
 
 def _frame(

@@ -73,7 +73,7 @@ def _raw() -> Iterable[tuple[str, str, str, bytes]]:
         ("a map", "type", b"\x81\xa4type\x01"),
         ("an integer", "type", b"\x01"),
         ("no fields and no tag", "fields", b"\x90"),
-        ("a tag that nothing has", "tag", b"\x92\x0d\x91\x07"),
+        ("a tag that nothing has", "tag", b"\x92\x7f\x91\x07"),
         ("a negative tag", "tag", b"\x92\xff\x91\x07"),
         ("a tag that is a text", "tag", b"\x92\xa11\x91\x07"),
         ("a tag that is true", "tag", b"\x92\xc3\x91\x07"),
@@ -218,7 +218,7 @@ def _changed() -> Iterable[tuple[str, str, str, bytes]]:
         ("body", written, (
             (1, b"", "bound"), (2, b"", "bound"), (3, b"", "bound"), (4, CLOCK, "bound"),
             (5, CLOCK, "bound"), (5, -1, "bound"), (6, [], "bound"), (6, [[]], "fields"),
-            (6, [[13, 1]], "tag"), (7, 4_096, "bound"), (7, -1, "bound"),
+            (6, [[127, 1]], "tag"), (7, 4_096, "bound"), (7, -1, "bound"),
             (7, MISSING, "fields"))),
         ("entry", _named("a claim"), ((1, [], "bound"), (1, [1_000_000], "bound"),
                                       (1, MISSING, "fields"))),
@@ -353,7 +353,7 @@ def _changed() -> Iterable[tuple[str, str, str, bytes]]:
                                  (3, [16_384], "bound"), (3, [0] * 17, "bound"),
                                  (3, [-1], "bound"), (4, -1, "bound"))),
         ("inputs message", _named("download two inputs"), (
-            (1, bytes(31), "bound"), (2, [], "bound"), (2, [1_000_000], "bound"),
+            (1, bytes(31), "bound"), (2, [1_000_000], "bound"),
             (2, [0] * 257, "bound"), (3, 1, "type"), (3, MISSING, "fields"))),
         ("inputs message", _named("inputs in every state"), (
             (1, [], "bound"), (1, [4], "bound"), (1, [0] * 257, "bound"))),

@@ -79,6 +79,7 @@ from p2pfleet.core.wire.messages import (
     Frame,
     FrameHash,
     FramesSummary,
+    Gave,
     Goodbye,
     Halt,
     Hello,
@@ -111,6 +112,7 @@ from p2pfleet.core.wire.messages import (
     PeerShare,
     Places,
     Proof,
+    Read,
     Reader,
     Receipt,
     Release,
@@ -406,6 +408,9 @@ VALID_OTHERS: tuple[tuple[str, str, Any], ...] = (
     ("entry", "256 blobs kept", Keep(BLOBS)),
     ("entry", "two blobs dropped", Drop(BLOBS[:2])),
     ("entry", "a draft of two tokens", Draft(5, bytes.fromhex("0700000000010000"))),
+    ("entry", "two units read without a lease", Read((0, 999_999))),
+    ("entry", "two blobs given to a keeper", Gave(BOB.peer, BLOBS[:2], ())),
+    ("entry", "an input given to a proxy", Gave(BOB.peer, (), (7,))),
     ("entry", "a failure without words", Failure(5, 0, "")),
     ("entry", "a text of 31 bytes", Failure(5, 0, "r" * 31)),
     ("entry", "a text of 32 bytes", Failure(5, 0, "r" * 32)),
@@ -510,6 +515,7 @@ VALID_OTHERS: tuple[tuple[str, str, Any], ...] = (
     ("inputs message", "download two inputs", InputsRequest(JOB, (0, 999_999), True)),
     ("inputs message", "which of the most inputs are here", InputsRequest(
         JOB, tuple(range(999_744, 1_000_000)), False)),
+    ("inputs message", "are the inputs on their way", InputsRequest(JOB, (), False)),
     ("inputs message", "inputs in every state", InputStates((0, 1, 2, 3))),
     ("machine report", "a machine that computes", MachineReport(
         "p2pfleet/0.1.0", "run", "", None, 12, 340, 51_000, 864_000, 86_400)),

@@ -34,6 +34,7 @@ from p2pfleet.core.model.record import Record
 from p2pfleet.core.rules import commitment as committing
 from p2pfleet.core.rules import evidence, sortition
 from p2pfleet.core.rules.admission import judge_snapshot
+from p2pfleet.core.rules.claims import unanswered_max
 from p2pfleet.core.rules.reputation import moved, served
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import (
@@ -115,6 +116,13 @@ def drawing() -> Iterable[Case]:
             "committed": committed,
             "lapsed": lapsed,
             "allowance": sortition.allowance(committed, lapsed),
+        }
+    for answered, batch in ((0, 0), (10, 0), (0, 1), (0, 3), (0, 16), (2, 16), (5, 16), (64, 1)):
+        yield {
+            "about": f"{answered} answered, with {batch} prompts in a unit",
+            "answered": answered,
+            "prompts": batch,
+            "unanswered": unanswered_max(answered, batch > 0, batch),
         }
 
 

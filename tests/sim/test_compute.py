@@ -122,6 +122,9 @@ class Machine:
         allowed = [one for one in sources if output is None or one not in self.closed]
         return [self.near[one] for one in allowed if one in self.near]
 
+    def take_input(self, job: JobId, unit: int) -> bool:
+        return True
+
     def keep(self, *digests: Digest) -> None:
         self.disk.outputs.setdefault(self.job, {}).update(dict.fromkeys(digests, OUTPUT_BYTES))
 

@@ -197,7 +197,7 @@ def test_the_checker_reports_a_receipt_with_a_wrong_sum(monkeypatch: pytest.Monk
         return [
             each
             for each in effects
-            if not (isinstance(each, ef.SaveEarnings) and each.rows[0].unit % 2)
+            if not (isinstance(each, ef.SaveEarnings) and any(r.unit == 1 for r in each.rows))
         ]
 
     monkeypatch.setattr(Behaviour, "decide", forget)

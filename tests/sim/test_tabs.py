@@ -7,8 +7,10 @@ from collections import Counter
 import pytest
 
 from p2pfleet.core.state.job import visitors
+from p2pfleet.core.wire.messages import Claim
 from p2pfleet.sim import run
 from p2pfleet.sim.scenario import parse_scenario
+from p2pfleet.sim.signatures import unseal
 
 
 @pytest.fixture
@@ -106,9 +108,11 @@ def test_two_colluding_tabs_at_one_address_cost_the_publisher_little(
 def test_tabs_that_never_answer_cost_little_time(simulate, at, hostile):
     tabs = {"count": 24, "unit_ms": [900, 1_200]}
     without, *_ = simulate(tabs, at)
-    outcome, stored, _ = simulate({**tabs, **hostile}, at)
+    outcome, _, cluster = simulate({**tabs, **hostile}, at)
     assert outcome.ended_ms <= 1.3 * without.ended_ms
-    assert len(stored.visitors) == 32, "only those that came before the first lapse have claimed"
+    frames = [unseal(one).frame for one in cluster.machines[0].disk.frames.values()]
+    claimants = {one.author for one in frames if Claim in map(type, one.entries)}
+    assert len(claimants) == 32, "only those that came before the first lapse have claimed"
 
 
 @GATEWAYS

@@ -531,6 +531,10 @@ def test_a_commitment_binds_the_bytes_to_the_peer_the_unit_and_the_attempt(case:
 
 @pytest.mark.parametrize("case", cases("sortition"))
 def test_who_may_take_a_unit_from_when_on_follows_from_its_ticket(case: Case) -> None:
+    if "unanswered" in case:
+        prompts = case["prompts"]
+        assert claims.unanswered_max(case["answered"], prompts > 0, prompts) == case["unanswered"]
+        return
     if "allowance" in case:
         assert sortition.allowance(case["committed"], case["lapsed"]) == case["allowance"]
         return

@@ -31,7 +31,7 @@ class _NoTransfers:
         return [None] * len(refs)
 
     async def ask(self, peer: PeerId, request: InputsRequest) -> tuple[int, ...]:
-        return (ABSENT,) * len(request.units)
+        return request.all_in(ABSENT)
 
 
 class OfflineNetwork:

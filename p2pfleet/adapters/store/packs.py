@@ -399,6 +399,10 @@ class FilePacks:
         with self._lock:
             self._index.add_models(owner, cids, int(time.time()))
 
+    def models(self) -> set[Cid]:
+        with self._lock:
+            return self._index.models()
+
     def unmarked(self, models: Iterable[Cid]) -> set[Cid]:
         """Return those of ``models`` that are here, and were not given to :meth:`add_models`."""
         with self._lock:

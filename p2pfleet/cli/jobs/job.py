@@ -119,13 +119,14 @@ def _done_text(job: JobView) -> str:
 @_job_argument
 @located
 def show(output: Output, place: DataDir, job_id: str) -> None:
-    """Show a job's progress, volunteers, disputed results and timeline.
+    """Show a job's progress, volunteers, readers, disputed results and timeline.
 
+    'read by' counts the rows that a peer has claimed, or was given to keep or pass on.
     The name, purpose, subject and licence come from the publisher and are not verified.
     For another publisher's job, 'heard of' says from whom this node first got it: by gossip,
     directly from its publisher, or by anti-entropy repair. A restarted node no longer knows.
     """
-    from p2pfleet.cli.jobs.summary_text import account_lines, job_lines
+    from p2pfleet.cli.jobs.summary_text import account_lines, job_lines, reader_lines
     from p2pfleet.client.stored_tasks import with_input
     from p2pfleet.evidence.summary import ACCOUNT, Account  # imports trio, which is slow
 
@@ -149,7 +150,7 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
     if account and any(part.get("reused") for part in parts or ()):
         lines.append("the times and votes below include the earlier jobs whose rows it reuses")
     units = sum(part["units"] for part in parts or ()) or found["units"]
-    lines += account_lines(account, units) if account else []
+    lines += [*account_lines(account, units), *reader_lines(account, found)] if account else []
     document = _with_notice(view, place, now_ms) | {"account": account}
     output.result(document, lines + outcome(found)[1:])
 

@@ -147,6 +147,17 @@ def _share_lines(account: Account) -> list[str]:
     return ["", *table(headings, rows[:SHOWN]), *more, ""]
 
 
+def reader_lines(account: Account, job: JobView) -> list[str]:
+    """Format who has read how many rows. Rows that were published again are not counted twice."""
+    rows = job["rows"]
+    noun, total = ("rows", rows["total"]) if rows else ("units", job["units"])
+    peers = sorted(account.readers, key=lambda peer: -account.readers[peer])
+    counts = [(p, min(total, account.readers[p]), min(total, account.claimed[p])) for p in peers]
+    more = [f"and {len(peers) - SHOWN} more (--json has all)"] if len(peers) > SHOWN else []
+    headings = ("read by", noun, "of them claimed")
+    return [*table(headings, counts[:SHOWN]), *more, ""] if peers else []
+
+
 def _dispute_lines(account: Account) -> list[str]:
     lines, shown = [], 0
     for dispute in account.disputes[:SHOWN]:

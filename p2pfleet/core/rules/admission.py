@@ -31,10 +31,12 @@ from p2pfleet.core.wire.messages import (
     Entry,
     Failure,
     Frame,
+    Gave,
     Keep,
     Manifest,
     OpenRingers,
     PeerRecord,
+    Read,
     Release,
     Reveal,
     Snapshot,
@@ -90,7 +92,7 @@ def judge_frame(frame: Frame, manifest: Manifest, terms: NetworkTerms) -> Verdic
         return Reject("the frame names a shard that the job does not have")
     published = frame.author == manifest.publisher
     for entry in frame.entries:
-        if (type(entry) in _BY_PUBLISHER) != published:
+        if (type(entry) in _BY_PUBLISHER) != published and type(entry) is not Gave:
             if published:
                 return Reject("the publisher does not run units of its own job")
             return Reject("somebody else than the publisher says what is right")
@@ -141,6 +143,8 @@ def weight(entry: Entry) -> int:
         return len(entry.items)
     if type(entry) is Keep or type(entry) is Drop:
         return len(entry.digests)
+    if type(entry) is Gave:
+        return max(1, len(entry.digests) + len(entry.units))
     if type(entry) is Draft:
         return 1 + len(entry.tokens) // DRAFT_WEIGHT_BYTES
     return len(named_units(entry))
@@ -156,6 +160,8 @@ def named_units(entry: Entry) -> tuple[int, ...]:
         return tuple([ringer.unit for ringer in entry.ringers])
     if type(entry) is Keep or type(entry) is Drop:
         return ()
+    if type(entry) is Read or type(entry) is Gave:
+        return entry.units
     assert isinstance(entry, (Failure, Endorse, Audit, Draft))
     return (entry.unit,)
 

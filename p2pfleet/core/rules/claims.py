@@ -25,6 +25,10 @@ GROUP_MS = 120_000
 EARLY_PROMPTS = 8
 LATE_TIMES = 3
 LATE_SLACK_MS = 1_000
+UNANSWERED_FIRST = 16
+UNANSWERED_AN_ANSWER = 3
+"""One more than an answer adds to the allowance, for units that are read and then released."""
+GROUP_AN_ANSWER = 32
 
 
 @lru_cache(maxsize=4_096)
@@ -131,6 +135,19 @@ def early_units(mean_ms: float | None, slots: int, batch: int = 0, extra_threads
     """
     in_time = 0 if mean_ms is None else int(GROUP_MS / max(mean_ms, 1.0))
     return max(slots * in_time, (slots + extra_threads) * -(-EARLY_PROMPTS // (batch or 1)))
+
+
+def unanswered_max(answered: int, groups: bool = False, batch: int = 0) -> int:
+    """Return how many unanswered units a volunteer may have read that has ``answered`` so many.
+
+    In a job whose units are decoded in ``groups``, a newcomer can fill one group, and its first
+    answers let it fill a GPU.
+    """
+    most = UNANSWERED_FIRST + UNANSWERED_AN_ANSWER * answered
+    if not groups:
+        return most
+    first, gpu = (prompts // (batch or 1) for prompts in (GROUP_UNITS, 2 * GPU_GROUP_UNITS))
+    return most + min(gpu, max(0, first - UNANSWERED_FIRST) + GROUP_AN_ANSWER * answered)
 
 
 def plenty(remaining: int, volunteers: int, units: int) -> bool:

@@ -19,7 +19,7 @@ SAMPLE_BYTES = 64 * 1024
 """The largest range that a challenge asks for."""
 
 SMALL_BYTES = 2**20
-"""The packs of a job with at most so many bytes of inputs are fetched whole by every voter."""
+"""Without a host, voters keep the packs of a job with at most so many bytes of inputs unasked."""
 
 STEP_MS = 10_000
 SLOW_BYTES_PER_MS = 256

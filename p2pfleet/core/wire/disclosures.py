@@ -21,6 +21,7 @@ Audience = Literal[
     "owner",
     "page",
     "source",
+    "readers",
     "delegate",
     "lan",
     "own",
@@ -35,6 +36,7 @@ AUDIENCES: Mapping[Audience, str] = {
     "owner": "the owner of a closed project",
     "page": "the web server of the page of each project that you have joined",
     "source": "the server from which you installed p2pfleet",
+    "readers": "the volunteers that compute a row, and the hosts or volunteers that keep it",
     "delegate": "the volunteer that you name",
     "lan": "everybody on your LAN",
     "own": "your other machines that are listed on this one",
@@ -219,6 +221,7 @@ DISCLOSURES: tuple[Disclosure, ...] = (
         fields={
             "Frame": "job shard entries",
             "Claim": "units",
+            "Read": "units",
             "Release": "units",
             "Failure": "unit attempt reason",
             "FramesSummary": "job positions snapshot shard serving whole direct",
@@ -278,6 +281,7 @@ DISCLOSURES: tuple[Disclosure, ...] = (
         fields={
             "Keep": "digests",
             "Drop": "digests",
+            "Gave": "peer digests units",
             "BlobRequest": "network cid offset length",
             "BlobHeader": "found length",
             "RangesRequest": "network ranges",
@@ -492,15 +496,24 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     ),
     Disclosure(
         key="inputs",
-        what="every input, with the names of its arrays, but not your file and folder names",
-        to="everybody",
-        why="Volunteers run the model on them, and any volunteer may get any unit.",
+        what="the row's input, with the names of its arrays, but not your file and folder names",
+        to="readers",
+        why="Volunteers run the model on it. 'p2pfleet job show' says who read how many rows.",
         off=(
-            "With '--private', only the volunteers that run a unit can read its input; "
-            "others see its size. Remove anything confidential before you submit."
+            "A closed project admits only those that you invite. "
+            "With '--private', keepers cannot read it either."
         ),
         publishing=True,
-        fields={"Manifest": "table table_bytes", "UnitKeys": "job units box"},
+        fields={"UnitKeys": "job units box"},
+    ),
+    Disclosure(
+        key="hashes",
+        what="the size and hash of each unit's input and result, which can confirm a guess",
+        to="everybody",
+        why="Every node checks what it receives.",
+        off="With '--private', the hashes are those of encrypted data.",
+        publishing=True,
+        fields={"Manifest": "table table_bytes"},
     ),
     Disclosure(
         key="chosen",
@@ -522,8 +535,8 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     ),
     Disclosure(
         key="outputs",
-        what="every result: to those that computed or store it, and to everybody once it is final",
-        to="everybody",
+        what="the row's result",
+        to="readers",
         why="Volunteers store the results until you fetch them.",
         off="With '--private', only the volunteers that run a unit can read its result.",
         publishing=True,

@@ -1,4 +1,4 @@
-"""Ask another volunteer for the inputs of units (``protocol/inputs.md``)."""
+"""Ask another node for the inputs of units (``protocol/inputs.md``)."""
 
 from __future__ import annotations
 
@@ -16,21 +16,28 @@ UNITS_A_REQUEST: Final = 256
 
 ABSENT: Final = 0
 COMING: Final = 1
-"""The sender is downloading the input from the publisher."""
+"""Ask again: the sender is downloading the input, or has not heard the asker's claim yet."""
 ALONE: Final = 2
 """The sender serves the input under its own CID."""
 IN_PACK: Final = 3
-"""The sender serves the input's whole pack."""
+"""The sender serves the input as a range of its pack."""
 
 _COUNT = Meta(min_length=1, max_length=UNITS_A_REQUEST)
 
 
 class InputsRequest(Packed, frozen=True, tag="inputs"):
-    """Ask which inputs of ``units`` a peer has; with ``fetch``, also to download the others."""
+    """Ask to be served the inputs of ``units``; with ``fetch``, also to download the absent ones.
+
+    Without units, the one state of the answer says whether the job's inputs are still on their way.
+    """
 
     job: JobIdField
-    units: Annotated[tuple[UnitIndex, ...], _COUNT]
+    units: Annotated[tuple[UnitIndex, ...], Meta(max_length=UNITS_A_REQUEST)]
     fetch: bool
+
+    def all_in(self, state: int) -> tuple[int, ...]:
+        """Return the states of an answer that says the same of all."""
+        return (state,) * max(1, len(self.units))
 
 
 class InputStates(Packed, frozen=True, tag="states"):

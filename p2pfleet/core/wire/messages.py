@@ -454,6 +454,20 @@ class Draft(Packed, frozen=True, tag=11):
     tokens: Annotated[bytes, Meta(min_length=1, max_length=DRAFT_BYTES_MAX)]
 
 
+class Read(Packed, frozen=True, tag=12):
+    """A claim without a lease: the author starts these units early, and keeps nobody off them."""
+
+    units: Annotated[tuple[UnitIndex, ...], Meta(min_length=1, max_length=4096)]
+
+
+class Gave(Packed, frozen=True, tag=13):
+    """The author served ``peer`` these blobs as a keeper, and these units' inputs as a proxy."""
+
+    peer: PeerIdField
+    digests: Annotated[tuple[DigestField, ...], Meta(max_length=CUSTODY_ITEMS_MAX)]
+    units: Annotated[tuple[UnitIndex, ...], Meta(max_length=4096)]
+
+
 Entry = (
     Claim
     | Release
@@ -466,6 +480,8 @@ Entry = (
     | Keep
     | Drop
     | Draft
+    | Read
+    | Gave
 )
 PUBLISHER_ENTRIES = Audit | OpenRingers
 

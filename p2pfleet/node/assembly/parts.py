@@ -105,10 +105,15 @@ class _CoreLink:
     async def carry_out(self, event: ev.Event) -> None:
         await self.driver.carry_out(event)
 
-    def may_fetch(self, peer: PeerId, cid: Cid) -> bool:
-        if not self.node.restored or self.executor.is_unregistered(cid):
-            return False
-        return self.node.may_fetch(peer, cid)
+    def try_submit(self, event: ev.Event) -> bool:
+        return self.driver.try_submit(event)
+
+    async def changed(self) -> None:
+        await self.driver.changed()
+
+    def may_fetch(self, peer: PeerId, cid: Cid, offset: int, length: int) -> bool:
+        serving = self.executor.serving if self.node.restored else None
+        return serving is not None and serving.may_fetch(peer, cid, offset, length)
 
 
 @asynccontextmanager
@@ -307,8 +312,10 @@ def _executor(
         sharing=InputSharing(
             network.inputs,
             cache,
-            node.proxy_allowance,
-            node.keepers,
+            node,
+            link.carry_out,
+            link.try_submit,
+            link.changed,
             traffic.is_busy,
         ),
         hosts=node,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import compress
 from typing import Annotated, Any, cast
@@ -25,12 +26,14 @@ from p2pfleet.core.state.job.job import FAILURES_KEPT, REMOVED, Ended
 from p2pfleet.core.state.node.outlook import outlook
 from p2pfleet.core.state.node.survey import JobNeeds
 from p2pfleet.core.wire.messages import Manifest
+from p2pfleet.core.wire.tables import decode_table
 from p2pfleet.evidence.joint_summary import joint_account
+from p2pfleet.evidence.readers import JobRows
 from p2pfleet.evidence.row_text import at_stake_text
 from p2pfleet.evidence.summary import Account, account_at
 from p2pfleet.evidence.writer import RowCounts
 from p2pfleet.jobs.earlier_keys import archived_job
-from p2pfleet.jobs.job_note import SUBMITTED, is_copy
+from p2pfleet.jobs.job_note import SUBMITTED, JobNote, is_copy
 from p2pfleet.jobs.part_messages import PartInfo
 from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.jobs.task_record import Origin
@@ -396,11 +399,24 @@ class JobService:
         for member in group.members:
             batching = self.outcomes.batching(member.id)
             job_of = member.id, batching, self.outcomes.signed(member.id).earlier.counts()
-            found = await trio.to_thread.run_sync(account_at, self.store, *job_of)
+            rows = await trio.to_thread.run_sync(self._own_rows, member.id)
+            found = await trio.to_thread.run_sync(account_at, self.store, *job_of, rows)
             if found is None:
                 return None
             accounts.append(found)
         return joint_account(group, accounts, (await self.job(job)).get("prepared", True))
+
+    def _own_rows(self, job: JobId) -> JobRows | None:
+        """Return what it takes to count the readers of an own job. Blocks."""
+        stored = self.store.job(job)
+        if stored is not None and stored.own:
+            with suppress(KeyError, Malformed, P2pfleetError):
+                table = decode_table(self.packs.read(self._manifest(job).table))
+                layout = JobNote.read(self.config.data_dir / SUBMITTED, job.hex()).layout
+                return JobRows(
+                    table, layout.layout().counts if layout else (), self._node.consent.hosts
+                )
+        return None
 
     @rpc
     async def recall(self) -> None:

@@ -156,7 +156,13 @@ class Submitter:
             await trio.to_thread.run_sync(note)
             if draft.withheld:
                 await self._driver.submit(ev.JobWithheld(sealed_id))
+            inputs = None
+            if draft.table is not None:
+                known = partial(packs_known, sealed_id, draft.manifest, draft.table)
+                inputs = await trio.to_thread.run_sync(known)
             await self._driver.publish(draft.manifest)
+            if inputs:  # at once, since the core serves no blob that it does not know
+                await self._driver.submit(inputs)
             if not node.book.knows(sealed_id):
                 await trio.Path(self._rows_of(sealed_id)).unlink(missing_ok=True)
                 raise usage_error(
@@ -169,11 +175,6 @@ class Submitter:
             if draft.table is not None:
                 costs = ev.CostsKnown(sealed_id, _unit_ms(draft), draft.unit_output_bytes)
                 await self._driver.submit(costs)
-                await self._driver.submit(
-                    await trio.to_thread.run_sync(
-                        packs_known, sealed_id, draft.manifest, draft.table
-                    )
-                )
             if draft.ringers:
                 await self._driver.submit(
                     ev.RingersKnown(sealed_id, draft.ringers_secret, draft.ringers)

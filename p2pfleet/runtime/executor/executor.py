@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import logging
 import traceback
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -53,7 +53,7 @@ from p2pfleet.runtime.executor.gpus.runner import GpuRunner
 from p2pfleet.runtime.executor.hosting import HostView, Opening, Openings
 from p2pfleet.runtime.executor.input_cache import POLL_S
 from p2pfleet.runtime.executor.input_search import InputSharing
-from p2pfleet.runtime.executor.inputs import Inputs, packs_known
+from p2pfleet.runtime.executor.inputs import Inputs, input_ref, packs_known
 from p2pfleet.runtime.executor.item_checks import ItemChecker, check_items, judge_tie, unable
 from p2pfleet.runtime.executor.output_writer import OutputWriter, Submit
 from p2pfleet.runtime.executor.outputs import UNAVAILABLE, Outputs, ReadOutputs, unchecked
@@ -61,6 +61,7 @@ from p2pfleet.runtime.executor.pipeline import JobPipeline
 from p2pfleet.runtime.executor.pipeline.job import OpenedJob, PipelineContext
 from p2pfleet.runtime.executor.pipeline.queue import GONE
 from p2pfleet.runtime.executor.pipeline.workload import ONE_THREAD, Workload, workload_of
+from p2pfleet.runtime.executor.serving import BlobServing
 from p2pfleet.runtime.executor.storage_challenges import UNASKED, StorageChallenges
 from p2pfleet.runtime.executor.tabs.tab_runner import Outdated, TabRunner
 from p2pfleet.runtime.executor.tabs.visitors import VisitorRuns
@@ -158,6 +159,9 @@ class Executor:
         self._sharing = sharing
         if sharing is not None:
             sharing.peers.answer = self._answer
+        self.serving = None if sharing is None else BlobServing(sharing)
+        self._own_tables: dict[JobId, UnitTable] = {}
+        self._reading_table = trio.Lock()
         self._link_blob = link_blob
         self._packs = packs
         self._bulk = bulk
@@ -214,6 +218,7 @@ class Executor:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
                 nursery.start_soon(self._writer.run)
+                self._share(await trio.to_thread.run_sync(self._packs.models))
                 task_status.started()
                 await trio.sleep_forever()
         finally:
@@ -235,12 +240,10 @@ class Executor:
         """The number of outputs that wait to be stored together with later ones."""
         return sum(len(pipeline.queue.outputs) for pipeline in self._pipelines.values())
 
-    def is_unregistered(self, cid: Cid) -> bool:
-        """Whether ``cid`` is a stored output that the core has not registered yet.
-
-        Only the core knows who may read an output, so until then nobody may.
-        """
-        return self._writer.is_unregistered(cid)
+    def _share(self, cids: Iterable[Cid]) -> None:
+        """Let any peer have these blobs, which hold no rows."""
+        if self.serving is not None:
+            self.serving.public.update(cids)
 
     def adopt(self, manifest: Manifest, table: UnitTable, model: bytes, warm: WarmChild) -> None:
         """Take over the trial's child of an own job for its audits, or kill it.
@@ -276,7 +279,6 @@ class Executor:
         match effect:
             case ef.Execute():
                 if effect.job in self._pipelines:
-                    self._pipelines[effect.job].job.inputs.route(effect)
                     self._pipelines[effect.job].add(effect)
             case ef.CheckCommitments():
                 self._checks.add(effect.job, effect)
@@ -439,6 +441,7 @@ class Executor:
             await self._check_room(job, (table, model, *weights), smallest)
             cids = [ref.cid for ref in (model, *weights)]
             await trio.to_thread.run_sync(self._packs.add_models, bytes(job), cids)
+            self._share((*cids, manifest.table))
         if self._link_blob is not None:
             for ref in (model, *weights):
                 await trio.to_thread.run_sync(self._link_blob, ref)
@@ -500,15 +503,40 @@ class Executor:
             GpuRunner(pipeline, pool.gpus).start()
 
     async def _answer(self, peer: PeerId, request: InputsRequest) -> tuple[int, ...]:
-        if self._sharing is not None and self._sharing.is_busy(request.job):
-            return (COMING,) * len(request.units)
-        if request.job in self._opening:  # volunteers open a new job at about the same time
+        assert self._sharing is not None
+        assert self.serving is not None
+        job = request.job
+        if not request.units and self._sharing.is_busy(job):
+            return (COMING,)
+        if job in self._opening:  # volunteers open a new job at about the same time
             with trio.move_on_after(POLL_S):
-                await self._opening[request.job].wait()
-        if request.job not in self._pipelines:
-            coming = self._hosts is not None and self._hosts.will_keep(request.job)
-            return (COMING if coming else ABSENT,) * len(request.units)
-        return await self._pipelines[request.job].job.inputs.answer(peer, request)
+                await self._opening[job].wait()
+        inputs = self._pipelines[job].job.inputs if job in self._pipelines else None
+        if inputs is None and self._hosts is not None and self._hosts.will_keep(job):
+            return request.all_in(COMING)
+        rights = (self._sharing.core.input_right(job, peer, unit) for unit in request.units)
+        if all(right == "refused" for right in rights):
+            return request.all_in(ABSENT)
+        table = await self._own_table(job) if inputs is None else inputs.table
+        if table is None or max(request.units) >= len(table.units):
+            return request.all_in(ABSENT)
+        refs = {unit: input_ref(table, unit) for unit in request.units}
+        cache = inputs.search.cache if inputs and inputs.search else None
+        return await self.serving.answer(peer, request, refs, cache)
+
+    async def _own_table(self, job: JobId) -> UnitTable | None:
+        """Return the table of an own job, which is opened here only to execute its units."""
+
+        def read() -> UnitTable | None:
+            with suppress(KeyError, Malformed, P2pfleetError):
+                if (manifest := self._manifest_of(job)) and manifest.publisher == self._me:
+                    return checked_table(self._packs.read(manifest.table), manifest)
+            return None
+
+        async with self._reading_table:
+            if job not in self._own_tables and (table := await trio.to_thread.run_sync(read)):
+                self._own_tables[job] = table
+        return self._own_tables.get(job)
 
     async def _check_room(self, job: JobId, refs: Sequence[BlobRef], input_bytes: int) -> None:
         """Raise :class:`P2pfleetError` unless the blobs and one unit fit the disk and the day."""
@@ -587,6 +615,7 @@ class Executor:
         if job in self._pipelines:
             self._pipelines.pop(job).queue.shut()
         self._checkers.pop(job, None)
+        self._own_tables.pop(job, None)
         self.visitors.shut(job)
         self.refused.pop(job, None)
         for children in (self._children, self._own_children):

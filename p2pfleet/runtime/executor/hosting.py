@@ -137,6 +137,6 @@ class Opening:
             return False
         for host in self._hosts.upstream()[:1]:
             with trio.move_on_after(ANSWER_S):
-                request = InputsRequest(self._job, (0,), False)
+                request = InputsRequest(self._job, (), False)
                 return await self._peers.ask(host, request) == (COMING,)
         return False

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 import math
-from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections import OrderedDict, deque
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -15,7 +15,7 @@ import trio
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import Cid, PeerId, cid_from_sha256, sha256, short_peer
 from p2pfleet.core.model.job import BlobRef
-from p2pfleet.core.wire.inputs import ABSENT, ALONE, COMING, IN_PACK
+from p2pfleet.core.wire.inputs import COMING, UNITS_A_REQUEST
 from p2pfleet.core.wire.names import SMALL_RANGE_BYTES
 from p2pfleet.ports.bulk import BlobNotFound, Bulk, Packs, PartialBlob
 from p2pfleet.runtime.executor.batcher import MemoryBlob, Work, fetch_together
@@ -28,6 +28,8 @@ INPUT_IN_MEMORY_BYTES: Final = 16 * 2**20
 DOWNLOADS_AT_ONCE: Final = 3
 POLL_S: Final = 1.0
 """How long an answer waits for an input that is coming."""
+CLAIM_WAIT_S: Final = 30.0
+"""How long a publisher may take to hear of a claim."""
 UNWANTED_S: Final = 5.0
 """A download does not begin if nobody has asked for it for so long."""
 RECENT_S: Final = 60.0
@@ -35,6 +37,8 @@ STORED: Final = b""
 """Stands for the bytes of an input that is too large for memory."""
 
 Found = dict[BlobRef, bytes]
+Ask = Callable[[Sequence[int]], Awaitable[Sequence[int]]]
+"""Asks a peer to serve the inputs of some units, and returns their states."""
 
 
 def own(ref: BlobRef) -> BlobRef:
@@ -91,10 +95,10 @@ class InputStore:
 
 @dataclass
 class _Download:
-    """One input on its way. ``waiting`` counts local callers; peers last asked at ``asked_at``."""
+    """One input on its way. Peers last asked for it at ``asked_at``."""
 
+    unit: int
     queued_at: float
-    waiting: int = 0
     asked_at: float = -math.inf
     data: bytes | None = None
     done: trio.Event = field(default_factory=trio.Event)
@@ -106,7 +110,8 @@ class InputCache:
     Args:
         owner: Names the job in ``store``.
         start: Runs a task that ends with the job. A download goes on when its unit is withdrawn.
-        allowance: How many inputs may be downloaded for a peer, in all.
+        ask: Asks the publisher.
+        is_awaited: Whether this node itself still needs a unit's input.
         revoted: Whether an input is kept although no peer has asked for it yet.
     """
 
@@ -117,19 +122,19 @@ class InputCache:
         store: InputStore,
         bulk: Bulk,
         start: Callable[[Work], object],
-        allowance: Callable[[PeerId], int],
+        ask: Ask,
+        is_awaited: Callable[[int], bool],
         revoted: bool,
     ) -> None:
         self.publisher, self.store = publisher, store
         self._owner = owner
         self._bulk = bulk
         self._start = start
-        self._allowance = allowance
+        self._ask, self.is_awaited = ask, is_awaited
         self._revoted = revoted
         self._downloads: dict[BlobRef, _Download] = {}
         self._slots = trio.CapacityLimiter(DOWNLOADS_AT_ONCE)
         self._took: deque[tuple[float, float]] = deque(maxlen=32)
-        self._spent: Counter[PeerId] = Counter()
 
     def publisher_s(self) -> float | None:
         """Return the longest time that a recent download took, or has taken; ``None`` if none."""
@@ -140,18 +145,19 @@ class InputCache:
         oldest = next(iter(self._downloads.values()), None)
         return max([*times, *([] if oldest is None else [now - oldest.queued_at])], default=None)
 
-    async def download(self, refs: Sequence[BlobRef]) -> Found:
-        """Return those of the inputs that the publisher delivers."""
-        downloads = self._queue(refs)
+    async def download(self, wanted: Mapping[BlobRef, int]) -> Found:
+        """Return those of the inputs, each given with its unit, that the publisher delivers."""
+        downloads = self._queue(wanted)
         for download in downloads.values():
-            download.waiting += 1
-        try:
-            for download in downloads.values():
-                await download.done.wait()
-        finally:
-            for download in downloads.values():
-                download.waiting -= 1
+            await download.done.wait()
         return {ref: each.data for ref, each in downloads.items() if each.data is not None}
+
+    def download_for_peer(self, wanted: Mapping[BlobRef, int]) -> trio.Event:
+        """Download inputs that a peer waits for, and return the end of the first download."""
+        downloads = list(self._queue(wanted).values())
+        for download in downloads:
+            download.asked_at = trio.current_time()
+        return downloads[0].done
 
     def stored(self, refs: Sequence[BlobRef]) -> Found:
         """Return the verified inputs that are stored under their own CIDs. Blocks."""
@@ -166,67 +172,26 @@ class InputCache:
         """Whether an input is being downloaded."""
         return ref in self._downloads
 
-    async def answer(self, peer: PeerId, refs: Sequence[BlobRef], fetch: bool) -> tuple[int, ...]:
-        """Tell a peer the state of each input; with ``fetch``, download the absent ones for it."""
-        states = await self._states(refs)
-        if fetch:
-            absent = [ref for ref, state in zip(refs, states, strict=True) if state == ABSENT]
-            absent = list(dict.fromkeys(absent))
-            allowed = absent[: max(0, self._allowance(peer) - self._spent[peer])]
-            if allowed:
-                self._spent[peer] += len(allowed)
-                self._queue(allowed)
-        coming = [self._downloads[ref] for ref in refs if ref in self._downloads]
-        if not coming and COMING not in states:
-            return states
-        for download in coming:
-            download.asked_at = trio.current_time()
-        if coming and max(states) <= COMING:
-            with trio.move_on_after(POLL_S):
-                await coming[0].done.wait()
-        return await self._states(refs)
-
-    async def _states(self, refs: Sequence[BlobRef]) -> tuple[int, ...]:
-        # Noted first: a download that ends meanwhile must not look absent.
-        coming = [ref in self._downloads for ref in refs]
-        cids = {cid for ref in refs for cid in (ref.cid, own(ref).cid)}
-        here = await trio.to_thread.run_sync(lambda: set(filter(self.store.packs.has, cids)))
-
-        def state(ref: BlobRef, was_coming: bool) -> int:
-            if own(ref).cid in here:
-                return ALONE
-            if ref.cid in here:
-                return IN_PACK
-            return COMING if was_coming or ref in self._downloads else ABSENT
-
-        return tuple(map(state, refs, coming, strict=True))
-
-    def _queue(self, refs: Sequence[BlobRef]) -> dict[BlobRef, _Download]:
+    def _queue(self, wanted: Mapping[BlobRef, int]) -> dict[BlobRef, _Download]:
         now = trio.current_time()
-        new = {ref: _Download(now) for ref in refs if ref not in self._downloads}
+        new = {ref: _Download(n, now) for ref, n in wanted.items() if ref not in self._downloads}
         self._downloads.update(new)
         small = {ref: each for ref, each in new.items() if ref.length <= SMALL_RANGE_BYTES}
         for group in (small, *({ref: each} for ref, each in new.items() if ref not in small)):
             if group:
                 self._start(partial(self._run, group))
-        return {ref: self._downloads[ref] for ref in refs}
+        return {ref: self._downloads[ref] for ref in wanted}
 
     async def _run(self, group: Mapping[BlobRef, _Download]) -> None:
         try:
             async with self._slots:
-                since = trio.current_time() - UNWANTED_S
-                refs = [
-                    ref
-                    for ref, each in group.items()
-                    if each.waiting or max(each.asked_at, each.queued_at) > since
-                ]
                 # Another download may have stored some since their caller looked.
-                for ref, data in (await trio.to_thread.run_sync(self.stored, refs)).items():
-                    group[ref].data = data
-                    refs.remove(ref)
-                found = await self.transfer(refs, self.publisher) if refs else {}
+                stored = await trio.to_thread.run_sync(self.stored, list(group))
+                found = await self._from_publisher(
+                    {r: d for r, d in group.items() if r not in stored}
+                )
                 now = trio.current_time()
-                for ref, data in found.items():
+                for ref, data in (stored | found).items():
                     group[ref].data = data
                 if found:
                     self._took.append((now, now - next(iter(group.values())).queued_at))
@@ -236,6 +201,26 @@ class InputCache:
             for ref, download in group.items():
                 del self._downloads[ref]
                 download.done.set()
+
+    async def _from_publisher(self, lacking: dict[BlobRef, _Download]) -> Found:
+        """Fetch each input as soon as the publisher has heard its claim, if it is still wanted."""
+        found: Found = {}
+        until = trio.current_time() + CLAIM_WAIT_S
+        while (asked_at := trio.current_time()) < until:
+            refs = [
+                ref
+                for ref, each in lacking.items()
+                if each.asked_at > asked_at - UNWANTED_S or self.is_awaited(each.unit)
+            ][:UNITS_A_REQUEST]
+            if not refs:
+                break
+            states = dict(zip(refs, await self._ask([lacking[r].unit for r in refs]), strict=True))
+            if ready := [ref for ref in refs if states[ref] > COMING]:
+                found |= await self.transfer(ready, self.publisher)
+            else:  # a peer that answers at once must not cause a busy loop
+                await trio.sleep_until(asked_at + POLL_S / 20)
+            lacking = {r: each for r, each in lacking.items() if states.get(r, COMING) == COMING}
+        return found
 
     async def transfer(
         self, refs: Sequence[BlobRef], source: PeerId, moved: Callable[[], None] | None = None

@@ -9,23 +9,24 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 import trio
-from msgspec.structs import replace
 
-from p2pfleet.core.effects import Execute
-from p2pfleet.core.model.ids import Cid, JobId, PeerId, short_peer
+from p2pfleet.core.events import Event
+from p2pfleet.core.model.ids import Cid, Digest, JobId, PeerId, cid_sha256, short_peer
 from p2pfleet.core.model.job import BlobRef, FixedQuorum
 from p2pfleet.core.rules.custody import SLOW_BYTES_PER_MS
+from p2pfleet.core.state.node.access import InputRight, Right
+from p2pfleet.core.state.node.input_routes import Route
 from p2pfleet.core.wire.inputs import ALONE, COMING, IN_PACK, UNITS_A_REQUEST, InputsRequest
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.names import PIECE_BYTES
 from p2pfleet.ports.bulk import Bulk, InputPeers
-from p2pfleet.runtime.executor.batcher import Start
+from p2pfleet.runtime.executor.batcher import Start, run_all
 from p2pfleet.runtime.executor.input_cache import POLL_S, Found, InputCache, InputStore, own
 
 log = logging.getLogger(__name__)
@@ -47,20 +48,39 @@ def slow_s(length: int) -> float:
     return min(length, PIECE_BYTES) / SLOW_BYTES_PER_MS / 1000
 
 
+class Rights(Protocol):
+    """What the core knows of who may read a row, and of who has it."""
+
+    def may_fetch(self, peer: PeerId, cid: Cid, public: bool) -> Right: ...
+
+    def input_right(self, job: JobId, peer: PeerId, unit: int) -> InputRight: ...
+
+    def input_route(self, job: JobId, unit: int, pack: Digest) -> Route: ...
+
+    def awaits_input(self, job: JobId, unit: int) -> bool: ...
+
+    def downloads_for(
+        self, job: JobId, peer: PeerId, unit: int, pack: Digest, as_proxy: bool
+    ) -> bool: ...
+
+
 @dataclass(frozen=True)
 class InputSharing:
-    """What the searches of a node's jobs share.
+    """What a node's jobs share to find inputs, and to serve them.
 
     Attributes:
-        allowance: The core's ``proxy_allowance``.
-        keepers: The core's ``keepers`` of a pack.
+        carry_out: Gives the core an event, and waits until it is handled and all is durable.
+        try_submit: Queues an event for the core, unless the queue is full.
+        changed: Waits for the core's next batch of events.
         is_busy: Whether this node, as the publisher of this job, has a full line.
     """
 
     peers: InputPeers
     store: InputStore
-    allowance: Callable[[JobId, PeerId], int]
-    keepers: Callable[[JobId, Cid], Sequence[PeerId]]
+    core: Rights
+    carry_out: Callable[[Event], Awaitable[None]]
+    try_submit: Callable[[Event], bool]
+    changed: Callable[[], Awaitable[None]]
     is_busy: Callable[[JobId], bool]
 
     def search(self, job: JobId, manifest: Manifest, bulk: Bulk, start: Start) -> InputSearch:
@@ -72,12 +92,13 @@ class InputSharing:
             self.store,
             bulk,
             lambda work: start(job, work, lambda why: ()),
-            partial(self.allowance, job),
+            lambda units: self.peers.ask(manifest.publisher, InputsRequest(job, (*units,), False)),
+            partial(self.core.awaits_input, job),
             revoted,
         )
         # In a job of several shards, the proxy may lose its connection to the publisher.
         keeps = revoted and manifest.shards > 1
-        return InputSearch(job, cache, self.peers, partial(self.keepers, job), keeps)
+        return InputSearch(job, cache, self.peers, partial(self.core.input_route, job), keeps)
 
 
 class InputSearch:
@@ -88,10 +109,10 @@ class InputSearch:
         job: JobId,
         cache: InputCache,
         peers: InputPeers,
-        keepers: Callable[[Cid], Sequence[PeerId]],
+        route: Callable[[int, Digest], Route],
         keeps: bool,
     ) -> None:
-        self._keepers = keepers
+        self._route = route
         self.cache = cache
         self._job = job
         self._peers = peers
@@ -106,50 +127,60 @@ class InputSearch:
         self._delivered_at: dict[PeerId, float] = {}
         self._unconnected: dict[PeerId, float] = {}
 
-    async def find(self, wanted: Mapping[BlobRef, int], route: Execute) -> Found:
-        """Return those inputs that the route's peers or the publisher deliver.
+    async def find(self, wanted: Mapping[BlobRef, int]) -> Found:
+        """Return those inputs that other volunteers, the stores or the publisher deliver.
 
         Args:
             wanted: Small inputs, or one larger input; each with a unit that has it.
-            route: Names the peers to ask.
         """
+        groups: dict[Route, dict[BlobRef, int]] = {}
+        for ref, unit in wanted.items():
+            groups.setdefault(self._route(unit, Digest(cid_sha256(ref.cid))), {})[ref] = unit
         found: Found = {}
-        direct = self.cache.publisher in route.sources
+
+        async def follow(route: Route) -> None:
+            found.update(await self._follow(route, groups[route]))
+
+        await run_all(partial(follow, route) for route in groups)
+        return found
+
+    async def _follow(self, route: Route, wanted: Mapping[BlobRef, int]) -> Found:
+        found: Found = {}
+        direct = route.direct
         lacking = {ref: unit for ref, unit in wanted.items() if not self.cache.is_coming(ref)}
-        keepers = [peer for pack in {ref.cid: 0 for ref in lacking} for peer in self._keepers(pack)]
-        route = replace(route, holders=tuple(dict.fromkeys([*route.holders, *keepers])))
         if lacking and (route.holders or route.proxies):
             async with self._searches:
                 began = trio.current_time()
-                for peer, fetch, avoided in self._order(route, direct):
+                for peer, fetch, avoided in self._order(route):
                     if not lacking or (direct and self._overdue(began, lacking)):
                         break
-                    wait_s = None if direct else math.inf if avoided else PROXY_WAIT_S
+                    wait_s = None if direct else math.inf if avoided and fetch else PROXY_WAIT_S
                     found |= await self._ask(peer, lacking, fetch, began, wait_s)
                     lacking = {ref: unit for ref, unit in lacking.items() if ref not in found}
             await self.cache.keep(found, self._keeps)
-        rest = [ref for ref in wanted if ref not in found]
+        rest = {ref: unit for ref, unit in wanted.items() if ref not in found}
         if rest and (direct or all(map(self.cache.is_coming, rest))):
             found |= await self.cache.download(rest)
         return found
 
-    def _order(self, route: Execute, direct: bool) -> Iterator[tuple[PeerId, bool, bool]]:
+    def _order(self, route: Route) -> Iterator[tuple[PeerId, bool, bool]]:
         """Yield each peer to ask, whether it is to download, and whether it is a last resort."""
 
         def fit(peer: PeerId) -> bool:
             return self._avoided.get(peer, 0) <= trio.current_time()
 
-        yield from ((peer, False, False) for peer in route.holders if fit(peer))
         skipped = []
-        for peer in route.proxies:
-            if fit(peer) and (direct or self._unconnected.get(peer, 0) <= trio.current_time()):
-                yield peer, True, False
-                if not fit(peer):
-                    skipped.append(peer)
-            else:
-                skipped.append(peer)
-        if not direct:
-            yield from ((peer, True, True) for peer in skipped)
+        for peers, fetch in ((route.holders, False), (route.proxies, True)):
+            for peer in peers:
+                ask = fit(peer) and not (
+                    fetch and self._unconnected.get(peer, 0) > trio.current_time()
+                )
+                if ask:
+                    yield peer, fetch, False
+                if not (ask and fit(peer)):
+                    skipped.append((peer, fetch, True))
+        if not route.direct:
+            yield from skipped
 
     def _overdue(
         self, began: float, lacking: Mapping[BlobRef, int], delivered_at: float = -math.inf
@@ -192,7 +223,9 @@ class InputSearch:
                 self._strikes.pop(peer, None)
                 self._delivered_at[peer] = trio.current_time()
             coming = {
-                ref: unit for ref, unit in coming.items() if states.get(ref, COMING) == COMING
+                ref: unit
+                for ref, unit in coming.items()
+                if states.get(ref, COMING) == COMING and self.cache.is_awaited(unit)
             }
             waited_s = trio.current_time() - since
             if wait_s is None:
@@ -210,7 +243,7 @@ class InputSearch:
     async def _is_line_full(self) -> bool:
         """Ask the publisher. If so, a second download would come no sooner, and slow all others."""
         with trio.move_on_after(POLL_S + PATIENCE_S):
-            request = InputsRequest(self._job, (0,), False)
+            request = InputsRequest(self._job, (), False)
             return await self._peers.ask(self.cache.publisher, request) == (COMING,)
         return False
 

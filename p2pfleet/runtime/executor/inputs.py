@@ -1,8 +1,8 @@
 """Fetch the inputs of a job's units on demand.
 
-An input is a range of a pack with its own hash, so it can be fetched and checked alone. The packs
-of a small job are fetched whole, once, and other small inputs in batches. A volunteer asks other
-volunteers first (``input_search``). A publisher that audits keeps whole packs.
+An input is a range of a pack with its own hash, so it can be fetched and checked alone, and small
+ones in batches. A volunteer gets only those that it has claimed (``input_search``). A publisher
+that audits keeps whole packs.
 """
 
 from __future__ import annotations
@@ -11,14 +11,11 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
-from p2pfleet.core.effects import Execute
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.events import InputsKnown
 from p2pfleet.core.model.ids import Cid, Digest, JobId, PeerId, cid_from_sha256, cid_sha256, sha256
 from p2pfleet.core.model.job import BlobRef, PrivateTable, UnitTable, units_text
-from p2pfleet.core.rules.custody import SMALL_BYTES
 from p2pfleet.core.rules.shards import shard_of
-from p2pfleet.core.wire.inputs import ABSENT, InputsRequest
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.names import SMALL_RANGE_BYTES
 from p2pfleet.core.wire.tables import needs_of, options_of
@@ -40,6 +37,12 @@ def pack_sizes(table: UnitTable) -> dict[int, int]:
     for unit in table.units:
         sizes[unit.pack] = max(unit.offset + unit.length, sizes.get(unit.pack, 0))
     return sizes
+
+
+def input_ref(table: UnitTable, number: int) -> BlobRef:
+    """Return where a unit's input lies in its pack."""
+    unit = table.units[number]
+    return BlobRef(table.packs[unit.pack], unit.offset, unit.length, unit.sha256)
 
 
 def packs_known(job: JobId, manifest: Manifest, table: UnitTable) -> InputsKnown:
@@ -78,57 +81,31 @@ class Inputs:
     ) -> None:
         self._job = job
         self.options, self.needs = options_of(table), needs_of(table)
-        self._table = table
+        self.table = table
         self._packs = packs
         self._fetch = fetch
         self._bulk = bulk
         self._locks: dict[Cid, trio.Lock] = {}
         self._arriving = trio.CapacityLimiter(ARRIVING_AT_ONCE)
         self._sizes = pack_sizes(table)
-        self._whole = sum(unit.length for unit in table.units) <= SMALL_BYTES and all(
-            size <= SMALL_BYTES for size in self._sizes.values()
-        )
-        self._search = search
-        self._routes: dict[int, Execute] = {}
+        self.search = search
         self._pinned: set[Cid] = set()
         self._failed_at: dict[tuple[Cid, PeerId], float] = {}
 
     @property
     def largest(self) -> int:
         """The size of the largest input in bytes."""
-        return max(unit.length for unit in self._table.units)
+        return max(unit.length for unit in self.table.units)
 
     def length(self, number: int) -> int:
         """Return the size of a unit's input in bytes."""
-        return self._table.units[number].length
-
-    def route(self, effect: Execute) -> None:
-        """Note the peers to ask when a unit's input is fetched."""
-        if self._search is not None:
-            self._routes[effect.unit] = effect
-
-    async def answer(self, peer: PeerId, request: InputsRequest) -> tuple[int, ...]:
-        """Return the states of the inputs that another volunteer asks for."""
-        if self._search is None or max(request.units) >= len(self._table.units):
-            return (ABSENT,) * len(request.units)
-        refs = list(map(self._pack if self._whole else self._ref, request.units))
-        return await self._search.cache.answer(peer, refs, request.fetch)
+        return self.table.units[number].length
 
     async def _find(self, refs: dict[int, BlobRef]) -> dict[int, bytes]:
-        """Search for small inputs, or for one larger input, together where their routes agree."""
-        groups: dict[object, tuple[Execute, dict[BlobRef, int]]] = {}
-        for number, ref in refs.items():
-            if (route := self._routes.pop(number, None)) is not None:
-                groups.setdefault((route.holders, route.proxies), (route, {}))[1][ref] = number
-        came: dict[BlobRef, bytes] = {}
-
-        async def find(route: Execute, wanted: dict[BlobRef, int]) -> None:
-            assert self._search is not None
-            came.update(await self._search.find(wanted, route))
-
-        async with trio.open_nursery() as nursery:
-            for group in groups.values():
-                nursery.start_soon(find, *group)
+        """Search for small inputs, or for one larger input."""
+        if self.search is None or not refs:
+            return {}
+        came = await self.search.find({ref: number for number, ref in refs.items()})
         return {number: came[ref] for number, ref in refs.items() if came.get(ref)}
 
     async def fetch_cheap(
@@ -138,14 +115,12 @@ class Inputs:
 
         The small ones are fetched together. Raises P2pfleetError.
         """
-        refs = {number: self._ref(number) for number in numbers}
+        refs = {number: input_ref(self.table, number) for number in numbers}
         found = await trio.to_thread.run_sync(self._here, refs)
-        for number in found:
-            self._routes.pop(number, None)
         lacking = {
             number: ref
             for number, ref in refs.items()
-            if number not in found and ref.length <= SMALL_RANGE_BYTES and not self._whole
+            if number not in found and ref.length <= SMALL_RANGE_BYTES
         }
         found |= await self._find(lacking)
         lacking = {number: ref for number, ref in lacking.items() if number not in found}
@@ -163,9 +138,9 @@ class Inputs:
             KeyError: It was evicted before it was read.
             Malformed: The table and the pack disagree.
         """
-        ref = kept = self._ref(number)
+        ref = kept = input_ref(self.table, number)
         # If the pack is here, the table is wrong. Peers would be blamed if they were asked.
-        if self._whole or await trio.to_thread.run_sync(self._packs.has, ref.cid):
+        if await trio.to_thread.run_sync(self._packs.has, ref.cid):
             kept = self._pack(number)
         elif found := await self._find({number: ref}):
             return found[number]
@@ -174,11 +149,7 @@ class Inputs:
                 return await fetch_into_memory(self._bulk, ref, sources)
         cid = cid_from_sha256(kept.sha256)
         async with self._locks.setdefault(cid, trio.Lock()):
-            searches = self._whole and not await trio.to_thread.run_sync(self._packs.has, cid)
-            if searches and (found := await self._find({number: kept})):
-                await trio.to_thread.run_sync(self._packs.add, found[number], cid, bytes(self._job))
             await self._fetch(self._job, kept, sources)
-        self._routes.pop(number, None)
         self._locks.pop(cid, None)
         there = BlobRef(cid, ref.offset - kept.offset, ref.length, ref.sha256)
         found = await trio.to_thread.run_sync(self._here, {number: there})
@@ -211,18 +182,14 @@ class Inputs:
         self._pinned.add(pack.cid)
 
     def _pack(self, number: int) -> BlobRef:
-        pack = self._table.units[number].pack
-        cid = self._table.packs[pack]
+        pack = self.table.units[number].pack
+        cid = self.table.packs[pack]
         return BlobRef(cid, 0, self._sizes[pack], cid_sha256(cid))
-
-    def _ref(self, number: int) -> BlobRef:
-        unit = self._table.units[number]
-        return BlobRef(self._table.packs[unit.pack], unit.offset, unit.length, unit.sha256)
 
     def _here(self, refs: dict[int, BlobRef]) -> dict[int, bytes]:
         """Read the inputs that are stored, in their packs or for other voters."""
         found = self._read(refs)
-        if self._search is not None and not self._whole:
+        if self.search is not None:
             found |= self._read({n: own(ref) for n, ref in refs.items() if n not in found})
         return found
 

@@ -1,13 +1,11 @@
 """Make outputs durable before they are reported to the core.
 
-Small outputs submitted together form one pack and share one disk sync. A stored output is not
-served to peers until the core has registered it, since only the core knows who may read it.
+Small outputs submitted together form one pack and share one disk sync.
 """
 
 from __future__ import annotations
 
 import logging
-import secrets
 from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -24,7 +22,6 @@ from p2pfleet.runtime.disk import DiskWatch
 
 log = logging.getLogger(__name__)
 
-SALT_BYTES: Final = 32
 ALONE_BYTES: Final = 2**20
 """From this size on, copying an output into a pack and hashing that costs more than a disk sync."""
 
@@ -33,11 +30,7 @@ SetAside = Callable[[JobId, OverBudget], Event]
 
 
 def keep_together(packs: Packs, job: JobId, outputs: Mapping[Cid, bytes]) -> None:
-    """Store a job's outputs, the small ones in one pack. Raises :class:`P2pfleetError`.
-
-    The pack ends in random bytes. Otherwise a peer could guess all its outputs, ask for the pack by
-    its hash, and so confirm the guess.
-    """
+    """Store a job's outputs, the small ones in one pack. Raises :class:`P2pfleetError`."""
     small = []
     for cid, output in outputs.items():
         if len(output) >= ALONE_BYTES:
@@ -45,7 +38,7 @@ def keep_together(packs: Packs, job: JobId, outputs: Mapping[Cid, bytes]) -> Non
         else:
             small.append(output)
     if small:
-        packs.add_pack([*small, secrets.token_bytes(SALT_BYTES)], bytes(job))
+        packs.add_pack(small, bytes(job))
 
 
 async def quota_reached(packs: Packs, job: JobId, lost_output: bool = False) -> QuotaReached:
@@ -97,7 +90,6 @@ class OutputWriter:
         self._submit = submit
         self._carry_out = carry_out
         self._unpin = unpin
-        self._unregistered: frozenset[Cid] = frozenset()
         self._storing: JobId | None = None
         self._left = False
         self._send, self._receive = trio.open_memory_channel[tuple[JobId, Sequence[Finished]]](0)
@@ -105,10 +97,6 @@ class OutputWriter:
     async def put(self, job: JobId, finished: Sequence[Finished]) -> None:
         """Queue outputs to be stored and reported. Waits while a write is in progress."""
         await self._send.send((job, finished))
-
-    def is_unregistered(self, cid: Cid) -> bool:
-        """Whether ``cid`` is an output that the core has not registered yet."""
-        return cid in self._unregistered
 
     def leave(self, job: JobId) -> None:
         """Have a write in progress for ``job`` unpinned when it ends."""
@@ -124,7 +112,7 @@ class OutputWriter:
             try:
                 await self._report(await self._answers(job, ready))
             finally:
-                self._storing, self._unregistered = None, frozenset()
+                self._storing = None
             if self._left and job not in self._jobs:
                 self._unpin(job)
 
@@ -170,7 +158,6 @@ class OutputWriter:
         digests = [digest_of(item.output) for item in ready]
         cids = [cid_from_sha256(digest) for digest in digests]
         self._traffic.promise({cid: len(one.output) for cid, one in zip(cids, ready, strict=True)})
-        self._unregistered = frozenset(cids)
         here = self._packs.pin_present(bytes(job), cids)
         fresh = {cid: item.output for item, cid in zip(ready, cids, strict=True) if cid not in here}
         if fresh:

@@ -244,6 +244,12 @@ async def _blobs(
             found = decode_inputs(found, len(span))[number - span.start]
         return data, found, cipher, options
     except BlobNotFound as error:
+        if what.startswith("input") and secret_of is None:
+            raise P2pfleetError(
+                f"The {what} is not stored here, and other nodes serve it only to a volunteer that "
+                "has claimed the unit.",
+                "Run this on the publisher's machine.",
+            ) from error
         raise P2pfleetError(
             f"The {what} is not stored here and cannot be fetched: {error}.",
             suggest(

@@ -11,7 +11,7 @@ from typing import Any
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.decoding import GROUP_UNITS
-from p2pfleet.core.model.ids import Digest, JobId, PeerId, cid_from_sha256
+from p2pfleet.core.model.ids import Digest, JobId, PeerId
 from p2pfleet.core.rules.custody import SAMPLE_BYTES
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.verified import VerifiedDescription
@@ -76,10 +76,6 @@ class Computer(Machine):
     def hosts(self) -> tuple[PeerId, ...]:
         """The project's hosts that it downloads from."""
         return () if self.node is None else self.node.upstream()
-
-    def gives(self, peer: PeerId, output: Digest) -> bool:
-        """Whether ``peer`` may fetch this output from the machine."""
-        return self.node is not None and self.node.may_fetch(peer, cid_from_sha256(output))
 
     def right_digests(self, job: JobId, unit: int) -> frozenset[Digest]:
         """Return the honest digests of a unit, over all numeric classes."""
@@ -255,10 +251,8 @@ class Executor(Compute):
     def _opened(self, effect: ef.OpenJob) -> None:
         job, plan, own = effect.job, self.jobs[effect.job], not self.host.number
         self._open[job], self._own[job], self.loaded = True, own, True
-        options, node, caches = plan.options, self.host.node, self.host.common.caches[job]
-        assert node is not None
-        publisher, allowance = effect.manifest.publisher, partial(node.proxy_allowance, job)
-        caches[self.host.peer] = InputCache(self.host.bulk, publisher, caches, allowance)
+        options, caches = plan.options, self.host.common.caches[job]
+        caches[self.host.peer] = InputCache(self.host, self.host.bulk, job, caches)
         self.host.tell(ev.InputsKnown(job, plan.known_packs, needs=options.needs, options=options))
         self.host.tell(ev.JobOpened(job, self.host.kind.cores if own else self.host.kind.slots))
 
@@ -298,7 +292,7 @@ class Executor(Compute):
         job, unit = task = effect.job, effect.unit
         self._wanted[task] = effect
         cache = self.host.common.caches[job][self.host.peer]
-        search = cache.find(self.jobs[job].input_of(unit), effect, self.host.hosts)
+        search = cache.find(self.jobs[job].input_of(unit), unit)
         drive(search, partial(self._ready, task), lambda: self._wanted.get(task) is effect)
 
     def _ready(self, task: Task, arrived: bool) -> None:

@@ -7,11 +7,13 @@ from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, field
 from functools import partial
 
-from p2pfleet.core.effects import Execute
-from p2pfleet.core.model.ids import Digest, PeerId
+from p2pfleet.core.model.ids import Digest, JobId, PeerId
 from p2pfleet.core.rules.custody import SLOW_BYTES_PER_MS
+from p2pfleet.core.state.node.input_routes import Route
 from p2pfleet.core.wire.names import PIECE_BYTES
+from p2pfleet.sim.compute import CLAIM_WAIT_MS, claim_poll_ms
 from p2pfleet.sim.home.transfers import Blob, Bulk
+from p2pfleet.sim.machine import Machine
 
 # A test compares these with the executor's, which the simulator cannot import.
 BUSY_TRANSFERS = 3
@@ -48,6 +50,7 @@ def drive(search: Search, done: Resume, wanted: Callable[[], bool]) -> None:
 @dataclass(slots=True)
 class _Download:
     blob: Blob
+    unit: int
     queued_at: int
     asked_at: int
     begun: bool = False
@@ -59,21 +62,17 @@ class InputCache:
 
     Args:
         caches: The job's caches, by volunteer.
-        allowance: How many inputs may be downloaded for a peer, in all.
     """
 
     def __init__(
-        self,
-        bulk: Bulk,
-        publisher: PeerId,
-        caches: dict[PeerId, InputCache],
-        allowance: Callable[[PeerId], int],
+        self, machine: Machine, bulk: Bulk, job: JobId, caches: dict[PeerId, InputCache]
     ) -> None:
-        self.bulk, self.kernel, self.publisher = bulk, bulk.kernel, publisher
-        self._caches, self._allowance = caches, allowance
+        assert machine.node is not None
+        self.bulk, self.kernel, self._job, self._caches = bulk, bulk.kernel, job, caches
+        self._machine, self._node = machine, machine.node
+        self.publisher = machine.world.machines[0].peer
         self._downloads: dict[Digest, _Download] = {}
         self._took: deque[tuple[int, int]] = deque(maxlen=32)
-        self._spent: Counter[PeerId] = Counter()
         self._delivered_at: dict[PeerId, int] = {}
         self._avoided: dict[PeerId, int] = {}
         self._strikes: Counter[PeerId] = Counter()
@@ -87,9 +86,9 @@ class InputCache:
 
     # ---- downloads from the publisher --------------------------------------------------------
 
-    def _queue(self, blob: Blob, done: Resume | None = None) -> None:
+    def _queue(self, blob: Blob, unit: int, done: Resume | None = None) -> None:
         now = self.kernel.now
-        download = self._downloads.setdefault(blob.digest, _Download(blob, now, now))
+        download = self._downloads.setdefault(blob.digest, _Download(blob, unit, now, now))
         download.waiting += [done] if done else []
         self._start()
 
@@ -97,13 +96,34 @@ class InputCache:
         for download in list(self._downloads.values()):
             if sum(each.begun for each in self._downloads.values()) >= DOWNLOADS_AT_ONCE:
                 return
-            if download.begun:
-                continue
-            if download.waiting or self.kernel.now - download.asked_at < UNWANTED_MS:
+            if not download.begun:
                 download.begun = True
-                self.bulk.fetch(download.blob, (self.publisher,), partial(self._came, download))
-            else:
-                del self._downloads[download.blob.digest]
+                is_open = partial(lambda one: self._downloads.get(one.blob.digest) is one, download)
+                drive(self._download(download), partial(self._came, download), is_open)
+
+    def _download(self, download: _Download) -> Search:
+        def is_wanted() -> bool:
+            is_asked = self.kernel.now - download.asked_at < UNWANTED_MS
+            return is_asked or self._node.awaits_input(self._job, download.unit)
+
+        link = self.bulk.link_from(self.publisher) if is_wanted() else None
+        yield self._sleep(0 if link is None else self.bulk.ask(link))
+        if link is None or not (
+            yield from self._admission(self.publisher, download.unit, is_wanted)
+        ):
+            return False
+        return (yield partial(self.bulk.fetch, download.blob, (self.publisher,)))
+
+    def _admission(
+        self, peer: PeerId, unit: int, is_wanted: Callable[[], bool], fetch: bool = False
+    ) -> Search:
+        """Wait until a peer has heard the claim on a unit; return whether it serves the input."""
+        other, since = self._machine.world.by_peer[peer], self.kernel.now
+        while (admitted := other.admits(self._machine.peer, self._job, unit, fetch)) is None:
+            if (waited_ms := self.kernel.now - since) > CLAIM_WAIT_MS or not is_wanted():
+                return False
+            yield self._sleep(claim_poll_ms(waited_ms))
+        return admitted
 
     def _came(self, download: _Download, arrived: bool) -> None:
         self._downloads.pop(download.blob.digest, None)
@@ -122,62 +142,65 @@ class InputCache:
         since = min(max(began, delivered_at), began + 4 * usual_ms)
         return now - since > PATIENCE_MS + 2 * usual_ms
 
-    def _is_coming(self, peer: PeerId, blob: Blob, fetch: bool) -> bool:
-        """Answer a peer that asks for an absent input; with ``fetch``, download it if allowed."""
-        if blob.digest in self._downloads:
-            self._downloads[blob.digest].asked_at = self.kernel.now
-        elif fetch and self._spent[peer] < self._allowance(peer):
-            self._spent[peer] += 1
-            self._queue(blob)
-        return blob.digest in self._downloads
+    def _offers(self, peer: PeerId, blob: Blob, unit: int, fetch: bool) -> bool:
+        """Whether an absent input is on its way here, or would be downloaded for ``peer``."""
+        assert blob.pack is not None
+        asked = self._job, peer, unit, blob.pack, fetch
+        return blob.digest in self._downloads or self._node.downloads_for(*asked)
 
     # ---- the search --------------------------------------------------------------------------
 
-    def find(self, blob: Blob, route: Execute, hosts: tuple[PeerId, ...] = ()) -> Search:
-        """Ask ``hosts``, the route's holders and proxies, the publisher, then its other sources."""
-        direct, began = self.publisher in route.sources, self.kernel.now
+    def find(self, blob: Blob, unit: int) -> Search:
+        """Ask the holders and proxies of a unit's route, then the publisher."""
         yield self._sleep(1)
-        if self.bulk.holds(blob) or (hosts and (yield partial(self.bulk.fetch, blob, hosts))):
+        if self.bulk.holds(blob):
             return True
+        assert blob.pack is not None
+        route, began = self._node.input_route(self._job, unit, blob.pack), self.kernel.now
         for peer, fetch, wait_ms in () if blob.digest in self._downloads else self._order(route):
-            if direct and self._overdue(began, blob):
+            if route.direct and self._overdue(began, blob):
                 break
-            if (yield from self._ask(peer, blob, fetch, began, None if direct else wait_ms)):
+            patience_ms = None if route.direct else wait_ms
+            if (yield from self._ask(peer, blob, unit, fetch, began, patience_ms)):
                 return True
-        if (direct or blob.digest in self._downloads) and (yield partial(self._queue, blob)):
-            return True
-        return (yield partial(self.bulk.fetch, blob, route.sources))
+        coming = route.direct or blob.digest in self._downloads
+        return coming and (yield partial(self._queue, blob, unit))
 
-    def _order(self, route: Execute) -> Iterator[tuple[PeerId, bool, int]]:
+    def _order(self, route: Route) -> Iterator[tuple[PeerId, bool, int]]:
         """Yield each peer to ask, whether it is to download, and how long to wait for it."""
-        kernel, direct, skipped = self.kernel, self.publisher in route.sources, []
-        for peer in route.holders:
-            if self._avoided.get(peer, 0) <= kernel.now:
-                yield peer, False, PROXY_WAIT_MS
-        for peer in route.proxies:
-            connected = direct or self._unconnected.get(peer, 0) <= kernel.now
-            if connected and self._avoided.get(peer, 0) <= kernel.now:
-                yield peer, True, PROXY_WAIT_MS
-            if not connected or self._avoided.get(peer, 0) > kernel.now:
-                skipped.append(peer)
-        yield from ((peer, True, 2**62) for peer in skipped if not direct)
+        kernel, skipped = self.kernel, []
+        for peers, fetch in ((route.holders, False), (route.proxies, True)):
+            for peer in peers:
+                connected = not fetch or self._unconnected.get(peer, 0) <= kernel.now
+                if connected and self._avoided.get(peer, 0) <= kernel.now:
+                    yield peer, fetch, PROXY_WAIT_MS
+                if not connected or self._avoided.get(peer, 0) > kernel.now:
+                    skipped.append((peer, fetch, 2**62 if fetch else PROXY_WAIT_MS))
+        yield from () if route.direct else skipped
 
     def _ask(
-        self, peer: PeerId, blob: Blob, fetch: bool, began: int, wait_ms: int | None
+        self, peer: PeerId, blob: Blob, unit: int, fetch: bool, began: int, wait_ms: int | None
     ) -> Search:
-        since, bulk = self.kernel.now, self.bulk
+        since, bulk, me = self.kernel.now, self.bulk, self._machine.peer
+
+        def has_time() -> bool:
+            return wait_ms is not None or not self._overdue(began, blob)
+
         while (link := bulk.link_from(peer)) is not None:
             yield self._sleep(bulk.ask(link))
-            other = self._caches.get(peer)
-            if other is not None and other.bulk.holds(blob):
+            other, theirs = self._caches.get(peer), bulk.peers[peer]
+            offered = theirs.holds(blob) or (other and other._offers(me, blob, unit, fetch))
+            if not offered or not (yield from self._admission(peer, unit, has_time, fetch)):
+                if fetch:
+                    self._unconnected[peer] = self.kernel.now + UNCONNECTED_MS
+                break
+            if other is None or theirs.holds(blob):
                 self._strikes.pop(peer, None)
                 if arrived := (yield partial(bulk.fetch, blob, (peer,))):
                     self._delivered_at[peer] = self.kernel.now
                 return arrived
-            if other is None or not other._is_coming(link.target.peer, blob, fetch):
-                if fetch:
-                    self._unconnected[peer] = self.kernel.now + UNCONNECTED_MS
-                break
+            other._queue(blob, unit)
+            other._downloads[blob.digest].asked_at = self.kernel.now
             now = self.kernel.now
             overdue = self._overdue(began, blob, self._delivered_at.get(peer, 0))
             if overdue and wait_ms is None and now - since < PROXY_WAIT_MS and self._is_line_full():

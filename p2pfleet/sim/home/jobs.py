@@ -12,7 +12,7 @@ from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import Digest
 from p2pfleet.core.model.job import MAX_PACKS, MAX_WEIGHT_BLOB_BYTES, RunOptions, WeightBlob
 from p2pfleet.core.model.rows import RowLayout
-from p2pfleet.core.rules import custody, shards, terms
+from p2pfleet.core.rules import shards, terms
 from p2pfleet.core.state.job import neighbours
 from p2pfleet.sim.batches import ANSWER_TOKENS
 from p2pfleet.sim.home.setting import Setting, Workload
@@ -202,10 +202,8 @@ class HomeJob:
         return {unit: digest for digest, (_, units) in self.packs.items() for unit in units}
 
     def input_of(self, unit: int) -> Blob:
-        """Return what a volunteer fetches to execute a unit: its range, or a small job's pack."""
+        """Return what a volunteer fetches to execute a unit: its range of a pack."""
         pack = self.blobs[self._pack_of[unit]]
-        if self.rows * self.workload.input_bytes <= custody.SMALL_BYTES:
-            return pack
         return self._inputs(_digest("input", self.salt, unit), self.rows_of(unit), pack.digest)
 
     def output(self, digest: Digest, length: int) -> Blob:

@@ -80,7 +80,7 @@ class Bulk:
 
     Args:
         peers: That of every machine, by its key.
-        gives: Whether a peer may have an output that is here.
+        gives: Whether a peer may have an output or a pack that is here.
     """
 
     def __init__(
@@ -120,7 +120,12 @@ class Bulk:
 
     def has(self, blob: Blob, peer: PeerId) -> bool:
         """Whether this machine would serve a whole blob to ``peer``."""
-        return self.holds(blob) and (blob.kind != "outputs" or self._gives(peer, blob.digest))
+        return self.holds(blob) and self.allows(blob, peer)
+
+    def allows(self, blob: Blob, peer: PeerId) -> bool:
+        """Whether ``peer`` may have a blob. It asks for a unit's input only once it is admitted."""
+        has_rows = blob.kind in ("inputs", "outputs") and blob.pack is None
+        return not has_rows or self._gives(peer, blob.digest)
 
     def link_from(self, peer: PeerId) -> Link | None:
         """Return the link on which a connected peer sends to this machine."""
@@ -336,7 +341,7 @@ class Swarm(Download):
             wanted = held & missing & ~self._flying
             if not wanted or peer in self.requests or (link := bulk.link_from(peer)) is None:
                 continue
-            if blob.kind != "outputs" or source.has(blob, link.target.peer):
+            if source.allows(blob, link.target.peer):
                 asked += 1
                 credit_ms = self._in_vain_ms if peer == self.sources[0] else TRUST_MAX_MS
                 waited_ms = now - self._moved_at + credit_ms

@@ -161,7 +161,7 @@ def accept(peer: PeerId, data: bytes) -> Verdict:
     return ACCEPT
 
 
-def anybody(peer: PeerId, cid: Cid) -> bool:
+def anybody(peer: PeerId, cid: Cid, offset: int, length: int) -> bool:
     return True
 
 

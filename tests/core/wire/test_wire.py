@@ -88,6 +88,8 @@ SAMPLES: tuple[Any, ...] = (
     ms.Keep((GOOD,)),
     ms.Drop((GOOD,)),
     ms.Draft(5, bytes(8)),
+    ms.Read((1, 2)),
+    ms.Gave(BOB, (GOOD,), (3,)),
     ms.OwnJob(SAMPLE.job, WALL_MS),
     ms.JobsRecord(NETWORK, ALICE, 5, WALL_MS, WALL_MS + 1, (ms.OwnJob(SAMPLE.job, 7),)),
     REVEAL,

@@ -16,7 +16,6 @@ from p2pfleet.core.effects import Execute, Fetch, OpenJob, SetPaused, ShutJob
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.events import (
     BlobFailed,
-    Event,
     InputsKnown,
     JobOpened,
     JobUnavailable,
@@ -229,32 +228,6 @@ async def test_a_liar_does_not_lie_to_itself(packs: FilePacks) -> None:
 
 
 @guarded()
-async def test_an_output_is_nobodys_until_the_core_has_taken_it_in(packs: FilePacks) -> None:
-    cid = cid_of(INPUT)
-    async with bench(packs) as there:
-        taking, taken = trio.Event(), trio.Event()
-        plain = there.carry_out
-
-        async def slow(event: Event) -> None:
-            taking.set()
-            await taken.wait()
-            await plain(event)
-
-        there.carry_out = slow
-        await there.open(job_of(packs, INPUT))
-        assert not there.executor.is_unregistered(cid)
-        there.act(Execute(JOB, 0, ()))
-        await taking.wait()
-        assert packs.has(cid)
-        assert there.executor.is_unregistered(cid)
-        assert not there.executor.is_unregistered(cid_of(b"something else"))
-        taken.set()
-        await there.next(UnitExecuted)
-        await trio.testing.wait_all_tasks_blocked()
-        assert not there.executor.is_unregistered(cid)
-
-
-@guarded()
 async def test_nobody_can_name_the_file_in_which_outputs_lie(
     packs: FilePacks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -309,8 +282,6 @@ async def test_an_output_that_cannot_be_kept_is_the_units_bad_luck(
             event = await there.next(UnitUnavailable)
         assert (event.job, event.unit) == (JOB, 0)
         assert str(failure.args[0])[:8] in event.reason
-        await trio.testing.wait_all_tasks_blocked()
-        assert not there.executor.is_unregistered(cid_of(INPUT * 2))
         there.act(Execute(JOB, 0, ()))
         await there.next(UnitExecuted)
 
@@ -320,12 +291,12 @@ async def test_a_publisher_with_a_full_line_says_that_the_inputs_are_coming(
     packs: FilePacks,
 ) -> None:
     peers, busy = SimpleNamespace(), {OWN_JOB}
-    sharing = InputSharing(peers, None, None, None, busy.__contains__)
+    sharing = InputSharing(peers, None, None, None, None, None, busy.__contains__)
     async with bench(packs, sharing=sharing):
-        request = InputsRequest(OWN_JOB, (0, 1), fetch=False)
-        assert await peers.answer(ME, request) == (COMING, COMING)
+        request = InputsRequest(OWN_JOB, (), fetch=False)
+        assert await peers.answer(ME, request) == (COMING,)
         busy.clear()
-        assert await peers.answer(ME, request) == (ABSENT, ABSENT)
+        assert await peers.answer(ME, request) == (ABSENT,)
 
 
 @guarded()

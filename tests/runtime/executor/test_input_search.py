@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,16 +14,18 @@ import trio
 import trio.testing
 
 from p2pfleet.adapters.store import FilePacks
-from p2pfleet.core.effects import Execute
 from p2pfleet.core.model.ids import JobId, PeerId, cid_of, sha256
 from p2pfleet.core.model.job import BlobRef
-from p2pfleet.core.wire.inputs import ABSENT, ALONE, COMING, InputsRequest
+from p2pfleet.core.state.node.access import Right
+from p2pfleet.core.state.node.input_routes import Route
+from p2pfleet.core.wire.inputs import ABSENT, ALONE, COMING, IN_PACK, InputsRequest
 from p2pfleet.ports.bulk import AnswerInputs, BlobNotFound, PartialBlob
 from p2pfleet.publisher.submit.packing import pack
 from p2pfleet.runtime.executor.input_cache import INPUT_IN_MEMORY_BYTES
 from p2pfleet.runtime.executor.input_cache import InputStore as Store
 from p2pfleet.runtime.executor.input_search import InputSharing
-from p2pfleet.runtime.executor.inputs import Inputs
+from p2pfleet.runtime.executor.inputs import Inputs, input_ref
+from p2pfleet.runtime.executor.serving import BlobServing
 from tests.core.samples import ALICE, BOB, CAROL, MALLORY, PAULA, manifest, peer
 
 JOB = JobId(b"\7" * 32)
@@ -38,7 +41,8 @@ class World:
         self.nodes: dict[PeerId, Node] = {}
         self.sent: Counter[PeerId] = Counter()
         self.rate, self.busy = 2.5e6, False
-        self.keepers: list[PeerId] = []
+        self.claims: set[tuple[PeerId, int]] = set()
+        self.heard_at = 0.0
         self.nursery: trio.Nursery
 
     def store(self, name: PeerId) -> FilePacks:
@@ -64,26 +68,41 @@ class World:
 
 
 class Node:
-    """A volunteer, and its end of the network. ``fault`` is how it treats its peers."""
+    """A volunteer with its core and its end of the network; ``fault`` is how it treats peers."""
 
-    def __init__(
-        self, world: World, me: PeerId, fault: str = "", allowance: int = 10**6, limit: int = 2**28
-    ) -> None:
+    def __init__(self, world: World, me: PeerId, fault: str = "", limit: int = 2**28) -> None:
         self.world, self.fault, self.asked = world, fault, 0
         self.packs, world.nodes[me] = world.store(me), self
         self.answer: AnswerInputs | None = None
         self.me, self.store = me, Store(self.packs, limit)
+        self.routes: dict[int, Route] = {}
         sharing = InputSharing(
-            self,
-            self.store,
-            lambda job, asker: allowance,
-            lambda job, cid: [one for one in world.keepers if world.packs[one].has(cid)],
-            lambda job: False,
+            self, self.store, self, None, None, partial(trio.sleep, 0.05), lambda job: False
         )
+        self.serving = BlobServing(sharing)
         search = sharing.search(
             JOB, manifest(), self, lambda job, work, failed: world.nursery.start_soon(work)
         )
         self.inputs = Inputs(JOB, world.table, self.packs, self._to_disk, self, search)
+
+    def may_fetch(self, *_: Any) -> Right:
+        return Right.NONE
+
+    def input_right(self, job: JobId, asker: PeerId, unit: int) -> str:
+        return "given" if (asker, unit) in self.world.claims else "refused"
+
+    def input_route(self, job: JobId, unit: int, pack: bytes) -> Route:
+        return self.routes[unit]
+
+    def awaits_input(self, job: JobId, unit: int) -> bool:
+        return unit in self.routes
+
+    def downloads_for(self, *asked: Any) -> bool:
+        return asked[-1]
+
+    async def serve(self, asker: PeerId, request: InputsRequest) -> tuple[int, ...]:
+        refs = {unit: input_ref(self.world.table, unit) for unit in request.units}
+        return await self.serving.answer(asker, request, refs, self.inputs.search.cache)
 
     async def _to_disk(self, job: JobId, ref: BlobRef, sources: Sequence[PeerId]) -> None:
         blob = self.packs.partial(ref)
@@ -94,6 +113,8 @@ class Node:
         return next(self.world.packs[PAULA].ranges([(ref.cid, ref.offset, ref.length)])) or b""
 
     async def ask(self, peer: PeerId, request: InputsRequest) -> tuple[int, ...]:
+        if peer == PAULA and request.units:
+            return request.all_in(IN_PACK if trio.current_time() >= self.world.heard_at else COMING)
         if peer == PAULA:
             return (COMING if self.world.busy else ABSENT,)
         other = self.world.nodes[peer]
@@ -101,13 +122,16 @@ class Node:
         await trio.sleep(10_000 if other.fault == "silent" else 0.05)
         if other.fault:
             return (COMING if other.fault == "promises" else ALONE,) * len(request.units)
-        return await other.inputs.answer(self.me, request)
+        return await other.serve(self.me, request)
 
     async def fetch_several(self, refs: Sequence[BlobRef], source: PeerId) -> list[bytes | None]:
         world = self.world
         fault = "" if source == PAULA else world.nodes[source].fault
         await trio.sleep(10_000 if fault == "stalls" else 0.05)
         found = list(world.packs[source].ranges([(r.cid, r.offset, r.length) for r in refs]))
+        if source != PAULA and not fault:
+            gate = world.nodes[source].serving.may_fetch
+            assert all(gate(self.me, ref.cid, ref.offset, ref.length) for ref in refs)
         length = sum(len(data or b"") for data in found)
         world.sent[source] += length
         if source == PAULA:
@@ -131,8 +155,8 @@ class Node:
     ) -> float:
         """Fetch inputs as the queue does, check them, and return the time that it took."""
         began, sources = trio.current_time(), (PAULA,) if direct else ()
-        for unit in units:
-            self.inputs.route(Execute(JOB, unit, sources, holders=holders, proxies=proxies))
+        self.routes |= dict.fromkeys(units, Route(holders, proxies, direct))
+        self.world.claims.update((self.me, unit) for unit in units)
         found = await self.inputs.fetch_cheap(units, sources)
 
         async def alone(unit: int) -> None:
@@ -163,7 +187,7 @@ def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
 @pytest.mark.parametrize(
     ("count", "length"),
     [(20, 100), (300, 4_000), (24, PICTURE), (1, INPUT_IN_MEMORY_BYTES + 1)],
-    ids=["a whole pack", "small inputs", "pictures", "too large for memory"],
+    ids=["tiny inputs", "small inputs", "pictures", "too large for memory"],
 )
 def test_voters_that_claim_at_once_share_one_upload(world: World, count: int, length: int) -> None:
     async def test() -> None:
@@ -251,8 +275,7 @@ def test_the_keeper_of_a_pack_is_asked_before_the_publisher(world: World) -> Non
     async def test() -> None:
         alice, bob = Node(world, ALICE), Node(world, BOB)
         alice.packs.add(b"".join(world.data))
-        world.keepers = [ALICE]
-        await bob.get(range(8))
+        await bob.get(range(8), holders=(ALICE,))
         assert (world.copies, world.sent[ALICE]) == (0, 8 * PICTURE)
 
     world.run(8, PICTURE, test)
@@ -282,14 +305,41 @@ def test_without_the_publisher_a_stalling_proxy_is_passed_over(world: World) -> 
     world.run(8, PICTURE, test)
 
 
-def test_a_peer_gets_its_allowance_and_the_latest_inputs_are_kept(world: World) -> None:
+def test_an_input_is_fetched_as_soon_as_the_publisher_has_heard_its_claim(world: World) -> None:
     async def test() -> None:
-        alice = Node(world, ALICE, allowance=5, limit=3 * PICTURE)
-        for _ in range(3):
-            await alice.inputs.answer(MALLORY, InputsRequest(JOB, tuple(range(8)), True))
-            await trio.sleep(5)
+        world.heard_at = 7
+        assert 7 < await Node(world, BOB).get([0]) < 7.5
+
+    world.run(8, PICTURE, test)
+
+
+def test_a_claim_opens_only_its_own_range_of_a_pack_and_only_while_it_stands(world: World) -> None:
+    async def test() -> None:
+        alice, ref = Node(world, ALICE), input_ref(world.table, 1)
+        alice.packs.add(b"".join(world.data))
+        world.claims.add((BOB, 1))
+
+        def may(who: PeerId, start: int, end: int) -> bool:
+            return alice.serving.may_fetch(who, ref.cid, start, end - start)
+
+        assert not may(BOB, 100, 200)
+        assert await alice.serve(BOB, InputsRequest(JOB, (0, 1), False)) == (ABSENT, IN_PACK)
+        asked = (100, 200), (150, 200), (99, 200), (100, 201), (0, 100), (200, 300), (0, 800)
+        assert [span for span in asked if may(BOB, *span)] == [(100, 200), (150, 200)]
+        assert not may(MALLORY, 100, 200)
+        world.claims.clear()
+        assert not may(BOB, 100, 200)
+
+    world.run(8, 100, test)
+
+
+def test_a_peer_gets_what_it_has_claimed_and_the_latest_inputs_are_kept(world: World) -> None:
+    async def test() -> None:
+        alice = Node(world, ALICE, limit=3 * PICTURE)
+        world.claims.update((MALLORY, unit) for unit in range(5))
+        await alice.serve(MALLORY, InputsRequest(JOB, tuple(range(8)), True))
+        await trio.sleep(5)
         assert (world.sent[PAULA], alice.packs.used_bytes) == (5 * PICTURE, 3 * PICTURE)
-        assert await alice.inputs.answer(MALLORY, InputsRequest(JOB, (7, 8), True)) == (ABSENT,) * 2
         kept = [cid for cid in map(cid_of, world.data) if alice.packs.has(cid)]
         alice.packs.pin(b"another job", kept[:1])
         await alice.store.forget(JOB)
@@ -301,7 +351,8 @@ def test_a_peer_gets_its_allowance_and_the_latest_inputs_are_kept(world: World) 
 def test_a_download_that_nobody_waits_for_any_more_does_not_begin(world: World) -> None:
     async def test() -> None:
         world.rate = PICTURE / 10
-        await Node(world, ALICE).inputs.answer(BOB, InputsRequest(JOB, tuple(range(8)), True))
+        world.claims.update((BOB, unit) for unit in range(8))
+        await Node(world, ALICE).serve(BOB, InputsRequest(JOB, tuple(range(8)), True))
         await trio.sleep(200)
         assert world.sent[PAULA] == 3 * PICTURE
 

@@ -55,7 +55,7 @@ class InputsProtocol:
 
     async def ask(self, peer: PeerId, request: InputsRequest) -> tuple[int, ...]:
         """See the port ``InputPeers``."""
-        absent = (ABSENT,) * len(request.units)
+        absent = request.all_in(ABSENT)
         if self._costly(peer):
             return absent
         parse, seconds = partial(_states, len(absent)), self._config.blob_answer_s
@@ -78,7 +78,7 @@ class InputsProtocol:
 
     async def _reply(self, stream: Any, peer: PeerId, request: InputsRequest) -> None:
         await trio.sleep(self._rates[library_id(peer).to_bytes()].owe(1 + len(request.units) // 16))
-        states = (ABSENT,) * len(request.units)
+        states = request.all_in(ABSENT)
         if self.answer is not None:
             states = await self.answer(peer, request)
         await write_with_timeout(stream, encoded(InputStates(states)), self._config.blob_chunk_s)

@@ -104,14 +104,18 @@ class BlobResponder:
             if turn.borrowed_tokens == 0 and turn.statistics().tasks_waiting == 0:
                 self._turns.pop(who, None)
 
-    def _wanted(self, peer: PeerId | None, cid: Cid) -> Cid:
-        """Return ``cid`` if ``peer`` may fetch it, or else a CID that no blob has.
+    def _wanted(
+        self, peer: PeerId, network: NetworkId, asked: BlobRequest | BlobRange | PiecesRequest
+    ) -> Cid:
+        """Return the CID of a range that ``peer`` may fetch, or else a CID that no blob has.
 
         A denied blob is thus looked up like an absent one, and timing does not tell them apart.
         """
-        if peer is not None and self._may_fetch(peer, cid):
-            return cid
-        return cid_from_sha256(hashlib.sha256(self._nowhere + cid).digest())
+        if network == self._network and self._may_fetch(
+            peer, asked.cid, asked.offset, asked.length
+        ):
+            return asked.cid
+        return cid_from_sha256(hashlib.sha256(self._nowhere + asked.cid).digest())
 
     @asynccontextmanager
     async def opened(
@@ -122,10 +126,7 @@ class BlobResponder:
         All are opened at once. Otherwise a peer could read the first slowly and get an output that
         was created meanwhile, after its access check had passed.
         """
-        wanted = [
-            (each, self._wanted(peer if each.network == self._network else None, each.cid))
-            for each in requests
-        ]
+        wanted = [(each, self._wanted(peer, each.network, each)) for each in requests]
         places: list[FilePosition | None] = []
 
         def open_all() -> None:
@@ -164,8 +165,7 @@ class BlobResponder:
 
     async def small(self, peer: PeerId, request: RangesRequest) -> tuple[bytes, ...]:
         """Return the bytes of several small ranges; empty for those that are absent or denied."""
-        here = peer if request.network == self._network else None
-        wanted = [self._wanted(here, each.cid) for each in request.ranges]
+        wanted = [self._wanted(peer, request.network, each) for each in request.ranges]
         found = await trio.to_thread.run_sync(self._read, request.ranges, wanted)
         with ExitStack() as held:  # the reply is written, and so counted, at once
             found = tuple(
@@ -193,9 +193,7 @@ class BlobResponder:
         return answer
 
     async def _pieces(self, peer: PeerId, request: PiecesRequest, count: int) -> Pieces:
-        cid = self._wanted(peer, request.cid)
-        if request.network != self._network:
-            cid = self._wanted(None, cid)
+        cid = self._wanted(peer, request.network, request)
         found = await trio.to_thread.run_sync(self._blobs.locate, cid)
         arriving = self._arriving.held(cid, request.offset, request.length)
         complete = found is not None and request.offset + request.length <= found[2]

@@ -1,7 +1,7 @@
 """Assign the units of a job to visitors (``protocol/tabs.md``).
 
 Address blocks take turns, and a unit goes to one visitor of a block while anybody else can vote on
-it. A visitor on probation computes without a claim, so that no unit waits for it.
+it. A visitor on probation computes without a lease, so that no unit waits for it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from functools import cached_property
 
 from p2pfleet.core.effects import Effect, Execute, ForVisitor, Sign
 from p2pfleet.core.model.ids import Millis, PeerId
-from p2pfleet.core.rules.claims import renewal_at
+from p2pfleet.core.rules.claims import renewal_at, unanswered_max
 from p2pfleet.core.rules.subnets import crowded
 from p2pfleet.core.state.job.outbox import FLUSH_MAX_MS
 from p2pfleet.core.state.job.visitors import (
@@ -28,7 +28,7 @@ from p2pfleet.core.state.job.visitors import (
 )
 from p2pfleet.core.state.volunteer.answers import Answers
 from p2pfleet.core.state.voting.settlement import Settlement
-from p2pfleet.core.wire.messages import BlockVisitor, Claim, Visitor
+from p2pfleet.core.wire.messages import BlockVisitor, Claim, Read, Visitor
 
 HOLD_MS, HELD_MAX = 1_000, 16
 """A visitor holds about this much work: two units at least, and ``HELD_MAX`` at most."""
@@ -37,6 +37,12 @@ AUTHORS_MAX = 700
 AUTHORS_A_FREE_PLACE = 3
 """A block may have so many authors for each place that is left, so that it never takes all."""
 SUSPECTS = "suspects"
+
+
+def _is_fit(worker: Worker) -> bool:
+    """Whether a visitor has neither failed too often, nor left too many units unanswered."""
+    unanswered = worker.read - worker.answered
+    return worker.faults < FAULTS_MAX and unanswered < unanswered_max(worker.answered)
 
 
 class HandOut:
@@ -105,7 +111,7 @@ class HandOut:
         return (
             terms.limits.memory_bytes <= visit.memory_bytes
             and terms.model_bytes <= visit.download_bytes
-            and (worker is None or worker.faults < FAULTS_MAX)
+            and (worker is None or _is_fit(worker))
             and self._context.counts(peer)
             and self._context.serves(peer)
             and self._has_place(peer, visit.block)
@@ -280,14 +286,18 @@ class HandOut:
         )
         worker.tried[number] = visitors.active[peer] = True
         visit.job = settlement.job
+        worker.read += 1
+        self._introduce(peer)
         if claimed:
             self._claim(peer, number)
-        elif number in visitors.wanted:  # the next visitor on probation takes another
-            visitors.wanted[number] = visitors.wanted.pop(number)
+        else:
+            visitors.write(settlement, peer, [Read((number,))])
+            if number in visitors.wanted:  # the next visitor on probation takes another
+                visitors.wanted[number] = visitors.wanted.pop(number)
         execute = Execute(settlement.job, number, self._context.sources())
         self._effects.append(ForVisitor(peer, execute))
 
-    def _claim(self, peer: PeerId, number: int) -> None:
+    def _introduce(self, peer: PeerId) -> None:
         visitors, settlement, worker = self._visitors, self._settlement, self._workers[peer]
         if not worker.introduced:
             worker.introduced = True
@@ -296,7 +306,10 @@ class HandOut:
             fields = (settlement.manifest.network, settlement.job, peer, self._context.me)
             labelled = BlockVisitor(*fields, self._context.label(worker.block))
             self._effects += [Sign(labelled), Sign(Visitor(*fields))]  # a store keeps the first
-        worker.unsigned += 1
+
+    def _claim(self, peer: PeerId, number: int) -> None:
+        visitors, settlement = self._visitors, self._settlement
+        self._workers[peer].unsigned += 1
         visitors.units.setdefault(number, []).append(peer)
         visitors.wanted[number] = False
         visitors.write(settlement, peer, [Claim((number,))])

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Sequence
+from collections.abc import Collection as Items
+from functools import partial
 
 import msgspec
+from msgspec.structs import replace
 
 from p2pfleet.core.effects import Effect, ShutJob, UnitRow
 from p2pfleet.core.model.audit import AuditTally
-from p2pfleet.core.model.ids import Digest, JobId, Millis, PeerId, cid_sha256
+from p2pfleet.core.model.ids import Digest, JobId, Millis, PeerId
 from p2pfleet.core.model.job import PLAIN, RunOptions
 from p2pfleet.core.rules.shards import size_of
 from p2pfleet.core.state.job.aggregator import ShardAggregator
@@ -18,6 +21,7 @@ from p2pfleet.core.state.job.frames import FrameLog
 from p2pfleet.core.state.job.outbox import Outbox, flush_ms
 from p2pfleet.core.state.job.participants import Participants
 from p2pfleet.core.state.job.private import Private
+from p2pfleet.core.state.job.readers import Readers
 from p2pfleet.core.state.job.relay import Relay
 from p2pfleet.core.state.job.shards import Shards
 from p2pfleet.core.state.job.visitors import JobVisitors
@@ -34,12 +38,15 @@ from p2pfleet.core.wire.messages import (
     SNAPSHOT_PEERS_MAX,
     AuthorPosition,
     Certificate,
+    Claim,
     Draft,
     Drop,
     Entry,
     FramesSummary,
+    Gave,
     Keep,
     Manifest,
+    Read,
     Sealed,
 )
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
@@ -131,6 +138,7 @@ class Job(msgspec.Struct):
     custody: Custody
     frame_sync: FrameSync
     publisher_liveness: PublisherLiveness = msgspec.field(default_factory=PublisherLiveness)
+    readers: Readers = msgspec.field(default_factory=Readers)
     relay: Relay = msgspec.field(default_factory=Relay)
     aggregator: ShardAggregator = msgspec.field(default_factory=ShardAggregator)
     logs: dict[int, FrameLog] = {}
@@ -346,42 +354,11 @@ class Job(msgspec.Struct):
         if terms.shards > 1 and not self.own and record.record.peer == terms.publisher:
             self.publisher_liveness.take(record, source, now, wall_ms)
 
-    def holds_back(self, peer: PeerId, digest: Digest) -> bool:
-        """Whether an output of this job must not be given to ``peer`` yet.
-
-        A commitment does not entitle it: it could commit to junk, fetch the bytes, and commit to
-        them in the next attempt. A peer that has revealed has no second answer. A host gets every
-        output that has been revealed.
-        """
-        if self.archive is not None and self.archive.known.has(digest):
-            named = (cid_sha256(self.manifest.model), cid_sha256(self.manifest.table))
-            is_input = digest in self.custody.table.inputs or digest in named
-            keeps = peer == self.manifest.publisher or peer in self.participants.hosts
-            if not (is_input or keeps) and self.archive.may_be_here(digest):
-                return not self.archive.is_entitled(peer, digest)
-            return False
-        numbers = None if self.visitors is None else self.visitors.outputs.get(digest)
-        if self.publisher is not None and numbers is None:
-            return digest in self.publisher.judge.outputs.here or digest in self.publisher.wanted
-        volunteer = self.volunteer or self.retired
-        if volunteer is not None and digest in volunteer.answers.outputs:
-            numbers = [*(numbers or ()), *volunteer.answers.outputs[digest]]
-        if numbers is None and self.custody.withholds(self.manifest, digest):
-            numbers = self.custody.table.outputs.get(digest, [])
-        if numbers is None or peer == self.manifest.publisher:
-            return False
-        units = [self.settlement.unit(number) for number in numbers]
-        if any(peer in self.settlement.nodes_of(unit.votes) for unit in units):
-            return False
-        if peer in self.participants.hosts and any(unit.holders(digest) for unit in units):
-            return False
-        if self.publisher is not None or any(unit.final for unit in units):
-            return self.publisher is not None
-        for number, unit in zip(numbers, units, strict=True):
-            aggregators = self.shards.aggregators(self.settlement.shard(number), lambda other: True)
-            if peer in aggregators and unit.certificate and unit.certificate.digest == digest:
-                return False
-        return not self.custody.repair.may_have(self.custody.table, self.settlement, peer, digest)
+    def members_of(self, shard: int) -> Items[PeerId]:
+        """Return the connected volunteers that serve a shard."""
+        if self.manifest.shards > 1:
+            return self.shards.members.get(shard, ())
+        return self.participants.peers.keys() - self.participants.slotless
 
     def has_of(self, peer: PeerId) -> Callable[[Digest, Sequence[int]], bool]:
         """Return a test of whether ``peer`` has an output, by its votes or its Keep entries."""
@@ -416,20 +393,23 @@ class Job(msgspec.Struct):
         key = (position.author, position.incarnation)
         return self.log(shard).next.get(key, 0) >= position.next_sequence
 
-    def write(self, entries: list[Entry], now: Millis) -> None:
-        """Queue entries for the next frames of their shards."""
+    def write(self, entries: list[Entry], now: Millis, delay_ms: int = 0) -> None:
+        """Queue entries for the next frames of their shards. They may wait for ``delay_ms``."""
         if entries:
             home = min(self.logs, default=0) if self.shards.home is None else self.shards.home
-            at = Millis(now + flush_ms(self.manifest, self.volunteer))
-            spread = self.hosting and self.manifest.shards > 1
+            claimed = (one.units[0] for one in entries if isinstance(one, Claim | Read))
+            has_claimed = partial(self.readers.has_claimed, self.shards.me)
+            self.outbox.awaited |= not all(map(has_claimed, claimed))
+            delay_ms = delay_ms or flush_ms(self.manifest, self.volunteer, self.outbox.awaited)
+            at, spread = Millis(now + delay_ms), self.oversees and self.manifest.shards > 1
             for shard, part in self._by_blob(entries) if spread else [(home, entries)]:
                 self.outbox.add(self.settlement, part, shard, at)
 
     def _by_blob(self, entries: list[Entry]) -> list[tuple[int, list[Entry]]]:
-        """Give each blob's Keep or Drop to its own shard: one shard's budget cannot hold all."""
+        """Give the entry of each blob to its own shard: one shard's budget cannot hold all."""
         table, found = self.custody.table, list[tuple[int, list[Entry]]]()
         for entry in entries:
-            if not isinstance(entry, Keep | Drop):
+            if not isinstance(entry, Keep | Drop | Gave) or not entry.digests:
                 found.append((0, [entry]))
                 continue
             groups: dict[int, list[Digest]] = {}
@@ -437,7 +417,7 @@ class Job(msgspec.Struct):
                 units = table.outputs.get(digest)
                 shards = map(self.settlement.shard, units) if units else table.shards.get(digest)
                 groups.setdefault(min(shards or [0]), []).append(digest)
-            found += [(shard, [type(entry)(tuple(some))]) for shard, some in groups.items()]
+            found += [(at, [replace(entry, digests=tuple(some))]) for at, some in groups.items()]
         return found
 
     def flush(self, me: PeerId, incarnation: int) -> list[Effect]:

@@ -12,7 +12,7 @@ from p2pfleet.core.rules.admission import named_units
 from p2pfleet.core.state.volunteer.volunteer import Volunteer
 from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.wire.codec import encode
-from p2pfleet.core.wire.messages import Claim, Entry, Frame, Manifest, OpenRingers, Release
+from p2pfleet.core.wire.messages import Claim, Entry, Frame, Manifest, OpenRingers, Read, Release
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 
 FLUSH_MS = 50
@@ -25,11 +25,15 @@ BURST_MS = 1_000
 
 
 class Outbox(msgspec.Struct):
-    """By shard, the ``entries`` to sign at ``flush_at`` and the next frame's sequence number."""
+    """By shard, the ``entries`` to sign at ``flush_at`` and the next frame's sequence number.
+
+    It is ``awaited`` if it has a new claim, whose input nobody serves before the frame arrives.
+    """
 
     entries: dict[int, list[Entry]] = {}
     sequences: dict[int, int] = {}
     flush_at: Millis | None = None
+    awaited: bool = False
 
     def add(self, settlement: Settlement, entries: list[Entry], home: int, at: Millis) -> None:
         """Queue entries to leave by ``at``; those about blobs go to the ``home`` shard."""
@@ -44,7 +48,7 @@ class Outbox(msgspec.Struct):
     def flush(self, network: NetworkId, job: JobId, me: PeerId, incarnation: int) -> list[Effect]:
         """Sign the queued entries, in as many frames as their limits require."""
         effects: list[Effect] = []
-        waiting, self.entries, self.flush_at = self.entries, {}, None
+        waiting, self.entries, self.flush_at, self.awaited = self.entries, {}, None, False
         for shard, left in sorted(waiting.items()):
             while left:
                 size, count = 256, 0
@@ -69,7 +73,7 @@ class Outbox(msgspec.Struct):
         return self.sequences.get(shard, 0) + self.unsent_claims(shard)
 
 
-def flush_ms(terms: Manifest, volunteer: Volunteer | None) -> int:
+def flush_ms(terms: Manifest, volunteer: Volunteer | None, awaited: bool = False) -> int:
     """Return how long an entry waits for others: a small part of a unit, the window and the lease.
 
     So a commitment, the next claim and renewals share a frame also on a busy machine.
@@ -78,6 +82,8 @@ def flush_ms(terms: Manifest, volunteer: Volunteer | None) -> int:
         return FLUSH_MS
     if terms.shards == 1 and not volunteer.held:
         return FLUSH_IDLE_MS  # nothing more will come, and the job's end waits for this frame
+    if awaited and not (volunteer.answers.ready or volunteer.answers.making):
+        return FLUSH_MS
     return bounded_flush_ms(terms, int(volunteer.mean_ms) // FLUSHES_A_UNIT)
 
 
@@ -92,7 +98,7 @@ def _by_shard(settlement: Settlement, entry: Entry, home: int) -> list[tuple[int
     if isinstance(entry, OpenRingers):
         return [(0, entry)]
     units = named_units(entry)
-    if not isinstance(entry, Claim | Release) or not units:
+    if not isinstance(entry, Claim | Release | Read) or not units:
         return [(settlement.shard(units[0]) if units else home, entry)]
     return [(shard, type(entry)(part)) for shard, part in by_shard(settlement, units)]
 

@@ -21,16 +21,14 @@ from p2pfleet.core.effects import (
     Unlock,
 )
 from p2pfleet.core.model.ids import Millis, PeerId
-from p2pfleet.core.rules.sortition import allowance
 from p2pfleet.core.state.job.delegation import Delegation
+from p2pfleet.core.state.job.readers import Readers
 from p2pfleet.core.state.voting.settlement import Counts, Settlement
-from p2pfleet.core.state.voting.unit_states import DECIDED
 from p2pfleet.core.wire.messages import KEYS_MAX, Claim, Entry, Reader
 
 ASK_AGAIN_MS = 1_000
 PATIENCE_MS = 10_000
 READERS_A_REPLICA = 2
-UNANSWERED_SPARE = 12
 
 
 NO_READERS = "as many peers as may read it have its key, and too few of them gave an answer"
@@ -45,8 +43,6 @@ class Private(msgspec.Struct):
         unlocked: Claimed units whose key has arrived.
         keeper: Whom to ask: the publisher, else its delegate, else nobody.
         given: By unit, the peers that received its key.
-        unanswered: By peer, the units whose keys it has received without answering yet.
-        answered: By peer, how many such units it has answered.
         wanted: The units of the publisher's last Wanted.
     """
 
@@ -55,8 +51,6 @@ class Private(msgspec.Struct):
     unlocked: dict[int, bool] = {}
     keeper: PeerId | None = None
     given: dict[int, dict[PeerId, bool]] = {}
-    unanswered: dict[PeerId, dict[int, bool]] = {}
-    answered: dict[PeerId, int] = {}
     delegation: Delegation = msgspec.field(default_factory=Delegation)
     wanted: tuple[int, ...] = ()
 
@@ -137,11 +131,11 @@ class Private(msgspec.Struct):
         """Restore the list of the peers that received keys."""
         for row in rows:
             self.given.setdefault(row.unit, {})[row.peer] = True
-            self.unanswered.setdefault(row.peer, {})[row.unit] = True
 
     def give(
         self,
         settlement: Settlement,
+        ledger: Readers,
         peer: PeerId,
         recipient: bytes,
         units: tuple[int, ...],
@@ -158,13 +152,12 @@ class Private(msgspec.Struct):
         most = READERS_A_REPLICA * settlement.manifest.stop.replicas_max
         may: list[int] = []
         fresh: list[KeyGiven] = []
-        room = self._room(settlement, peer, most, now)
         for unit in sorted(set(units)):
             if not self._runs(settlement, peer, unit, now, counts):
                 continue
             readers = self.given.setdefault(unit, {})
             if peer not in readers:
-                if len(fresh) >= room:
+                if not ledger.has_room(settlement, peer, unit, now):
                     continue
                 if len(readers) >= most:
                     if not secret:
@@ -173,7 +166,7 @@ class Private(msgspec.Struct):
                         settlement.touched[unit] = True
                     continue
                 readers[peer] = True
-                self.unanswered.setdefault(peer, {})[unit] = True
+                ledger.charge(peer, unit, now)
                 if secret:
                     self.delegation.readers.append(Reader(unit, peer))
                 fresh.append(KeyGiven(unit, peer))
@@ -183,25 +176,6 @@ class Private(msgspec.Struct):
         job, salt = settlement.job, settlement.manifest.salt
         saved: list[Effect] = [SaveKeysGiven(job, tuple(fresh))] if fresh else []
         return [*saved, GiveKeys(job, peer, recipient, tuple(may), salt, secret)]
-
-    def _room(self, settlement: Settlement, peer: PeerId, most: int, now: Millis) -> int:
-        """Return how many more keys a peer may get.
-
-        A unit that others decided no longer counts against it, unless all ``most`` readers of that
-        unit were used up.
-        """
-        theirs = self.unanswered.get(peer, {})
-        for number in list(theirs):
-            unit = settlement.units.get(number)
-            if unit is None:
-                continue
-            if peer in unit.commits or peer in unit.failures:
-                self.answered[peer] = self.answered.get(peer, 0) + 1
-                del theirs[number]
-            elif unit.state in DECIDED and len(self.given[number]) < most:
-                del theirs[number]
-        answered = 0 if settlement.in_debt(peer, now) else self.answered.get(peer, 0)
-        return allowance(answered, 0) + UNANSWERED_SPARE - len(theirs)
 
     def _runs(
         self, settlement: Settlement, peer: PeerId, unit: int, now: Millis, counts: Counts

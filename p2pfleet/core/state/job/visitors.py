@@ -65,9 +65,10 @@ class Worker(msgspec.Struct):
     """One visitor in one job.
 
     Attributes:
-        introduced: Whether its statement is signed, as it is at its first claim.
+        introduced: Whether its statement is signed, as it is before its first unit.
         tried: The units that it was given. It gets none twice.
         unsigned: Its claims that wait for their frame.
+        read: The units that it has seen, of which it has ``answered`` some.
         faults: How often the job failed in its tab, or was too slow there.
         lapses: Its claims that ended without an answer, or were overdue.
         probation: How many answers it must give before units are claimed for it in advance.
@@ -82,6 +83,8 @@ class Worker(msgspec.Struct):
     tried: dict[int, bool] = {}
     unsigned: int = 0
     mean_ms: float | None = None
+    read: int = 0
+    answered: int = 0
     faults: int = 0
     lapses: int = 0
     probation: int = 0
@@ -204,6 +207,7 @@ class JobVisitors(msgspec.Struct):
         worker = self.workers[peer]
         if worker.held.pop(number, None) is None:
             return
+        worker.answered += 1
         worker.mean_ms = _average(worker.mean_ms, wall_ms)
         # One slow or lying tab must not make the others wait for ever longer.
         self.usual_ms = _average(self.usual_ms, min(wall_ms, 2 * (self.usual_ms or wall_ms) + 1))
@@ -224,6 +228,7 @@ class JobVisitors(msgspec.Struct):
         worker.faults += {"unsuited": FAULTS_MAX, "wall": 1}.get(kind, 0)
         worker.rests_until = Millis(now + REST_MS)
         hold = worker.held.pop(number, None)
+        worker.read -= hold is not None and not kind
         if hold is not None and hold.claimed:
             self.write(settlement, peer, [Release((number,))])
         if hold is not None and hold.overdue_at and kind:  # no kind: the input is unavailable

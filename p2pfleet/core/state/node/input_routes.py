@@ -1,110 +1,88 @@
 """Choose the peers that a volunteer asks for an input before the publisher.
 
-Volunteers form a cooperative cache (``protocol/inputs.md``). All of them try the members of a
-unit's shard in the same order, and the first one that is connected to the publisher downloads the
-input. So it does not matter which voter comes first, or whether they know of each other.
+The voters of a unit pass its input on to each other, so that it leaves the publisher once
+(``protocol/inputs.md``). ``access`` decides at each of them whether the asker may have it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import NamedTuple
 
-from msgspec.structs import replace
-
-from p2pfleet.core.effects import Effect, Execute, ForVisitor
-from p2pfleet.core.model.ids import Digest, Millis, PeerId
-from p2pfleet.core.rules import claims
+from p2pfleet.core.model.ids import Digest, JobId, Millis, PeerId
+from p2pfleet.core.rules import claims, shards
 from p2pfleet.core.rules.custody import SMALL_BYTES
 from p2pfleet.core.state.job.job import Job
-from p2pfleet.core.state.node.rounds import OPENING_MS, counts
+from p2pfleet.core.state.node.rounds import counts
 from p2pfleet.core.state.node.state import NodeState
 
 HOLDERS_MAX = 2
-KEEPERS_MAX = 3
-ALLOWANCE_FIRST = 32
-
-Route = tuple[tuple[PeerId, ...], tuple[PeerId, ...]]
 
 
-def attach(node: NodeState, job: Job, effects: list[Effect], now: Millis) -> list[Effect]:
-    """Return ``effects`` with the holders and proxies of each execution."""
-    if job.own or not effects:
-        return effects
-    routes: dict[tuple[int, int], Route] = {}
+class Route(NamedTuple):
+    """Whom to ask for an input, in this order.
 
-    def routed(execute: Execute) -> Execute:
-        settlement, unit = job.settlement, execute.unit
-        key = (settlement.shard(unit), settlement.run(unit))
-        if _is_handed_over(job, key[0], now):
-            sources = tuple(peer for peer in execute.sources if peer != job.manifest.publisher)
-            return replace(execute, sources=sources)
-        if key not in routes:
-            routes[key] = route(node, job, unit, now)
-        return replace(execute, holders=routes[key][0], proxies=routes[key][1])
+    Attributes:
+        holders: Other claimants and voters of the unit, then the hosts and keepers of its pack.
+        proxies: Volunteers that may download it from a publisher to which this node has no link.
+        direct: Whether the publisher can be asked.
+    """
 
-    for index, effect in enumerate(effects):
-        if type(effect) is Execute:
-            effects[index] = routed(effect)
-        elif type(effect) is ForVisitor and type(effect.act) is Execute:
-            effects[index] = replace(effect, act=routed(effect.act))
-    return effects
+    holders: tuple[PeerId, ...] = ()
+    proxies: tuple[PeerId, ...] = ()
+    direct: bool = False
 
 
-def _is_handed_over(job: Job, shard: int, now: Millis) -> bool:
-    """Whether the publisher is leaving and has uploaded a shard's packs, so only keepers serve."""
-    table = job.custody.table
-    if not job.custody.repair.pacing.is_leaving(now) or job.manifest.total_bytes <= SMALL_BYTES:
+def route(node: NodeState, job_id: JobId, unit: int, pack: Digest, now: Millis) -> Route:
+    """Return the route to the input of a unit in ``pack``, by the claims that are known now."""
+    if (job := node.jobs.get(job_id)) is None:
+        return Route()
+    settlement, usable, shard = job.settlement, _usable(node, job), job.settlement.shard(unit)
+    voted = settlement.units.get(unit)
+    earlier = settlement.nodes_of(
+        [*(voted.commits if voted else ()), *job.readers.claims.get(unit, ())]
+    )
+    stores = _stores(node, job, pack)
+    holders = tuple(dict.fromkeys([*[*filter(usable, earlier)][:HOLDERS_MAX], *stores]))
+    if node.membership.here(job.manifest.publisher):
+        return Route(holders, direct=not (stores and _is_handing_over(job, now)))
+    members = () if node.connected_hosts() else filter(usable, job.members_of(shard))
+    proxies = sorted(members, key=lambda peer: shards.rank(job.manifest.salt, shard, peer))
+    return Route(holders, tuple(proxies))
+
+
+def is_awaited(node: NodeState, job_id: JobId, unit: int) -> bool:
+    """Whether this node or one of its visitors still holds a unit."""
+    if (job := node.jobs.get(job_id)) is None:
         return False
-    return all(table.claimed.get(pack) for pack in table.packs if shard in table.shards[pack])
+    workers = () if job.visitors is None else job.visitors.workers.values()
+    return any(one is not None and unit in one.held for one in (job.volunteer, *workers))
 
 
-def route(node: NodeState, job: Job, unit: int, now: Millis) -> Route:
-    """Return the peers that may have a unit's input, and those to ask for its download."""
-    terms, settlement = job.manifest, job.settlement
-    usable, membership = _usable(node, job), node.membership
-    connected, whole = membership.here(terms.publisher), terms.total_bytes <= SMALL_BYTES
-    if whole:  # such packs are fetched whole, so all units share one route
-        run, earlier, members = 0, list(settlement.leases.holding), set(job.participants.peers)
-    else:
-        voted = settlement.units.get(unit)
-        run = settlement.run(unit)
-        earlier = [*(voted.commits if voted else ()), *settlement.leases.claimants(unit, now)]
-        shard = job.shards.members.get(settlement.shard(unit), ())
-        members = set(job.participants.peers if terms.shards == 1 else shard)
-    if (whole or terms.shards == 1) and now - job.first_seen < OPENING_MS:
-        members.update(membership.volunteers())
-    holders = [settlement.gateways.get(peer, peer) for peer in earlier]
-    holders = list(dict.fromkeys(filter(usable, holders)))[:HOLDERS_MAX]
-    proxies = sorted(filter(usable, members), key=lambda peer: claims.rank(terms.salt, run, peer))
-    if connected:  # then this node is the proxy for all that rank behind it
-        proxies = list(claims.ahead_of(terms.salt, run, node.me, proxies))
-        if settlement.at_first == 1 and not whole:
-            proxies = []
-    if proxies and proxies[0] in holders and len(holders) == 1:
-        holders = []  # saves a round trip
-    return tuple(holders), tuple(proxies)
+def downloads_for(
+    node: NodeState, job_id: JobId, peer: PeerId, unit: int, pack: Digest, as_proxy: bool
+) -> bool:
+    """Whether to download an absent input from the publisher now, because ``peer`` asks for it.
+
+    Of two claimants that ask each other, the one with the lower rank does.
+    """
+    job = node.jobs.get(job_id)
+    if job is None or job.volunteer is None or node.still or not node.custody_bytes:
+        return False
+    ahead = claims.ahead_of(job.manifest.salt, job.settlement.run(unit), peer, [node.me])
+    goes_first = unit in job.volunteer.held and bool(ahead) and not _stores(node, job, pack)
+    return node.membership.here(job.manifest.publisher) and (as_proxy or goes_first)
 
 
-def keepers(node: NodeState, job: Job, pack: Digest) -> list[PeerId]:
-    """Return the peers to ask for the inputs in a pack, because they host or keep it."""
-    declared = job.custody.table.sources(pack, _usable(node, job))
-    return list(dict.fromkeys((*node.upstream(), *declared)))[:KEEPERS_MAX]
+def _stores(node: NodeState, job: Job, pack: Digest) -> list[PeerId]:
+    return [*node.upstream(), *job.custody.table.sources(pack, _usable(node, job))]
+
+
+def _is_handing_over(job: Job, now: Millis) -> bool:
+    """Whether a leaving publisher needs its line for the packs, so that only keepers serve."""
+    return job.custody.repair.pacing.is_leaving(now) and job.manifest.total_bytes > SMALL_BYTES
 
 
 def _usable(node: NodeState, job: Job) -> Callable[[PeerId], bool]:
     here, counting = node.membership.here, counts(job, node.standing)
     return lambda peer: here(peer) and peer != job.manifest.publisher and counting(peer)
-
-
-def proxy_allowance(node: NodeState, job: Job, peer: PeerId) -> int:
-    """Return how many of a job's inputs this node downloads for ``peer``, in all.
-
-    The allowance grows with the peer's votes, so a key that does not work gets few.
-    """
-    settlement = job.settlement
-    willing = node.custody_bytes and not node.still and node.membership.here(job.manifest.publisher)
-    known = peer in job.participants.peers or peer in node.membership.volunteers()
-    if not (willing and known and counts(job, node.standing)(peer)):
-        return 0
-    voters = [peer, *(one for one, gateway in settlement.gateways.items() if gateway == peer)]
-    return sum(ALLOWANCE_FIRST + 2 * len(settlement.answered.get(one, ())) for one in voters)

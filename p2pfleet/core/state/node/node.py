@@ -25,7 +25,7 @@ from p2pfleet.core.events import Event
 from p2pfleet.core.model.ids import Cid, Digest, JobId, Millis, NetworkId, PeerId, cid_sha256
 from p2pfleet.core.model.network import CLOCK_SKEW_MS, NetworkTerms
 from p2pfleet.core.state.job.job import Job
-from p2pfleet.core.state.node import input_routes
+from p2pfleet.core.state.node import access, input_routes
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.directory import Directory
 from p2pfleet.core.state.node.handlers import (
@@ -110,6 +110,7 @@ class Node(NodeState):
 
     def handle(self, event: Event, now: Millis) -> list[Effect]:
         """Apply one event, and return the effects in the order in which they must be performed."""
+        self.handled_at = now
         verdict = stranger(event, self.roster, self.me) if self.roster.closed else None
         if verdict is None:
             effects = _HANDLERS[type(event)](self, event, now)
@@ -205,28 +206,30 @@ class Node(NodeState):
         """Count a job's distinct certified outputs, and those that have all their copies."""
         return job.custody.table.kept_outputs(custody_context(job, self.round_context(job), now))
 
-    def may_fetch(self, peer: PeerId, cid: Cid) -> bool:
-        """Whether a peer may fetch a blob; outputs are restricted (:meth:`Job.holds_back`).
-
-        A host serves no banned peer.
-        """
+    def may_fetch(self, peer: PeerId, cid: Cid, public: bool = False) -> access.Right:
+        """Return a peer's right to a whole blob; see :func:`access.right`."""
         try:
-            digest = Digest(cid_sha256(cid))
-        except Malformed:
-            return self.restored  # no blob here has such a name
-        if self.is_host and self.bans is not None and peer in self.bans.volunteers:
-            return False
-        return self.restored and not any(job.holds_back(peer, digest) for job in self.jobs.values())
+            return access.right(self, peer, Digest(cid_sha256(cid)), public, self.handled_at)
+        except Malformed:  # no blob here has such a name
+            return access.Right.NONE
 
-    def proxy_allowance(self, job_id: JobId, peer: PeerId) -> int:
-        """Return how many of a job's inputs this node may download for ``peer``, in all."""
-        job = self.jobs.get(job_id)
-        return 0 if job is None else input_routes.proxy_allowance(self, job, peer)
+    def input_right(self, job: JobId, peer: PeerId, unit: int) -> access.InputRight:
+        """Return whether a peer may have the input of a unit."""
+        return access.input_right(self, job, peer, unit, self.handled_at)
 
-    def keepers(self, job_id: JobId, pack: Cid) -> list[PeerId]:
-        """Return a few connected volunteers that have a pack of a job in custody."""
-        job = self.jobs.get(job_id)
-        return [] if job is None else input_routes.keepers(self, job, Digest(cid_sha256(pack)))
+    def input_route(self, job: JobId, unit: int, pack: Digest) -> input_routes.Route:
+        """Return whom to ask for the input of a unit in ``pack``."""
+        return input_routes.route(self, job, unit, pack, self.handled_at)
+
+    def awaits_input(self, job: JobId, unit: int) -> bool:
+        """Whether the input of a unit is still needed here."""
+        return input_routes.is_awaited(self, job, unit)
+
+    def downloads_for(
+        self, job: JobId, peer: PeerId, unit: int, pack: Digest, as_proxy: bool
+    ) -> bool:
+        """Whether to download an absent input from the publisher because ``peer`` asks for it."""
+        return input_routes.downloads_for(self, job, peer, unit, pack, as_proxy)
 
     def snapshot_for(self, model_class: str) -> VerifiedSnapshot | None:
         """Return this node's newest trust snapshot for a class of models."""
@@ -374,6 +377,8 @@ _HANDLERS: dict[type, Callable[[Node, Any, Millis], list[Effect]]] = {
     ev.JobOpened: blobs.on_opened,
     ev.SlotsChanged: blobs.on_slots,
     ev.JobUnavailable: blobs.on_unavailable,
+    ev.InputsAsked: access.on_inputs_asked,
+    ev.BlobGiven: access.on_given,
     ev.InputsKnown: blobs.on_inputs_known,
     ev.PublisherLeaving: blobs.on_leaving,
     ev.RingersKnown: audits.on_ringers_known,

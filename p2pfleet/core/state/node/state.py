@@ -70,6 +70,7 @@ class NodeState(msgspec.Struct):
         hindered: Why the disk takes no outputs; empty if it does.
         visits: The visitors whose tabs are ready, if this node is a gateway.
         blocks: What it remembers of their address blocks.
+        handled_at: The time of the last event, by which questions between events are answered.
         cursor: Picks the next peer for the periodic summary.
     """
 
@@ -121,6 +122,7 @@ class NodeState(msgspec.Struct):
     addresses: tuple[str, ...] = ()
     wall_offset: int = 0
     restored: bool = False
+    handled_at: Millis = Millis(0)
     permission: Permission = FREE
     hindered: str = ""
     stopping: bool = False

@@ -29,13 +29,16 @@ MISSING_BYTES = 700
 
 
 class OutputIndex(msgspec.Struct):
-    """A set of (digest, unit) in 16 bytes each, in ``buckets`` by the digest's first byte."""
+    """Digests with their first units, in 16 bytes each, in ``buckets`` by the first byte.
+
+    Anybody can repeat a digest for another unit, which must not make it a voter of that output.
+    """
 
     buckets: dict[int, bytearray] = {}
     size: int = 0
 
     def add(self, digest: Digest, unit: int) -> None:
-        """Add a pair. It is not looked up first, since a job may have one output for all units."""
+        """Add a digest that is not here yet."""
         self.buckets.setdefault(digest[0], bytearray()).extend(_record(digest, unit))
         self.size += PREFIX_BYTES + UNIT_BYTES
 
@@ -90,13 +93,13 @@ class Archive(msgspec.Struct):
         """Note an output that is on disk and needs no declaration."""
         if not self.known.has(digest):
             self.count, self.used = self.count + 1, self.used + length
-        self.known.add(digest, unit)
+            self.known.add(digest, unit)
 
     def want(self, digest: Digest, unit: int, voter: PeerId, length: int) -> None:
         """Note a vote, whose output a host has to take."""
         if not self.known.has(digest):
             self.missing[digest] = Missing(unit)
-        self.known.add(digest, unit)
+            self.known.add(digest, unit)
         if (one := self.missing.get(digest)) is not None:
             one.voters[voter], one.retry_at, self.due[digest] = length, Millis(0), True
 

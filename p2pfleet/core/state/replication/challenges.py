@@ -28,6 +28,10 @@ Candidates = Mapping[PeerId, Sequence[Digest]]
 """By keeper, the blobs for which it may be challenged."""
 
 
+def _is_comparable(table: ReplicaTable, copies: LocalCopies, digest: Digest) -> bool:
+    return digest in copies.mine and digest not in copies.unsure and table.may_challenge(digest)
+
+
 class Challenges(msgspec.Struct):
     """The schedule of one job's challenges.
 
@@ -81,7 +85,7 @@ class Challenges(msgspec.Struct):
         digests = [
             digest
             for digest in table.inputs
-            if settlement.judge or (digest in copies.mine and digest not in copies.unsure)
+            if settlement.judge or _is_comparable(table, copies, digest)
         ]
         model = Digest(cid_sha256(settlement.manifest.model))
         blobs: dict[PeerId, list[Digest]] = {}
@@ -142,10 +146,11 @@ class Challenges(msgspec.Struct):
                 digest
                 for digest, numbers in table.outputs.items()
                 if digest in table.claimed
+                and len(numbers) == 1  # a keeper serves it only to the voters of one unit
                 and any(n in units and self.me in units[n].votes for n in numbers)
                 and self.me in table.voters(settlement, digest)
             ]
-            digests = [*{*(d for d in copies.mine if d not in copies.unsure), *voted}]
+            digests = [*{*(d for d in copies.mine if _is_comparable(table, copies, d)), *voted}]
         blobs: dict[PeerId, list[Digest]] = {}
         for digest in sorted(digests):
             for peer in table.claimed.get(digest, ()):

@@ -12,6 +12,7 @@ import msgspec
 from p2pfleet.core.effects import Effect
 from p2pfleet.core.events import KnownPacks
 from p2pfleet.core.model.ids import Digest, Millis, PeerId, cid_sha256
+from p2pfleet.core.rules.custody import SMALL_BYTES
 from p2pfleet.core.state.replication.challenges import GOOD, LOST, Challenges
 from p2pfleet.core.state.replication.copies import LocalCopies
 from p2pfleet.core.state.replication.host_copies import HostCopies
@@ -28,6 +29,7 @@ from p2pfleet.core.wire.messages import (
     Drop,
     Entry,
     Frame,
+    Gave,
     Keep,
     Manifest,
     Reveal,
@@ -66,7 +68,8 @@ class Custody(msgspec.Struct):
         if self.table.known:
             return
         if deferred and self.host is None:
-            self.repair.pacing.defer(now, manifest.total_bytes)
+            small = manifest.total_bytes <= SMALL_BYTES and not self.table.hosts
+            self.repair.pacing.defer(now, small)
         self.table.known = True
         self.table.inputs[Digest(cid_sha256(manifest.model))] = manifest.model_bytes
         self.table.inputs[Digest(cid_sha256(manifest.table))] = manifest.table_bytes
@@ -91,7 +94,7 @@ class Custody(msgspec.Struct):
                 units.append(number)
 
     def applied(self, frame: Frame, now: Millis) -> None:
-        """Apply the Keep and Drop entries of a frame, and on a host its reveals."""
+        """Apply the Keep, Drop and Gave entries of a frame, and on a host its reveals."""
         table, author = self.table, frame.author
         for entry in frame.entries:  # not by patterns, see rules.admission
             if type(entry) is Keep:
@@ -108,6 +111,9 @@ class Custody(msgspec.Struct):
                     self._mark_dirty(digest)
                     if author == table.me:
                         self.copies.drop(digest)
+            elif type(entry) is Gave:
+                for digest in entry.digests:
+                    table.give(digest, author, entry.peer)
             elif type(entry) is Reveal and self.host is not None:
                 self.host.revealed(table, entry, now)
 
@@ -163,13 +169,6 @@ class Custody(msgspec.Struct):
         self.copies.fetching.clear()
         self.challenges.probing.clear()
         self.repair.todo.clear()
-
-    def withholds(self, manifest: Manifest, digest: Digest) -> bool:
-        """Whether a blob is in custody here and not known to be an input, so access is limited."""
-        named = (cid_sha256(manifest.model), cid_sha256(manifest.table))
-        return (
-            self.copies.is_here(digest) and digest not in self.table.inputs and digest not in named
-        )
 
     def barred(self, number: int, settlement: Settlement) -> bool:
         """Whether this node has, or is fetching, another volunteer's output for a unit."""

@@ -29,11 +29,11 @@ LEAVING_MS = 3 * ANNOUNCE_MS
 
 
 class Pacing(msgspec.Struct):
-    """Keeps copies of packs off the publisher's line while it is online.
+    """Keeps packs from being copied while the publisher is online: their keepers read them.
 
     Attributes:
         deferred: Whether the publisher has yet to say that it leaves.
-        small: Whether voters fetch the packs whole, so that custody costs no further upload.
+        small: Whether voters keep the packs anyway, so that a job without a host outlasts a sleep.
         leaving_at: When it last said so.
         challenges_at: No keeper is challenged and no pack copied before: a short job ends sooner.
         progress: How many packs have a keeper, and when that last rose or this node was copying.
@@ -46,10 +46,10 @@ class Pacing(msgspec.Struct):
     challenges_at: Millis = Millis(0)
     progress: tuple[int, Millis] = (0, Millis(0))
 
-    def defer(self, now: Millis, total_bytes: int) -> None:
+    def defer(self, now: Millis, small: bool) -> None:
         """Wait for the publisher to leave, or to say so again: by then the ranks are known."""
-        self.deferred, self.small = True, total_bytes <= SMALL_BYTES
-        self.challenges_at = Millis(now + QUIET_MS)
+        self.deferred, self.small = True, small
+        self.challenges_at, self.progress = Millis(now + QUIET_MS), (0, now)
 
     def leaves(self, now: Millis) -> None:
         """Note that the publisher waits for copies before it goes offline."""
@@ -81,7 +81,7 @@ class ReplicaRepair(msgspec.Struct):
         short: Since when a blob has too few copies.
         waiting: Outputs that are short of copies or on trial, with the time of their last review.
         offered: How many of the lowest-ranked peers may fetch an output. They are ranked among
-            the volunteers that were ``nearby`` at the last scan; ``entitled`` ones were admitted.
+            the volunteers that were ``nearby`` at the last scan.
         away_at: Since when the publisher is away.
         around: The nearby and the gone peers at the last scan; empty to review all outputs.
         concerning: The last argument and result of :meth:`_concerned`.
@@ -95,7 +95,6 @@ class ReplicaRepair(msgspec.Struct):
     waiting: dict[Digest, Millis] = {}
     offered: dict[Digest, int] = {}
     nearby: tuple[PeerId, ...] = ()
-    entitled: dict[Digest, dict[PeerId, bool]] = {}
     away_at: Millis | None = None
     around: tuple[tuple[PeerId, ...], ...] = ()
     concerning: tuple[tuple[int, ...], tuple[Digest, ...]] = ((), ())
@@ -104,19 +103,50 @@ class ReplicaRepair(msgspec.Struct):
         self, table: ReplicaTable, settlement: Settlement, peer: PeerId, digest: Digest
     ) -> bool:
         """Whether a peer's rank entitles it to fetch an output for custody."""
-        if peer in self.entitled.get(digest, ()):
-            return True
         most = self.offered.get(digest, 0)
         voters = table.voters(settlement, digest) if most else {}
         # Keys that only signed a Keep take no rank: enough of them would outrank every volunteer.
         keepers = (one for one in table.claimed.get(digest, ()) if one in table.passed)
         others = {*self.nearby, *keepers} - {*voters, table.me}
-        if peer not in others or place(settlement.job, digest, peer, others) >= most:
+        return peer in others and place(settlement.job, digest, peer, others) < most
+
+    def may_keep(
+        self, table: ReplicaTable, peer: PeerId, digest: Digest, context: CustodyContext
+    ) -> bool:
+        """Whether a pack that is here lacks copies, and a peer's rank entitles it to make one."""
+        settlement, now = context.settlement, context.now
+        if self.pacing.waits(not settlement.judge, now) or not context.counts(peer):
             return False
-        self.entitled.setdefault(digest, {})[peer] = (
-            True  # it may fetch the output in several requests
-        )
-        return True
+        holders = table.holders(digest, context)
+        others = self._candidates(table, digest, holders, context)
+        if len(table.shards[digest]) > 1:  # each of its shards finds its own keepers
+            theirs = set(context.serves.get(peer, ()))
+            near = {one for one, served in context.serves.items() if theirs.intersection(served)}
+            holders = [one for one in holders if one in near or one in table.hosts]
+            others &= near
+        short_ms = now - self.short.get(digest, self.pacing.progress[1])
+        due = meant(COPIES - table.copies(holders), short_ms, table.length(settlement, digest))
+        ranks = due + SLACK if due > 0 else 0
+        return peer in others and place(settlement.job, digest, peer, others) < ranks
+
+    def _candidates(
+        self, table: ReplicaTable, digest: Digest, holders: list[PeerId], context: CustodyContext
+    ) -> set[PeerId]:
+        """Return the other volunteers that could make a copy of a blob."""
+        # A peer whose Keep does not count will write no other: do not wait for it.
+        others = set(context.volunteers).difference(holders, table.claimed.get(digest, ()))
+        if digest in table.packs and context.settlement.manifest.shards > 1:  # only these review it
+            concerned = set(table.shards[digest])
+            others = {p for p in others if not concerned.isdisjoint(context.serves.get(p, ()))}
+        return {peer for peer in others if self._qualifies(table, digest, peer, context)}
+
+    def _qualifies(
+        self, table: ReplicaTable, digest: Digest, peer: PeerId, context: CustodyContext
+    ) -> bool:
+        """Only a volunteer that has voted keeps the packs of a publisher that is not leaving."""
+        stays = self.pacing.deferred and (context.settlement.judge or not context.away)
+        unasked = stays and digest in table.packs
+        return not unasked or peer in context.settlement.answered
 
     def scan(self, table: ReplicaTable, copies: LocalCopies, context: CustodyContext) -> None:
         """Fill ``todo`` with the blobs that this node is to copy now. A publisher copies none."""
@@ -140,7 +170,7 @@ class ReplicaRepair(msgspec.Struct):
         self.cursor = (self.cursor + INPUTS_A_LOOK) % max(1, len(inputs))
         if not away:
             self.around = ()
-            self.offered.clear()  # peers that are already entitled may finish
+            self.offered.clear()
             return
         self.nearby = tuple(context.volunteers)
         # The rank that is due rises with time, but not every second.
@@ -170,10 +200,14 @@ class ReplicaRepair(msgspec.Struct):
         self, table: ReplicaTable, copies: LocalCopies, digest: Digest, context: CustodyContext
     ) -> bool:
         """Whether the publisher may be asked for a copy. A pack's keepers are tried alone first."""
-        if digest not in table.packs or not _large(context.settlement):
+        if not self._leaves_once(table, digest, context.settlement):
             return True
         tried = digest in copies.retries or not table.sources(digest, context.present)
-        return tried and not self.pacing.deferred
+        return tried and (self.pacing.small or not self.pacing.deferred)
+
+    def _leaves_once(self, table: ReplicaTable, digest: Digest, settlement: Settlement) -> bool:
+        """Whether only one copy is made from the publisher's. A small job is handed over faster."""
+        return digest in table.packs and (_large(settlement) or self.pacing.deferred)
 
     def awaits_packs(
         self, table: ReplicaTable, copies: LocalCopies, context: CustodyContext
@@ -253,12 +287,10 @@ class ReplicaRepair(msgspec.Struct):
             map(context.busy, table.outputs.get(digest, ()))
         ):
             return
-        # A peer whose Keep does not count will write no other: do not wait for it.
-        others = set(context.volunteers).difference(holders, table.claimed.get(digest, ()))
-        if digest in table.packs and settlement.manifest.shards > 1:  # only these review it
-            concerned = set(table.shards[digest])
-            others = {p for p in others if not concerned.isdisjoint(context.serves.get(p, ()))}
-        if digest in table.packs and not holders and _large(settlement):
+        if not self._qualifies(table, digest, table.me, context):
+            return
+        others = self._candidates(table, digest, holders, context)
+        if not holders and self._leaves_once(table, digest, settlement):
             # One copy leaves the publisher, and the others are made from it. The next rank takes
             # over only when the publisher's line is no longer busy with other packs.
             missing, since = 1, max(since, self.pacing.progress[1])

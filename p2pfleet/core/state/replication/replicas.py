@@ -14,6 +14,7 @@ import msgspec
 from p2pfleet.core.model.ids import Digest, Millis, PeerId
 from p2pfleet.core.rules.custody import COPIES
 from p2pfleet.core.state.voting.settlement import Settlement
+from p2pfleet.core.wire.messages import Manifest
 
 GRACE_MS = 30_000
 PARTED_MS = 600_000
@@ -57,6 +58,8 @@ class ReplicaTable(msgspec.Struct):
         packs: Those of them that hold the inputs of units.
         outputs: Units by their certified digest; on a host by every revealed one.
         claimed: By blob, the peers that declare to keep it. ``custodians`` ever declared any.
+        given: By blob and keeper, the peers that say that they have served it the blob.
+        pack_keepers: By shard, the peers that declare one of its packs.
         absent: Since when a peer is away. It counts for ``grace_ms``, or for at least
             ``PARTED_MS`` if it ``parted`` in good order.
         trial_until: By blob, until when its keepers count without having passed a challenge.
@@ -77,6 +80,8 @@ class ReplicaTable(msgspec.Struct):
     outputs: dict[Digest, list[int]] = {}
     claimed: dict[Digest, dict[PeerId, bool]] = {}
     custodians: dict[PeerId, bool] = {}
+    given: dict[Digest, dict[PeerId, dict[PeerId, bool]]] = {}
+    pack_keepers: dict[int, dict[PeerId, bool]] = {}
     absent: dict[PeerId, Millis] = {}
     parted: dict[PeerId, bool] = {}
     trial_until: dict[Digest, Millis] = {}
@@ -87,6 +92,30 @@ class ReplicaTable(msgspec.Struct):
     kept_inputs: dict[PeerId, int] = {}
     claims_changed: bool = True
     ordered: tuple[tuple[PeerId, ...], tuple[PeerId, ...]] | None = None
+
+    def give(self, digest: Digest, giver: PeerId, keeper: PeerId) -> bool:
+        """Note that ``giver`` has served a blob to ``keeper``; return whether that is news."""
+        givers = self.given.setdefault(digest, {}).setdefault(keeper, {})
+        is_new, givers[giver] = giver not in givers, True
+        return is_new
+
+    def was_given(
+        self, digest: Digest, peer: PeerId, is_entitled: Callable[[PeerId], bool]
+    ) -> bool:
+        """Whether a blob has reached ``peer`` by keepers, from this node or an entitled one."""
+        given, found = self.given.get(digest, {}), [peer]
+        for keeper in found:
+            for giver in given.get(keeper, ()):
+                if giver == self.me or is_entitled(giver):
+                    return True
+                if giver not in found:
+                    found.append(giver)
+        return False
+
+    def may_challenge(self, digest: Digest) -> bool:
+        """Whether other keepers know that this one may read a blob, as a challenge does."""
+        is_public = digest in self.inputs and digest not in self.packs
+        return is_public or self.me in self.hosts or self.me in self.given.get(digest, ())
 
     def caught(self, digest: Digest, peer: PeerId) -> bool:
         """Whether a peer's Keep for a blob no longer counts, because it failed challenges."""
@@ -117,9 +146,17 @@ class ReplicaTable(msgspec.Struct):
     def _counts(self, digest: Digest, peer: PeerId, context: CustodyContext) -> bool:
         if self.caught(digest, peer) or not (context.counts(peer) or peer in self.hosts):
             return False
+        if not self._was_served(digest, peer, context.settlement.manifest):
+            return False
         # The trial belongs to the blob: a trial per key could be renewed with fresh keys.
         on_trial = context.now < self.trial_until.get(digest, context.now + 1)
         return (on_trial or peer in self.passed) and self._reachable(peer, context)
+
+    def _was_served(self, digest: Digest, peer: PeerId, manifest: Manifest) -> bool:
+        """Whether a keeper can have a blob. Only with one shard does every node hear each Gave."""
+        stores = (manifest.publisher, *self.hosts)
+        is_unknown = digest not in self.packs or manifest.shards > 1
+        return is_unknown or peer in stores or self.was_given(digest, peer, stores.__contains__)
 
     def _reachable(self, peer: PeerId, context: CustodyContext) -> bool:
         return context.present(peer) or self._in_grace(peer, context.now)
@@ -195,11 +232,13 @@ class ReplicaTable(msgspec.Struct):
         if not self.claims_changed:
             return
         self.claims_changed = False
-        self.kept_inputs = {}
+        self.kept_inputs, self.pack_keepers = {}, {}
         for digest in self.inputs:
             for peer in self.claimed.get(digest, ()):
                 if not self.caught(digest, peer):
                     self.kept_inputs[peer] = self.kept_inputs.get(peer, 0) + 1
+                    for shard in self.shards[digest] if digest in self.packs else ():
+                        self.pack_keepers.setdefault(shard, {})[peer] = True
 
     def lasting(self, settlement: Settlement, digest: Digest) -> bool:
         """Whether an output is certified, so that the publisher may still need it."""

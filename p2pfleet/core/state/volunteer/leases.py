@@ -39,7 +39,7 @@ class OwnLeases(msgspec.Struct):
     """This volunteer's claims by unit. None lapses or needs renewing before ``quiet_until``.
 
     ``unclaimed`` are the units that were started early and have not been claimed since. They are
-    ``held`` while they run, but other nodes hear nothing of them. ``backups`` has, for a unit that
+    ``held`` while they run, but keep no other volunteer off. ``backups`` has, for a unit that
     is held as a backup, the peers that were late when it was claimed.
     """
 

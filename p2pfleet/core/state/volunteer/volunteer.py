@@ -26,7 +26,7 @@ from p2pfleet.core.state.volunteer.starvation import Starvation
 from p2pfleet.core.state.voting import budget
 from p2pfleet.core.state.voting.leases import GIVE_UP_TRIES
 from p2pfleet.core.state.voting.settlement import Settlement
-from p2pfleet.core.wire.messages import Commit, Entry, Failure, Reveal
+from p2pfleet.core.wire.messages import Commit, Entry, Failure, Read, Reveal
 
 OPEN_RETRY_MS = 2_000
 OPEN_RETRY_MAX_MS = 60_000
@@ -252,7 +252,11 @@ class Volunteer(msgspec.Struct):
         aside = self.unannounced.keys() | self.starvation.missing
         taken = (held.keys() | aside if aside else held, self.answers.known)
         ahead = rule.early_units(each_ms, self.slots, self.batch, self.extra_threads) - len(held)
-        starts = max(claims, min(room, ahead)) if self.starts_early else claims
+        starts = (
+            max(claims, min(room, ahead, self._readable(settlement)))
+            if self.starts_early
+            else claims
+        )
         rivals = self.selector.pick(settlement, context, self.assignments, taken, starts)
         # A unit starts early at most once, so that one which fails is claimed and reported.
         early = [
@@ -282,6 +286,7 @@ class Volunteer(msgspec.Struct):
         self.leases.unclaimed.update(dict.fromkeys(early, True))
         self.leases.hold(early, now, Millis(now + settlement.manifest.lease_ms))
         entries = self.leases.claim(settlement, picked, now)
+        entries += [Read(tuple(sorted(early)))] if early else []
         claimed = {number: rivals[number] for number in picked}
         stolen = self.assignments.steal(claimed, settlement.shard, now)
         self.leases.note_steals(settlement, claimed, stolen, now)
@@ -316,6 +321,12 @@ class Volunteer(msgspec.Struct):
             each_ms, self.slots, settlement.manifest.lease_ms, self.extra_threads
         )
         return max(0, min(room, most - len(self.held.keys() - self.leases.unclaimed)))
+
+    def _readable(self, settlement: Settlement) -> int:
+        """Return how many more inputs other nodes would serve before further answers arrive."""
+        committed = settlement.grants[self.me].committed if self.me in settlement.grants else 0
+        unanswered = len(self.held) + len(self.unannounced) + len(self.answers.known) - committed
+        return rule.unanswered_max(committed, settlement.drafting, self.batch) - unanswered
 
     def _claim_started(self, settlement: Settlement, context: ClaimContext) -> list[Entry]:
         """Claim the units that were started early. Finished ones come first, and then commit."""

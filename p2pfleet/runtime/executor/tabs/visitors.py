@@ -155,7 +155,6 @@ class VisitorRuns:
         limits = opened.manifest.limits
         limits = replace(limits, output_bytes=min(OUTPUT_BYTES_MAX, limits.output_bytes))
         async with job.inputs:
-            opened.inputs.route(act)
             inputs = {act.unit: await opened.input_of(act.unit, act.sources)}
             async with visitor.turn(act.job, opened.manifest, self._context.project):
                 lent = nullcontext(await visitor.child(act.job, job.work))

@@ -155,7 +155,9 @@ async def test_each_pipelined_range_has_its_own_access_check(tmp_path: Path, bul
         shelf.put(data)
     config = msgspec.structs.replace(QUICK, bulk=bulk)
     async with (
-        node(1, blobs=shelf, config=config, may_fetch=lambda _, cid: cid != cid_of(denied)) as a,
+        node(
+            1, blobs=shelf, config=config, may_fetch=lambda _, cid, *at: cid != cid_of(denied)
+        ) as a,
         node(2, a.addresses, config=config) as b,
     ):
         await meet(a, b)
@@ -311,7 +313,7 @@ async def test_a_blob_is_served_only_to_authorized_peers(tmp_path: Path) -> None
     asked: list[tuple[PeerId, Cid]] = []
     friends: set[PeerId] = set()
 
-    def may_fetch(peer: PeerId, cid: Cid) -> bool:
+    def may_fetch(peer: PeerId, cid: Cid, *_: int) -> bool:
         asked.append((peer, cid))
         return cid != cid_of(held) or peer in friends
 
@@ -345,7 +347,7 @@ async def test_a_denied_blob_is_looked_up_and_answered_like_an_absent_one(
     held = shelf.put(noise(5_000, 1))
     ranges = [(0, 5_000), (0, 0), (4_999, 1), (0, 5_001), (5_000, 0), (10**6, 7)]
     async with (
-        node(1, blobs=shelf, may_fetch=lambda peer, cid: cid != held) as a,
+        node(1, blobs=shelf, may_fetch=lambda peer, cid, *_: cid != held) as a,
         node(2, a.addresses) as b,
     ):
         await meet(a, b)

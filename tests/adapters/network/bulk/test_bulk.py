@@ -262,7 +262,7 @@ async def test_a_blob_that_is_denied_looks_like_one_that_is_not_here(tmp_path: P
     shelf = shelf_of(tmp_path, DATA)
     requests = [(0, len(DATA)), (0, 0), (5, 1), (0, len(DATA) + 1), (10**7, 3)]
 
-    def may_fetch(peer: PeerId, cid: Cid) -> bool:
+    def may_fetch(peer: PeerId, cid: Cid, *_: int) -> bool:
         return cid != held
 
     async with node(1, blobs=shelf, may_fetch=may_fetch) as a, node(2, a.addresses) as b:

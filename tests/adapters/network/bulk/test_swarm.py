@@ -246,7 +246,7 @@ async def test_a_range_that_is_not_here_yet_is_answered_as_absent(packs: Open) -
             assert b"".join(got) == BIG[third + 5 : third + 700_005]
             for offset, length in ((third - 1, 2), (third + PIECE_BYTES - 1, 2), (0, 9), (0, 0)):
                 assert not await ask(offset, length)
-            first.bulk._answers._may_fetch = lambda peer, cid: False
+            first.bulk._answers._may_fetch = lambda *_: False
             assert not await ask(third, 1), "and what is denied is not here"
             question = PieceQuestion(second, cid_of(BIG))
             assert await question.to(first) == Pieces(False, b"", (), 0)

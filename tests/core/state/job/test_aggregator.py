@@ -6,6 +6,7 @@ import pytest
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
+from p2pfleet.core.model.ids import cid_from_sha256
 from p2pfleet.core.model.job import FixedQuorum
 from p2pfleet.core.rules import shards as rule
 from p2pfleet.core.state.job.aggregator import ShardAggregator
@@ -71,7 +72,7 @@ def test_the_publisher_visits_only_shards_whose_deliveries_are_overdue():
 def test_an_aggregator_calls_in_its_slot_and_not_at_the_nodes_next_look_around():
     bench = Bench()
     bench.meet(BOB)
-    sealed = unseal(seal(manifest(units=40, shards=4)))
+    sealed = unseal(seal(manifest(units=400, shards=40)))  # too many to stay with the publisher
     bench.tell(ev.ManifestReceived(BOB, sealed))
     bench.tell(ev.JobOpened(sealed.job))
     bench.wait(3_000)
@@ -111,7 +112,7 @@ def test_voters_give_a_certified_output_to_the_aggregators_only(count):
             members = list(job.shards.members.get(shard, ()))
             lowest = rule.reporters(job.manifest.salt, shard, [machine.node.me, *members])
             for other in {*members, peer("a stranger")} - {*unit.votes}:
-                allowed = not job.holds_back(other, output)
+                allowed = bool(machine.node.may_fetch(other, cid_from_sha256(output)))
                 assert allowed == (count == 4 and unit.state == "certified" and other in lowest)
                 given.add((unit.state, allowed))
     assert given >= {("open", False), ("certified", False), ("certified", count == 4)}

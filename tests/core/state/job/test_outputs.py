@@ -61,22 +61,22 @@ def test_when_a_unit_is_certified_its_output_is_still_held_back() -> None:
     assert MALLORY not in may(bench)
 
 
-def test_when_a_unit_is_final_anybody_may_have_its_output() -> None:
+def test_when_a_unit_is_final_only_the_publisher_may_still_have_its_output() -> None:
     bench, job = working(units=1)
     execute(bench, job, 0)
     bench.wait(WINDOW_MS + 120)
     bench.hear(Poll(job.job)[PAULA].says(ms.Audit(0, GOOD)))
     assert bench.state(0) == "settled"
-    assert MALLORY in may(bench)
+    assert may(bench) == {PAULA}
 
 
-def test_when_a_job_has_ended_anybody_may_have_its_outputs() -> None:
+def test_when_a_job_has_ended_nobody_may_have_its_outputs() -> None:
     bench, job = working(units=1)
     execute(bench, job, 0)
     bench.tell(
         received(PAULA, seal(ms.Closure(NETWORK, job.job, PAULA, True, job.manifest.issued_ms)))
     )
-    assert MALLORY in may(bench)
+    assert may(bench) == set()
 
 
 def test_a_publisher_gives_nobody_what_it_fetched_while_its_job_runs() -> None:
@@ -86,12 +86,13 @@ def test_a_publisher_gives_nobody_what_it_fetched_while_its_job_runs() -> None:
     assert may(bench) == set()
 
 
-def test_models_tables_and_inputs_are_given_to_everybody() -> None:
-    for bench in (working()[0], publishing()[0]):
+def test_only_models_and_tables_are_given_to_everybody() -> None:
+    for bench, is_noted in ((working()[0], True), (publishing()[0], False)):
         (job,) = bench.node.jobs.values()
-        for cid in (job.manifest.model, job.manifest.table, cid_of(b"an input")):
-            assert bench.node.may_fetch(MALLORY, cid)
-        assert bench.node.may_fetch(MALLORY, Cid(b"no name of anything"))
+        for cid in (job.manifest.model, job.manifest.table):
+            assert bench.node.may_fetch(MALLORY, cid, public=is_noted)
+        assert not bench.node.may_fetch(MALLORY, cid_of(b"an input"))
+        assert not bench.node.may_fetch(MALLORY, Cid(b"no name of anything"))
 
 
 def test_a_node_that_has_not_read_its_store_yet_gives_nothing() -> None:

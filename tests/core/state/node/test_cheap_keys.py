@@ -134,6 +134,7 @@ def test_a_volunteer_without_the_blob_challenges_its_keepers_on_the_model(honest
     blob = meant_for(4, job.job)
     with_pack(bench, job, blob)
     bench.node.jobs[job.job].custody.table.inputs[MODEL] = 1_000
+    bench.tell(ev.PublisherLeaving(job.job, PAULA))
     bench.hear(*(Voter(one, job.job).says(ms.Keep((blob,))) for one in (BOB, CAROL, DAVE)))
     has: dict[PeerId, tuple[Digest, ...]] = dict.fromkeys((BOB, CAROL, DAVE), (MODEL,))
     answer(bench, 2 * TRIAL_MS if honest else 10_000, has if honest else {})

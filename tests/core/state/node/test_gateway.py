@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import Reject
+from p2pfleet.core.model.ids import cid_from_sha256
 from p2pfleet.core.model.job import Effort
 from p2pfleet.core.state.job import hand_out, visitors
 from p2pfleet.core.wire import messages as ms
@@ -94,12 +95,12 @@ def test_an_overdue_claim_is_released_and_no_fault_becomes_a_failure():
 def test_a_visitors_output_goes_only_to_a_peer_that_has_revealed(me):
     bench, job = serving(me, units=1, quorum=3)
     answer(bench, job, TABS[0], 0)
-    state, bob = bench.node.jobs[job], Poll(job)[BOB]
+    output, bob = cid_from_sha256(GOOD), Poll(job)[BOB]
     commit = bob.commits({0: GOOD})
     bench.hear(commit)
-    assert state.holds_back(BOB, GOOD)
+    assert not bench.node.may_fetch(BOB, output)
     bench.hear(bob.reveals(commit))
-    assert (state.holds_back(BOB, GOOD), state.holds_back(CAROL, GOOD)) == (False, True)
+    assert [one for one in (BOB, CAROL) if bench.node.may_fetch(one, output)] == [BOB]
 
 
 @pytest.mark.parametrize(

@@ -6,18 +6,18 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.model.ids import PeerId, cid_of, sha256
+from p2pfleet.core.model.ids import PeerId, sha256
 from p2pfleet.core.rules import claims, shards
 from p2pfleet.core.state.job.aggregator import STARVED_MS
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.handlers.shards import peer_targets
-from p2pfleet.core.state.node.input_routes import ALLOWANCE_FIRST, route
+from p2pfleet.core.state.node.input_routes import Route
 from p2pfleet.core.wire import messages as ms
-from tests.core.bench import Bench, only
+from tests.core.bench import Bench
 from tests.core.samples import ALICE, BOB, CAROL, DAVE, MALLORY, PAULA, Poll, manifest, seal, unseal
 
+PACK = sha256(b"a pack")
 MEMBERS = (ALICE, BOB, CAROL, DAVE)
 
 
@@ -39,66 +39,47 @@ def ranked(job: Job, run: int) -> list[PeerId]:
     return sorted(MEMBERS, key=lambda one: claims.rank(job.manifest.salt, run, one))
 
 
-def test_every_voter_asks_the_connected_members_that_rank_before_it() -> None:
-    asked = 0
-    for me in MEMBERS:
-        bench, job, told = volunteer(me)
-        for unit in range(40):
-            order = ranked(job, unit)
-            assert route(bench.node, job, unit, bench.now)[1] == tuple(order[: order.index(me)])
-        for execute in only(ef.Execute, told):
-            assert execute.proxies == route(bench.node, job, execute.unit, bench.now)[1]
-            asked += 1
-    assert asked
-
-
-def test_without_the_publisher_all_members_are_asked_in_the_same_order() -> None:
+def test_with_the_publisher_no_proxy_is_asked_and_without_it_all_members_in_one_order() -> None:
     bench, job, _ = volunteer()
+    assert {bench.node.input_route(job.id, unit, PACK) for unit in range(40)} == {
+        Route(direct=True)
+    }
     bench.tell(ev.PeerDisconnected(PAULA))
-    for unit in range(40):
-        others = tuple(one for one in ranked(job, unit) if one != ALICE)
-        assert route(bench.node, job, unit, bench.now) == ((), others)
-
-
-def test_the_units_of_a_small_job_share_a_route_and_a_single_voter_needs_none() -> None:
-    bench, job, _ = volunteer(ranked(volunteer()[1], 0)[-1], total_bytes=2**20)
-    routes = {route(bench.node, job, unit, bench.now) for unit in range(40)}
-    assert routes == {((), tuple(ranked(job, 0)[:-1]))}
-    bench, job, _ = volunteer(quorum=1)
-    assert {route(bench.node, job, unit, bench.now) for unit in range(40)} == {((), ())}
+    others = sorted(MEMBERS[1:], key=lambda one: shards.rank(job.manifest.salt, 0, one))
+    routes = {bench.node.input_route(job.id, unit, PACK) for unit in range(40)}
+    assert routes == {Route(proxies=tuple(others))}
 
 
 def test_an_earlier_claimant_is_a_holder_unless_it_is_excluded() -> None:
     bench, job, _ = volunteer()
-    unit = next(unit for unit in range(40) if ranked(job, unit)[0] == ALICE)
-    bench.hear(Poll(job.id)[BOB].says(ms.Claim((unit,))))
-    assert route(bench.node, job, unit, bench.now) == ((BOB,), ())
+    bench.hear(Poll(job.id)[BOB].says(ms.Claim((7,))))
+    assert bench.node.input_route(job.id, 7, PACK).holders == (BOB,)
     job.settlement.excluded[BOB] = True
-    assert route(bench.node, job, unit, bench.now) == ((), ())
+    assert bench.node.input_route(job.id, 7, PACK).holders == ()
 
 
 def test_the_keepers_of_a_pack_are_the_connected_peers_that_declare_this_one() -> None:
     bench, job, _ = volunteer()
-    for one, pack in ((BOB, b"first"), (MALLORY, b"first"), (CAROL, b"second")):
-        bench.hear(Poll(job.id)[one].says(ms.Keep((sha256(pack),))))
-    assert bench.node.keepers(job.id, cid_of(b"first")) == [BOB]
+    for one, pack in ((BOB, PACK), (MALLORY, PACK), (CAROL, sha256(b"another"))):
+        bench.hear(Poll(job.id)[one].says(ms.Keep((pack,))))
+    assert bench.node.input_route(job.id, 7, PACK).holders == (BOB,)
 
 
-def test_a_node_downloads_only_for_volunteers_and_more_for_those_that_vote() -> None:
+def test_a_node_downloads_only_its_own_units_for_a_later_rank_or_as_a_proxy() -> None:
     bench, job, _ = volunteer()
-    allowance = bench.node.proxy_allowance
-    job.settlement.answered[BOB] = {1: True, 2: True}
-    job.settlement.excluded[CAROL] = True
-    bench.tell(ev.PeerDisconnected(DAVE))
-    found = [allowance(job.id, one) for one in (MALLORY, BOB, CAROL, DAVE)]
-    assert found == [ALLOWANCE_FIRST, ALLOWANCE_FIRST + 4, 0, 0]
+    assert job.volunteer.held
+    for unit in range(40):
+        order = ranked(job, unit)
+        is_first = unit in job.volunteer.held and order.index(ALICE) < order.index(BOB)
+        assert bench.node.downloads_for(job.id, BOB, unit, PACK, False) == is_first
+    assert bench.node.downloads_for(job.id, BOB, 0, PACK, True)
     for field, value in (("custody_bytes", 0), ("hindered", "the disk is full")):
         before = getattr(bench.node, field)
         setattr(bench.node, field, value)
-        assert allowance(job.id, BOB) == 0
+        assert not bench.node.downloads_for(job.id, BOB, 0, PACK, True)
         setattr(bench.node, field, before)
     bench.tell(ev.PeerDisconnected(PAULA))
-    assert allowance(job.id, BOB) == 0
+    assert not bench.node.downloads_for(job.id, BOB, 0, PACK, True)
 
 
 def test_the_aggregator_stays_with_the_publisher_and_the_next_joins_if_the_shard_starves() -> None:
@@ -106,7 +87,7 @@ def test_the_aggregator_stays_with_the_publisher_and_the_next_joins_if_the_shard
     for place, total_bytes, expected in (
         (0, 2**30, [True, True]),
         (1, 2**30, [False, True]),
-        (0, 2**20, [False, False]),
+        (0, 2**20, [True, True]),
     ):
         bench, job, _ = volunteer(order[place], total_bytes, shards=4)
         job.shards.home, job.aggregator.undecided = 0, (0, bench.now)

@@ -191,10 +191,10 @@ def test_after_a_lapse_a_new_key_gets_a_claim_only_with_its_answer():
     arrive(bench, TAB[1], AWAY)
     bench.wait(2 * visitors.FIRST_PATIENCE_MS)
     ((_, unit),) = handed(bench)
-    assert entries(bench.effects) == []
+    assert entries(bench.effects) == [ms.Read((unit,))]
     answer(bench, job, TAB[1], unit)
     bench.wait(1_000)
-    said = entries(bench.effects)
+    said = entries(bench.effects)[1:]
     assert unit in said[0].units
     assert [one.items[0].unit for one in said if isinstance(one, ms.Commit)] == [unit]
     assert len(handed(bench)) > 2

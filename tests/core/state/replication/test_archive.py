@@ -47,7 +47,7 @@ def archived():
 
 
 def may_fetch(bench, output, *peers):
-    return [bench.node.may_fetch(one, cid_from_sha256(output)) for one in peers]
+    return [bool(bench.node.may_fetch(one, cid_from_sha256(output))) for one in peers]
 
 
 def offered(bench, job):
@@ -87,7 +87,7 @@ def test_a_host_keeps_every_frame_and_output_in_little_memory_also_after_a_resta
     meet(again, PAULA)
     assert offered(again, job) == len(only(ef.SaveFrame, effects)) > 4 * UNITS
     assert all(may_fetch(again, one, PAULA, CAROL) == [True, False] for one in OUTPUTS)
-    assert may_fetch(again, PACK, CAROL) == [True]
+    assert may_fetch(again, PACK, PAULA, CAROL) == [True, False]
 
 
 def test_a_finished_job_is_archived_before_a_larger_one():

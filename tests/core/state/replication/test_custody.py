@@ -124,6 +124,7 @@ def test_beyond_the_quota_nothing_is_taken_and_one_publisher_gets_half_of_it() -
 
 def test_what_is_missing_after_a_restart_is_dropped_and_the_rest_still_kept() -> None:
     bench, job = keeping()
+    bench.tell(ev.PublisherLeaving(job.job, PAULA))
     bench.wait(40_000)
     arrive(bench, job.job, bench.effects)
     bench.wait(1_100)
@@ -218,7 +219,7 @@ def test_a_custodian_gives_an_output_to_nobody_but_the_publisher_also_after_a_re
             custody.table, node.jobs[job.job].settlement, MALLORY, GOOD
         )
         assert node.may_fetch(PAULA, cid)
-        assert node.may_fetch(MALLORY, manifest().model), "inputs are for everybody"
+        assert node.may_fetch(MALLORY, manifest().model, public=True)
     assert not restarted(bench).node.may_fetch(MALLORY, cid)
 
 
@@ -380,10 +381,12 @@ def test_no_large_pack_is_copied_until_the_publisher_says_that_it_leaves() -> No
         assert (fetch.ref.sha256, fetch.sources[0]) == (blob, PAULA)
 
 
-def test_the_packs_of_a_small_job_are_copied_once_its_voters_have_them() -> None:
-    bench, _, blob = deferring(2, rule.SMALL_BYTES)
+@pytest.mark.parametrize("voted", [True, False])
+def test_the_packs_of_a_small_job_are_copied_by_its_voters(voted: bool) -> None:
+    bench, job, blob = deferring(2, rule.SMALL_BYTES)
+    bench.node.jobs[job].settlement.answered.update({ALICE: {}} if voted else {})
     assert wanted(bench.wait(QUIET_MS - 100)) == []
-    assert wanted(bench.wait(1_200)) == [blob]
+    assert (blob in wanted(bench.wait(1_200))) == voted
 
 
 def test_further_custodians_copy_from_the_first_and_from_the_publisher_if_that_fails() -> None:
@@ -397,6 +400,7 @@ def test_further_custodians_copy_from_the_first_and_from_the_publisher_if_that_f
 
 def test_a_false_keep_does_not_make_custodians_ask_a_publisher_that_stays() -> None:
     bench, job, blob = deferring()
+    bench.node.jobs[job].settlement.answered.update({one: {} for one in (ALICE, *OTHERS)})
     told = bench.hear(Poll(job)[MALLORY].says(ms.Keep((blob,)))) + bench.wait(1_100)
     for _ in range(2):
         (fetch,) = only(ef.Fetch, told)
@@ -432,7 +436,8 @@ def test_no_unit_is_claimed_while_a_leaving_publisher_uploads_the_packs(ends: st
     seconds = rule.step_ms(LARGE) // 1_000 - 14 if ends == "stalled" else 2
     told = bench.wait(7_000) if ends == "silent" else leaving_for(bench, job, seconds)
     (execute,) = only(ef.Execute, told)
-    assert (PAULA in execute.sources) == (ends != "kept")
+    route = bench.node.input_route(job, execute.unit, min(state.custody.table.packs))
+    assert route.direct == (ends != "kept")
 
 
 def test_only_members_of_its_shard_rank_for_a_pack() -> None:

@@ -196,7 +196,7 @@ def test_a_volunteer_gives_a_host_an_output_only_once_it_is_revealed():
     assert not bench.node.may_fetch(HOST, output)
     bench.wait(20_000)
     assert any(isinstance(entry, ms.Reveal) for entry in entries(bench.effects))
-    assert (bench.node.may_fetch(HOST, output), bench.node.may_fetch(BOB, output)) == (True, False)
+    assert [one for one in (HOST, BOB) if bench.node.may_fetch(one, output)] == [HOST]
 
 
 def test_a_host_gives_an_output_only_to_the_publisher_and_to_the_units_voters():
@@ -204,8 +204,8 @@ def test_a_host_gives_an_output_only_to_the_publisher_and_to_the_units_voters():
     meet(bench, CAROL)
     bench.hear(*poll.closed({ALICE: {0: GOOD}, BOB: {0: OTHER}}))
     arrive(bench, job, bench.wait(HEAD_START_MS + 2_000))
-    allowed = [bench.node.may_fetch(one, cid_from_sha256(GOOD)) for one in (PAULA, BOB, CAROL)]
-    assert allowed == [True, True, False]
+    output = cid_from_sha256(GOOD)
+    assert [one for one in (PAULA, BOB, CAROL) if bench.node.may_fetch(one, output)] == [PAULA, BOB]
 
 
 @pytest.mark.parametrize("hosted", [True, False])
@@ -294,8 +294,8 @@ def test_only_a_newer_list_of_the_owners_key_is_taken():
 def test_a_host_serves_no_blob_to_a_banned_volunteer():
     bench, _, _ = hosting()
     bench.tell(ev.BansChanged((BOB,)))
-    pack = cid_from_sha256(PACK)
-    assert (bench.node.may_fetch(ALICE, pack), bench.node.may_fetch(BOB, pack)) == (True, False)
+    model = bench.settlement().manifest.model
+    assert [one for one in (ALICE, BOB) if bench.node.may_fetch(one, model, True)] == [ALICE]
 
 
 def test_visitors_blocks_go_from_a_host_to_the_owner_alone():

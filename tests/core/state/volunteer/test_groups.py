@@ -37,7 +37,8 @@ def test_a_gpu_holds_two_large_groups_within_its_share_and_returns_them_when_it_
     assert [group_units(2, left, 4, 0, gpus=1) for left in (100, 100_000)] == [25, 64 + 2_048]
     bench, job = opened(400, options=RunOptions(32, 12_800))
     bench.tell(ev.SlotsChanged(job.job, 2, gpus=1))
-    execute(bench, job, executed_units(bench.effects)[0], 100)
+    for unit in executed_units(bench.effects)[:2]:  # one group of 64 prompts
+        execute(bench, job, unit, 100)
     bench.wait(1_000)
     held = bench.node.jobs[job.job].volunteer.held
     assert len(held) == 3 + 64

@@ -8,7 +8,7 @@ from p2pfleet.core.model.job import Confidence
 from p2pfleet.core.rules.terms import trusted_checks
 from p2pfleet.core.state.job import neighbours
 from p2pfleet.core.state.job.job import Job
-from p2pfleet.core.state.node import collecting, input_routes
+from p2pfleet.core.state.node import collecting
 from p2pfleet.core.state.node.bans import enforce_bans
 from p2pfleet.core.state.node.gateway import gateway_round
 from p2pfleet.core.state.node.handlers import models
@@ -41,11 +41,10 @@ def advance(node: NodeState, job: Job, now: Millis) -> list[Effect]:
         return []
     job.participants.slotless = node.membership.slotless()
     if job.visitors is None and not node.visits:
-        return input_routes.attach(node, job, _own_round(node, job, now), now)
+        return _own_round(node, job, now)
     if job.visitors is not None and job.visitors.suits:
         job.visitors.touch({**job.settlement.touched, **job.settlement.dirty})
-    effects = _own_round(node, job, now) + gateway_round(node, job, now)
-    return input_routes.attach(node, job, effects, now)
+    return _own_round(node, job, now) + gateway_round(node, job, now)
 
 
 def open_next(node: NodeState, now: Millis) -> list[Effect]:

@@ -5,9 +5,7 @@ from __future__ import annotations
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Send
 from p2pfleet.core.model.ids import Digest, Millis
-from p2pfleet.core.model.job import PLAIN
 from p2pfleet.core.model.needs import DRAFTS
-from p2pfleet.core.rules.custody import SMALL_BYTES
 from p2pfleet.core.state.job import neighbours
 from p2pfleet.core.state.job.aggregator import FED_SHARDS_MAX
 from p2pfleet.core.state.job.private import Private
@@ -98,9 +96,8 @@ def on_inputs_known(node: NodeState, event: ev.InputsKnown, now: Millis) -> list
     if event.chosen is not None:
         job.private = job.private or Private()
         job.private.opened(event.chosen, event.delegate, own=job.publisher is not None)
-    terms = job.manifest
-    large = event.options != PLAIN or terms.total_bytes > SMALL_BYTES
-    deferred = (large and terms.shards <= FED_SHARDS_MAX) or bool(job.participants.hosts)
+    job.readers.batch = event.options.batch
+    deferred = job.manifest.shards <= FED_SHARDS_MAX or bool(job.participants.hosts)
     job.custody.copies.weights = frozenset(blob.sha256 for blob in event.options.weights)
     job.custody.inputs_known(job.manifest, event.packs, now, deferred)
     return advance(node, job, now)

@@ -12,6 +12,7 @@ from p2pfleet.core.rules.admission import judge_frame, weight
 from p2pfleet.core.state.job import archiving, intake
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.job.relay import Route
+from p2pfleet.core.state.node import access
 from p2pfleet.core.state.node.handlers import abandoned
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.handlers.jobs import end, free_votes, must_keep
@@ -56,6 +57,7 @@ def on_frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effe
     if not taken:
         return [] if own else _suspect_equivocation(job, frame)
     node.parts.resting.discard(job.id)
+    job.readers.hear(frame.frame, lambda n: bool(job.archive) or access.is_open(job, n, now))
     effects: list[Effect] = [SaveFrame(job.id, frame.sealed)]
     effects += _pass_on(node, job, source, frame, now) if told else _send(node, job, frame, now)
     if job.archive is None:
@@ -72,7 +74,8 @@ def _refusal(
     author, shard = frame.author, frame.frame.shard
     if job.deferred and author not in job.participants.hosts:
         return []
-    if not job.takes(shard):  # it has just left the shard, or the sender errs
+    serves_inputs = node.me in job.custody.table.pack_keepers.get(shard, ())
+    if not (job.takes(shard) or serves_inputs):  # it has just left the shard, or the sender errs
         was_member = shard in job.logs
         return job.frame_sync.tell(job, source, shard, now, whole=False) if was_member else []
     if job.id in node.rationed and not _within_ration(
@@ -91,9 +94,12 @@ def _suspect_equivocation(job: Job, frame: VerifiedFrame) -> list[Effect]:
 
 
 def _send(node: NodeState, job: Job, frame: VerifiedFrame, now: Millis) -> list[Effect]:
-    """Send a frame that was signed here to the members of its shard."""
+    """Send a frame that was signed here to the members of its shard, and to its keepers."""
     node.openings.active_at[job.id] = now
     others = job.participants.mates(frame.frame.shard, node.membership.present())
+    if job.manifest.shards > 1 and not job.oversees:  # a keeper may serve another shard by now
+        keepers = job.custody.table.pack_keepers.get(frame.frame.shard, ())
+        others = tuple(sorted({*others, *filter(node.membership.here, keepers)}))
     if not others:
         return []
     node.pace.left(len(others) if frame.author == node.me else 0, now)

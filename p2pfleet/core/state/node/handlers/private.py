@@ -35,7 +35,7 @@ def on_requested(node: NodeState, event: ev.KeysRequested, now: Millis) -> list[
         return job.publisher.judge.executions.open_job(job.settlement, node.sources(job))
     counting = counts(job, node.standing)
     effects = job.private.give(
-        job.settlement, event.peer, event.recipient, event.units, now, counting
+        job.settlement, job.readers, event.peer, event.recipient, event.units, now, counting
     )
     return effects + advance(node, job, now)
 
@@ -51,7 +51,9 @@ def _delegated(node: NodeState, job: Job, event: ev.KeysRequested, now: Millis) 
     if node.membership.here(publisher):
         return []  # the list of readers must not grow while the publisher reads it
     counting = counts(job, node.standing)
-    return private.give(job.settlement, event.peer, event.recipient, event.units, now, counting)
+    return private.give(
+        job.settlement, job.readers, event.peer, event.recipient, event.units, now, counting
+    )
 
 
 def on_received(node: NodeState, event: ev.KeysReceived, now: Millis) -> list[Effect]:

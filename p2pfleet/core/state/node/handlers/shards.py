@@ -8,7 +8,6 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, PeerTarget, Send
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.rules.claims import GROUP_MS
-from p2pfleet.core.rules.custody import SMALL_BYTES
 from p2pfleet.core.rules.shards import MATES_MAX, delivery_ms, meeting_key, reporters
 from p2pfleet.core.state.job.aggregator import FED_SHARDS_MAX
 from p2pfleet.core.state.job.job import Job
@@ -124,8 +123,7 @@ def peer_targets(job: Job, present: Callable[[PeerId], bool], now: Millis) -> li
 def _is_fed(job: Job) -> bool:
     """Whether a job's aggregators download the inputs for their shards."""
     terms = job.manifest
-    many = bool(delivery_ms(terms.shards)) and terms.shards <= FED_SHARDS_MAX
-    return many and terms.total_bytes > SMALL_BYTES
+    return bool(delivery_ms(terms.shards)) and terms.shards <= FED_SHARDS_MAX
 
 
 def _feeds(job: Job, present: Callable[[PeerId], bool], now: Millis) -> bool:

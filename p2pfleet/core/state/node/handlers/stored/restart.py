@@ -63,6 +63,8 @@ def on_job_restored(node: NodeState, event: ev.JobRestored, now: Millis) -> list
     if event.keys_given or event.delegation is not None:
         job.private = Private()
         job.private.restore(event.keys_given)
+        for row in event.keys_given:
+            job.readers.charge(row.peer, row.unit, now)
         if event.delegation is not None:
             job.private.delegation.restore(event.delegation, event.keys_given)
     if event.state != "active":
@@ -82,6 +84,7 @@ def on_frame_restored(node: NodeState, event: ev.FrameRestored, now: Millis) -> 
     if frame.author == node.me:
         node.outlive(frame.frame.incarnation)
     if job.archive is not None:
+        job.readers.hear(frame.frame)
         archiving.apply(job, frame, now)
         return []
     replay(node, job, frame, now)
@@ -91,6 +94,7 @@ def on_frame_restored(node: NodeState, event: ev.FrameRestored, now: Millis) -> 
 def replay(node: NodeState, job: Job, frame: VerifiedFrame, now: Millis) -> None:
     """Apply a stored frame. Its units are decided later, by :func:`resume`."""
     own = frame.author == node.me
+    job.readers.hear(frame.frame)
     intake.apply(job.settlement, frame, now, counts(job, node.standing), decide=False, own=own)
     job.custody.applied(frame.frame, now)
     if own and job.volunteer is not None:
