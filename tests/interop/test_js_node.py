@@ -83,10 +83,10 @@ def test_a_js_node_finds_the_network_checks_a_job_and_its_blobs_and_becomes_a_pe
 
             js.until("no-blob")
             blobs = {one["blob"]: one for one in js.told("blob")}
-            assert set(blobs) == {"table", "model", "pack"}
+            assert set(blobs) == {"table", "model"}
             assert blobs["model"]["bytes"] == model.stat().st_size
             assert {one["peer"] for one in blobs.values()} == {publisher}
-            assert [(one["tensor"], one["shape"]) for one in js.told("range")] == [("x", [2, 512])]
+            assert [one["inputs"] for one in js.told("refused")] == [UNITS], "it has no claim"
             for client in (net.owner.client, volunteer.client):
                 assert not any(
                     one["peer"] == me["peer"] and one["software"] for one in client.call("peers")

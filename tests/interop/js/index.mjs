@@ -4,7 +4,7 @@
 //                    "votes_a_subnet": 0, "closed": false}, "bootstrap": "/ip4/.../p2p/..."}'
 //
 // It knows a network's parameters and one address. It joins the DHT, finds the other nodes by the
-// rendezvous key, waits for a manifest to come by gossip, takes the job's blobs from its publisher,
+// rendezvous key, waits for a manifest to come by gossip, takes the job's model from its publisher,
 // waits for a line on standard input, greets everybody and asks for the manifest once more by a
 // summary. Each step is a line of JSON on standard output. It leaves when standard input ends; what
 // failed is the line `failed`, and exit 1.
@@ -27,7 +27,7 @@ import * as Digest from 'multiformats/hashes/digest'
 import { Refused, cidOf, cidText, hex, need, same, sha256 } from './canonical.mjs'
 import {
   Ignored, MESSAGE_MAX, Network, admit, answered, believe, blobRequest, hello,
-  jobsSummary, open, openBundle, openBytes, openTable, ownRecord, readMessage
+  jobsSummary, open, openBytes, openTable, ownRecord, readMessage
 } from './rules.mjs'
 
 const FRAMES = '/p2pfleet/frames/1.0.0'
@@ -244,26 +244,18 @@ class Guest {
     return content
   }
 
-  /** Fetch and check what a job consists of: table, model, its first pack and one input alone. */
+  /** Fetch and check a job's table and model. Its inputs are only for those who claim them. */
   async take (job, peer) {
     const table = openTable(await this.blob(peer, 'table', job.table, job.tableBytes), job)
-    await this.blob(peer, 'model', job.model, job.modelBytes)
+    const model = await this.blob(peer, 'model', job.model, job.modelBytes)
 
-    const inPack = table.units.filter(({ pack }) => pack === 0)
-    const length = Math.max(...inPack.map(({ offset, length }) => offset + length))
-    const pack = await this.blob(peer, 'pack', table.packs[0], length)
-    for (const unit of inPack) {
-      const input = pack.subarray(unit.offset, unit.offset + unit.length)
-      need(same(sha256(input), unit.sha256), 'input: other bytes than the table names')
-      openBundle(input)
+    const part = await this.range(peer, job.model, 10, 20)
+    need(part !== null && same(part, model.subarray(10, 30)), 'range: other bytes than the blob has')
+
+    for (const { pack, offset, length } of table.units) {
+      need(await this.range(peer, table.packs[pack], offset, length) === null, 'a pack was served')
     }
-
-    const last = table.units.at(-1)
-    const alone = await this.range(peer, table.packs[last.pack], last.offset, last.length)
-    need(alone !== null, 'range: not there')
-    need(same(sha256(alone), last.sha256), 'range: other bytes than the table names')
-    const [{ name, shape }] = openBundle(alone)
-    report('range', { unit: job.units - 1, bytes: last.length, tensor: name, shape })
+    report('refused', { inputs: table.units.length })
 
     const nowhere = cidOf(crypto.getRandomValues(new Uint8Array(32)))
     need(await this.range(peer, nowhere, 0, 1) === null, 'a blob that nobody has was found')
