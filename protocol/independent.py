@@ -212,13 +212,15 @@ FIGURES = record(
     done=COUNT,
     open=many(record(job=HASH, total=COUNT, done=COUNT), 0, 32),
 )
+MANIFEST = record(
+    network=HASH, publisher=HASH, name=text(1, 120), model=CID, model_bytes=SIZE, table=CID,
+    table_bytes=SIZE, units=whole(1, 1_000_000), total_bytes=whole(0, 2**50), limits=LIMITS,
+    comparison=COMPARISON, stop=STOP, shards=whole(1, 4096), lease_ms=whole(1000, DAY_MS),
+    issued_ms=COUNT, expires_ms=COUNT, salt=octets(16, 16), trust=TRUST, work=COUNT,
+    labels=LABELS, effort=EFFORT)  # fmt: skip
 BODY = tagged(
-    ("p2pfleet/1/manifest", "Manifest", record(
-        network=HASH, publisher=HASH, name=text(1, 120), model=CID, model_bytes=SIZE, table=CID,
-        table_bytes=SIZE, units=whole(1, 1_000_000), total_bytes=whole(0, 2**50), limits=LIMITS,
-        comparison=COMPARISON, stop=STOP, shards=whole(1, 4096), lease_ms=whole(1000, DAY_MS),
-        issued_ms=COUNT, expires_ms=COUNT, salt=octets(16, 16), trust=TRUST, work=COUNT,
-        labels=LABELS, effort=EFFORT)),
+    ("p2pfleet/1/manifest", "Manifest", MANIFEST),
+    ("p2pfleet/1/kept-manifest", "KeptManifest", MANIFEST),
     ("p2pfleet/1/closure", "Closure", record(
         network=HASH, job=HASH, publisher=HASH, completed=boolean, issued_ms=COUNT)),
     ("p2pfleet/1/peer", "PeerRecord", record(
@@ -521,7 +523,7 @@ def open_sealed(sealed: dict[str, Any]) -> dict[str, Any]:
              "Receipt": "publisher", "Members": "owner", "Invitation": "owner",
              "Admission": "key", "Acceptance": "member", "JobsRecord": "publisher",
              "Description": "owner", "Visitor": "peer", "BlockVisitor": "peer",
-             "KeyChange": "signer"}  # fmt: skip
+             "KeyChange": "signer", "KeptManifest": "publisher"}  # fmt: skip
     need(value[named[value["is"]]] == sealed["signer"], "signer")
     if value["is"] in ("Admission", "Acceptance"):
         inner = "invitation" if value["is"] == "Admission" else "admission"

@@ -22,7 +22,8 @@ def state_word(job: JobView) -> str:
     if job.get("paused"):
         return "paused"
     if job.get("collecting") and not job.get("steerable"):
-        return "cancelled" if job["uncollected"]["out_of_reach"] else "collecting"
+        ending = "expired" if job["uncollected"].get("expired") else "cancelled"
+        return ending if job["uncollected"]["out_of_reach"] else "collecting"
     return job["state"]
 
 
@@ -66,20 +67,30 @@ def expiry_text(job: JobView | UnfinishedView, wall_ms: int) -> str:
     if (at_ms := job.get("expires_ms")) is None:
         return ""
     span = duration(abs(at_ms - wall_ms) / 1000)
-    date = time.strftime("%Y-%m-%d %H:%M", time.localtime(at_ms / 1000))
-    return f"{date}, {f'in {span}' if at_ms >= wall_ms else f'{span} ago'}"
+    kept = f"; finished results are kept until {_date(job['kept_ms'])}" if "kept_ms" in job else ""
+    return f"{_date(at_ms)}, {f'in {span}' if at_ms >= wall_ms else f'{span} ago'}{kept}"
+
+
+def _date(at_ms: int) -> str:
+    return time.strftime("%Y-%m-%d %H:%M", time.localtime(at_ms / 1000))
 
 
 def notice_lines(job: JobView | UnfinishedView, place: DataDir, wall_ms: int) -> list[str]:
     """Warn of a near or past expiry, and name the remedies."""
     short, at_ms = job["id"][:12], job.get("expires_ms")
-    if job["state"] == "expired":
-        resume = command(place, "job", "resume" if job.get("steerable") else "retry", short)
-        return [f"it has expired; to compute what is missing: {resume}"]
+    resume = command(place, "job", "resume" if job.get("steerable") else "retry", short)
+    collect = command(place, "job", "results", short, "--output", f"results-{short}")
+    missing = f"to compute what is missing: {resume}"
+    if job["state"] == "expired" and wall_ms >= job.get("kept_ms", 0):
+        return [f"it has expired; {missing}"]
     if at_ms is None or wall_ms < job.get("notice_ms", at_ms):
         return []
     when = f"expires in {duration((at_ms - wall_ms) / 1000)}"
-    collect = command(place, "job", "results", short, "--output", f"results-{short}")
+    if "kept_ms" in job and at_ms >= wall_ms:
+        return [f"it {when}, which ends its work; afterwards, {missing}"]
+    if "kept_ms" in job:
+        text = "it has expired; its finished results are kept unless their room is needed"
+        return [text, f"to collect them: {collect}", missing]
     lines = [
         f"it {when if at_ms >= wall_ms else 'has begun to expire'}, "
         "and results that are not collected by then are deleted",

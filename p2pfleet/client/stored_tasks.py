@@ -16,7 +16,7 @@ from p2pfleet.jobs.job_note import SUBMITTED, JobNote
 from p2pfleet.jobs.task_record import Record, stored_records
 from p2pfleet.ports.replies.jobs import JobView, UnfinishedView
 from p2pfleet.runtime.crypto.signing import stored_manifest
-from p2pfleet.runtime.job_warnings import notice_ms
+from p2pfleet.runtime.job_warnings import kept_field, notice_ms
 from p2pfleet.tables.inputs.row_index import read_row_index, row_index_path
 
 
@@ -72,6 +72,8 @@ def _view(
     if manifests:
         view["expires_ms"] = min(one.expires_ms for one in manifests)
         view["notice_ms"] = min(map(notice_ms, manifests))
+        if kept := kept_field(*manifests):
+            view["kept_ms"] = kept["kept_ms"]
     if record is None:
         return view
     if name := record.input or _indexed_input(folder, task):

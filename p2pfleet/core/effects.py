@@ -44,8 +44,12 @@ class SaveJob(_Effect, frozen=True, tag="SaveJob"):
     own: bool
 
 
+KEPT = "kept"
+"""The stored state of another publisher's expired job whose results wait here."""
+
+
 class CloseJob(_Effect, frozen=True, tag="CloseJob"):
-    """Record that a job has ended. ``state`` is completed, cancelled or expired."""
+    """Record that a job has ended. ``state`` is completed, cancelled, expired or ``KEPT``."""
 
     job: JobId
     state: str
@@ -336,9 +340,13 @@ class SendFrames(_Effect, frozen=True, tag="SendFrames"):
 
 
 class LoadFrames(_Effect, frozen=True, tag="LoadFrames"):
-    """Read an archived job's seeds and frames from the store, and report ``FramesLoaded``."""
+    """Read an archived job's seeds and frames from the store, and report ``FramesLoaded``.
+
+    For a ``kept`` job, report ``JobRestored`` first.
+    """
 
     job: JobId
+    kept: bool = False
 
 
 class TellSpent(_Effect, frozen=True, tag="TellSpent"):
@@ -457,7 +465,7 @@ class Withdraw(_Effect, frozen=True, tag="Withdraw"):
 class ShutJob(_Effect, frozen=True, tag="ShutJob"):
     """Stop a job's work and its sandbox. Unless ``keep``, delete all its blobs but the model.
 
-    Those in ``unpin`` may be evicted from now on.
+    A job that is ``KEPT`` also keeps its outputs. Those in ``unpin`` may be evicted from now on.
     """
 
     job: JobId

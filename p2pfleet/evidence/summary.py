@@ -19,6 +19,7 @@ from p2pfleet.core.model.ids import Digest, FrameHash, JobId, PeerId, peer_text
 from p2pfleet.core.model.job import MAX_UNITS
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import (
+    AnyManifest,
     Certificate,
     Closure,
     Commit,
@@ -234,7 +235,7 @@ def course_at(
     store: Store, stored: StoredJob, frames: Iterable[Frame], batching: Batching = _PLAIN
 ) -> Course:
     """Return ``course_of`` a job in ``store``, as far as this node saw it."""
-    manifest: Manifest = decode(stored.manifest.body, Manifest, MAX_FRAME_BYTES)
+    manifest: Manifest = decode(stored.manifest.body, AnyManifest, MAX_FRAME_BYTES)
     closed_ms = None
     if stored.closure is not None:
         closure: Closure = decode(stored.closure.body, Closure, MAX_FRAME_BYTES)
@@ -265,7 +266,7 @@ def account_at(
         for _, state, detail in rows
         if state in ("certified", "settled") and detail
     )
-    manifest: Manifest = decode(stored.manifest.body, Manifest, MAX_FRAME_BYTES)
+    manifest: Manifest = decode(stored.manifest.body, AnyManifest, MAX_FRAME_BYTES)
     verdicts = Verdicts.of(manifest, recorded(store.moves(job)))
     made = account_of(decided, frames, batching, verdicts, earlier_votes)
     by_peer = executed(frames.values(), batching)

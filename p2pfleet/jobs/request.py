@@ -233,7 +233,8 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         1, job.MAX_BATCH, "N",
     )] = None
     expires_h: Annotated[float | None, Term(
-        "Hours until volunteers may discard the job (default: 14 days, more for a long job).",
+        "Hours until the job ends, and its uncollected results are deleted. By default its work "
+        "ends after 14 days or more, and results are kept for 180 days.",
         0, job.MAX_EXPIRY_MS // 3_600_000, above=True,
     )] = None
     priority: Annotated[str, Term(

@@ -54,7 +54,7 @@ from p2pfleet.node.project.web.page_watch import PageWatch
 from p2pfleet.node.project.web.places import PlacesWatch
 from p2pfleet.node.project.web.project_keeper import ProjectKeeper
 from p2pfleet.node.renewal import finish_renewal
-from p2pfleet.node.restore import restore
+from p2pfleet.node.restore import kept_job, restore
 from p2pfleet.node.rpc import rpc_methods
 from p2pfleet.node.scratch import scratch_folder
 from p2pfleet.node.service import NodeService
@@ -316,6 +316,7 @@ async def _restore(parts: Parts, keeper: ProjectKeeper, overdue: dict[str, int])
     await keeper.reload()
     notes = config.data_dir / SUBMITTED
     await driver.submit(await trio.to_thread.run_sync(own_machines, config.data_dir))
+    driver.read_job = partial(kept_job, store)
     await restore(driver.submit, store, config.network, driver.node.me, notes, overdue)
     await driver.durable()
     own = [(job.id, job.manifest) for job in driver.node.jobs.values() if job.own]

@@ -12,17 +12,21 @@ import sys
 import time
 from collections.abc import Container, Mapping, Sequence
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import trio
 
 from p2pfleet.adapters.store import FilePacks, SqliteStore
-from p2pfleet.core.effects import CloseJob, ForgetJob
+from p2pfleet.core.effects import KEPT, CloseJob, ForgetJob
 from p2pfleet.core.errors import ForeignJob, Malformed, P2pfleetError, suggest
-from p2pfleet.core.model.ids import Cid, JobId
+from p2pfleet.core.model.ids import Cid, JobId, cid_from_sha256
 from p2pfleet.core.state.job.job import REMOVED
 from p2pfleet.core.state.node.job_registry import ENDED_MAX, JOBS_MAX
+from p2pfleet.core.wire.codec import decode
+from p2pfleet.core.wire.messages import Frame, KeptManifest, Reveal
+from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.job_note import note_path
 from p2pfleet.node.disk_use import input_blobs, open_packs
@@ -187,9 +191,21 @@ class ForeignData:
         for owner in self._packs.foreign_owners():
             stored = self._store.job(JobId(owner))
             state = "refused" if stored is None else stored.state
-            if dropped if state == "refused" else state != "active":
+            if state == KEPT:
+                self._packs.keep_outputs(owner, partial(self._revealed, JobId(owner)))
+            elif dropped if state == "refused" else state != "active":
                 self._had_jobs = True
                 self._packs.release(owner)
+
+    def _revealed(self, job: JobId) -> set[Cid]:
+        """Return the outputs that a job's stored votes name."""
+        found = set[Cid]()
+        for sealed in self._store.job_frames(job):
+            with suppress(Malformed):
+                entries = decode(sealed.body, Frame, MAX_FRAME_BYTES).entries
+                items = (item for one in entries if type(one) is Reveal for item in one.items)
+                found.update(cid_from_sha256(item.digest) for item in items)
+        return found
 
 
 def delete_foreign_data(folder: Path, ended: Mapping[JobId, StoredJob] | None = None) -> None:
@@ -205,6 +221,8 @@ def delete_foreign_data(folder: Path, ended: Mapping[JobId, StoredJob] | None = 
         for job in (one.job for one in store.jobs() if not one.own and not _is_over(one)):
             if ended is None:
                 store.apply([CloseJob(job, "refused", None), ForgetJob(job)])
+            elif job in ended and _results_wait(ended[job]):
+                store.apply([CloseJob(job, KEPT, None)])
             elif job in ended:
                 store.apply([CloseJob(job, ended[job].state, ended[job].closure), ForgetJob(job)])
         if not (folder / "packs").exists():
@@ -216,5 +234,11 @@ def delete_foreign_data(folder: Path, ended: Mapping[JobId, StoredJob] | None = 
             data.sweep(-math.inf if ended is None else RETAINED_S)
 
 
+def _results_wait(ended: StoredJob) -> bool:
+    terms = stored_manifest(ended.manifest)
+    is_unclosed = ended.closure is None and isinstance(terms, KeptManifest)
+    return is_unclosed and time.time() * 1000 < terms.last_ms
+
+
 def _is_over(stored: StoredJob) -> bool:
-    return stored.state != "active"
+    return stored.state not in ("active", KEPT)

@@ -14,7 +14,7 @@ from p2pfleet.core.errors import Malformed, P2pfleetError, suggest
 from p2pfleet.core.model.amounts import amount_text, known_kind
 from p2pfleet.core.model.ids import JobId, PeerId, peer_text
 from p2pfleet.core.wire.codec import decode
-from p2pfleet.core.wire.messages import JobAmount, Manifest, Receipt, Sealed
+from p2pfleet.core.wire.messages import AnyManifest, JobAmount, Manifest, Receipt, Sealed
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.durable_file import replace_file
 from p2pfleet.evidence.receipts import Sum, credit_sum
@@ -91,7 +91,7 @@ def _name(store: Store, job: JobId) -> str:
     if stored is None:
         return ""
     try:
-        manifest: Manifest = decode(stored.manifest.body, Manifest, MAX_FRAME_BYTES)
+        manifest: Manifest = decode(stored.manifest.body, AnyManifest, MAX_FRAME_BYTES)
     except Malformed:
         return ""
     return manifest.name

@@ -16,7 +16,7 @@ import msgspec
 import trio
 
 from p2pfleet.core import events as ev
-from p2pfleet.core.effects import UnitRow
+from p2pfleet.core.effects import KEPT, UnitRow
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import Digest, JobId, PeerId
 from p2pfleet.core.model.network import NetworkFile
@@ -180,7 +180,13 @@ def _proofs(store: Store) -> list[ev.ProofRestored]:
     return restored
 
 
-def _job(store: Store, stored: StoredJob) -> ev.JobRestored | None:
+def kept_job(store: Store, job: JobId) -> ev.JobRestored | None:
+    """Read a job that is still kept, with its unit ledger, which the start leaves out. Blocks."""
+    stored = store.job(job)
+    return _job(store, stored, recalled=True) if stored and stored.state == KEPT else None
+
+
+def _job(store: Store, stored: StoredJob, recalled: bool = False) -> ev.JobRestored | None:
     try:
         manifest = open_sealed(stored.manifest)
         closure = None if stored.closure is None else open_sealed(stored.closure)
@@ -193,12 +199,13 @@ def _job(store: Store, stored: StoredJob) -> ev.JobRestored | None:
     due = stored.own and stored.state == "active"
     delegation = store.delegation(stored.job) if stored.state == "active" else None
     receipts = store.receipts(stored.job) if due or not stored.own else ()
+    units = store.units(stored.job) if recalled or stored.state != KEPT else ()
     return ev.JobRestored(
         manifest=manifest,
         own=stored.own,
         state=stored.state,
         closure=closure if isinstance(closure, VerifiedClosure) else None,
-        units=tuple(UnitRow(*row) for row in store.units(stored.job)),
+        units=tuple(UnitRow(*row) for row in units),
         moves=tuple(store.moves(stored.job)),
         visitors=tuple(_verified(store.visitors(stored.job), VerifiedVisitor, "a statement")),
         snapshots=tuple(

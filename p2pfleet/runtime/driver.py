@@ -155,6 +155,7 @@ class Driver:
         self.on_units: Callable[[ef.SaveUnits], None] = lambda saved: None
         self.on_project: Callable[[ef.KeepDescription | ef.KeepName], None] = lambda kept: None
         self.on_figures: Callable[[FiguresEffect], None] = lambda kept: None
+        self.read_job: Callable[[JobId], ev.JobRestored | None] = lambda job: None
         self.on_bans: Callable[[], None] = lambda: None
         self._send_events, self._events = trio.open_memory_channel[tuple[Event, trio.Event | None]](
             EVENTS_MAX
@@ -524,6 +525,8 @@ class Driver:
 
     async def _load_frames(self, effect: ef.LoadFrames) -> None:
         """Pass the core a job's frames in pages, for as long as it wants them."""
+        if effect.kept and (found := await trio.to_thread.run_sync(self.read_job, effect.job)):
+            await self.carry_out(found)
         job, copy = effect.job, self.node.reloading
         seeds = tuple(await trio.to_thread.run_sync(self._store.seeds, job))
         stored = await trio.to_thread.run_sync(self._store.job_frames, job)

@@ -27,6 +27,13 @@ def notice_ms(manifest: Manifest) -> int:
     return manifest.expires_ms - min(NOTICE_MS, (manifest.expires_ms - manifest.issued_ms) // 4)
 
 
+def kept_field(*manifests: Manifest) -> dict[str, int]:
+    """Return ``kept_ms``, if the results of all these jobs outlast their expiry."""
+    if not all(one.last_ms > one.expires_ms for one in manifests):
+        return {}
+    return {"kept_ms": min(one.last_ms for one in manifests)}
+
+
 def silent_volunteers(node: NodeState, job: Job, now: Millis) -> list[SilentView]:
     """List the volunteers that hold units of an own job, and should have answered by now."""
     if job.halted or job.deferred:  # nobody is meant to work, or the answers stay at a host

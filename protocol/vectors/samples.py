@@ -7,6 +7,7 @@ from itertools import count
 from typing import Any
 
 import msgspec
+from msgspec.structs import astuple
 
 from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.comparison import OutputTolerance, Tolerance
@@ -93,6 +94,7 @@ from p2pfleet.core.wire.messages import (
     JobsSummary,
     Keep,
     KeptBans,
+    KeptManifest,
     KeyChange,
     KeysWanted,
     Leaving,
@@ -320,6 +322,7 @@ FIGURES = TaskFigures(
 STATEMENT = WorkStatement(ID, OWNER.peer, 7, FIGURES, 100, 1, (PeerShare(ALICE.peer, 100, 2**40),))
 VALID_BODIES: tuple[tuple[str, str, Any], ...] = (
     ("body", "a manifest", MANIFEST),
+    ("body", "a manifest whose results are kept", KeptManifest(*astuple(MANIFEST))),
     ("body", "a manifest, everything at its least", _LEAST),
     ("body", "a manifest, everything at its most", _MOST),
     ("body", "a manifest that asks for confidence", TRUSTING),

@@ -11,7 +11,7 @@ from p2pfleet.core.effects import DeleteJob
 HISTORY_MAX: Final = 100_000
 """The ended jobs of other publishers that stay for their receipts and energy figures."""
 
-_ENDED: Final = "own = 0 AND state <> 'active'"
+_ENDED: Final = "own = 0 AND state NOT IN ('active', 'kept')"
 _UNUSED: Final = f"""
     SELECT number FROM jobs WHERE job = ? AND {_ENDED}
     AND NOT EXISTS (SELECT 1 FROM receipts WHERE job = jobs.number)

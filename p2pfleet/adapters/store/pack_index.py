@@ -1,8 +1,8 @@
 """The index of the blob files: lengths, pack members, pins and last use.
 
 The files are authoritative for contents. A blob is *evictable* if it and its members have no pins
-other than *spare* ones. The column ``spare`` is 1 for an input, and for an output the time at which
-it was saved, in seconds.
+other than *spare* ones. The column ``spare`` is 1 for an input, 2 for an output of another
+publisher's expired job, and for an own output the time at which it was saved, in seconds.
 
 A blob without any pin is *garbage*, unless ``retained`` lists it: as a model, or as an *orphan*,
 whose job is unknown because a database was lost. An orphan may be somebody's only copy of a result.
@@ -260,11 +260,15 @@ class PackIndex:
             )
 
     def evictable(self) -> Iterator[tuple[Cid, int]]:
-        """(blob, length) of what nobody needs: the least recently used first, outputs last."""
+        """(blob, length) of what nobody needs: the least recently used first, outputs last.
+
+        Outputs that are saved in a file go before those that their publisher has yet to collect.
+        """
         self._sort_in()
         yield from self._by_use(f"NOT {_HAS_PIN.format('spare <> 1')}")
-        needed, output = _HAS_PIN.format("NOT spare"), _HAS_PIN.format("spare > 1")
-        yield from self._by_use(f"NOT {needed} AND {output}")
+        needed, kept, saved = map(_HAS_PIN.format, ("NOT spare", "spare = 2", "spare > 2"))
+        yield from self._by_use(f"NOT {needed} AND NOT {kept} AND {saved}")
+        yield from self._by_use(f"NOT {needed} AND {kept}")
 
     def _by_use(self, condition: str) -> Iterator[tuple[Cid, int]]:
         used, number = -1, -1
@@ -294,9 +298,9 @@ class PackIndex:
         """Yield each owner with the lengths of the blobs that it needs, or that were saved last."""
         self._sort_in()
         ((saved,),) = self._database.rows("SELECT coalesce(max(spare), 0) FROM pins")
-        since = max(2, saved - ONE_SAVE_S)
+        since = max(3, saved - ONE_SAVE_S)
         query = (
-            "WITH held AS (SELECT cid FROM pins WHERE owner = ? AND (NOT spare OR spare >= ?))"
+            "WITH held AS (SELECT cid FROM pins WHERE owner = ? AND (spare IN (0,2) OR spare >= ?))"
             " SELECT cid, length FROM blobs WHERE number IN ("
             "  SELECT number FROM blobs WHERE cid IN held"
             "  UNION SELECT pack FROM members WHERE cid IN held)"
@@ -328,7 +332,7 @@ class PackIndex:
         with self._database.transaction() as connection:
             # The clock may have been set back.
             connection.execute(
-                "UPDATE pins SET spare = ?1 WHERE owner = ?2 OR spare > ?1", (max(2, now_s), owner)
+                "UPDATE pins SET spare = ?1 WHERE owner = ?2 OR spare > ?1", (max(3, now_s), owner)
             )
             connection.executemany(
                 "UPDATE pins SET spare = ? WHERE owner = ? AND cid = ?",
@@ -397,14 +401,20 @@ class PackIndex:
         """Return the blobs that are marked as models."""
         return {cid for (cid,) in self._database.rows("SELECT cid FROM retained WHERE model")}
 
-    def release(self, owner: bytes, now_s: int) -> None:
-        """Unpin all of ``owner``. Its models count as used now, and none of it is an orphan."""
+    def has_only_kept(self, owner: bytes) -> bool:
+        """Whether all pins of ``owner`` are those that :meth:`release` has ``kept``."""
+        query = "SELECT 1 FROM pins WHERE owner = ? AND spare <> 2 LIMIT 1"
+        return not self._database.rows(query, (owner,))
+
+    def release(self, owner: bytes, now_s: int, kept: Iterable[Cid] = ()) -> None:
+        """Unpin all of ``owner`` but ``kept``. Its models count as used now; none is an orphan."""
         self._sort_in()
         its = f"cid IN ({_PINNED_BY})"
         with self._database.transaction() as connection:
             connection.execute(f"DELETE FROM retained WHERE NOT model AND {its}", (owner,))  # noqa: S608
             connection.execute(f"UPDATE retained SET since_s = ?2 WHERE {its}", (owner, now_s))  # noqa: S608
             connection.execute("DELETE FROM pins WHERE owner = ?", (owner,))
+            connection.executemany("INSERT INTO pins VALUES (?, ?, 2)", [(owner, c) for c in kept])
 
     def expire(self, before_s: float, keep_orphans: bool, arriving: Container[Cid | None]) -> None:
         """Stop retaining the unpinned blobs that are older, or neither here nor ``arriving``."""

@@ -415,6 +415,16 @@ class FilePacks:
             else:
                 self._index.loosen(owner, cids)
 
+    def keep_outputs(self, owner: bytes, outputs: Callable[[], Iterable[Cid]]) -> None:
+        """Release an expired job, but for its ``outputs``. They are evicted last. Idempotent."""
+        with self._lock:
+            if self._index.has_only_kept(owner):
+                return
+        cids = list(outputs())
+        with self._lock:
+            blobs = {place.blob for place in self._index.places(cids, any_copy=True).values()}
+            self._index.release(owner, int(time.time()), blobs)
+
     def disown(self, owner: bytes) -> None:
         """Turn the blobs of a job that the store has lost into orphans."""
         with self._lock:

@@ -73,6 +73,8 @@ def _close_jobs(connection: sqlite3.Connection, writes: Sequence[ef.CloseJob]) -
         ).rowcount
         if changed != 1:
             raise AssertionError(f"job {write.job.hex()} is closed but was never saved")
+        if write.state == ef.KEPT:
+            _forget(connection, [write.job], set(_FORGOTTEN) - {"frames", "units", "visitors"})
 
 
 def _save_frames(connection: sqlite3.Connection, writes: Sequence[ef.SaveFrame]) -> None:
@@ -339,13 +341,17 @@ def _drop_acceptances(connection: sqlite3.Connection, writes: Sequence[ef.DropAc
 
 
 def _forget_jobs(connection: sqlite3.Connection, writes: Sequence[ef.ForgetJob]) -> None:
+    _forget(connection, [write.job for write in writes], _FORGOTTEN)
     jobs = [(write.job,) for write in writes]
-    for table in _FORGOTTEN:
+    connection.executemany("UPDATE jobs SET state = 'removed' WHERE job = ? AND own <> 0", jobs)
+
+
+def _forget(connection: sqlite3.Connection, jobs: Sequence[bytes], tables: Iterable[str]) -> None:
+    for table in tables:
         connection.executemany(
             f"DELETE FROM {table} WHERE job = (SELECT number FROM jobs WHERE job = ?)",  # noqa: S608
-            jobs,
+            [(job,) for job in jobs],
         )
-    connection.executemany("UPDATE jobs SET state = 'removed' WHERE job = ? AND own <> 0", jobs)
 
 
 def _insert_by_peer(

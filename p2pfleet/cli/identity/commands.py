@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 IDENTITY_FILE = "identity.key"
 LEAST_PASSPHRASE = 10
 _MOVED = "Another machine gets them without the names and the order of their rows."
-_UNCOLLECTED = "Only the present identity can collect them, until the jobs expire."
+_UNCOLLECTED = "Only the present identity can collect them, within 180 days at most."
 ONE_PLACE = (
     "An identity must not run in two places: only one of the nodes can take part, and what both "
     "sign can, rarely, prove a fault, after which no peer trusts the identity."

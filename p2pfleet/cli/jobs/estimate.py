@@ -49,7 +49,7 @@ def show_estimate(
     found["warnings"] += disk_warnings(needs, "output", *(() if known["local"] else ("data_dir",)))
     lines = estimate_lines(found) + [f"{'disk':<11}{need_text(need)}" for need in needs]
     if (expires_ms := found["terms"].get("expires_ms")) and not known["local"]:
-        lines.append(f"{'expires':<11}{date_text(expires_ms)}  (volunteers keep it until then)")
+        lines.append(f"{'expires':<11}{date_text(expires_ms)}  (its work ends then)")
     for text in found["warnings"]:
         output.note(f"warning: {text}")
     for text in found["notes"]:

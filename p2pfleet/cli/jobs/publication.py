@@ -390,7 +390,8 @@ def _tell_published(
     if "expires_ms" in whole:
         is_hosted = found["custody"] and found["custody"].get("hosted")
         keeper = "The host keeps" if is_hosted else "Volunteers keep"
-        output.note(f"{keeper} the results until {date_text(whole['expires_ms'])}.")
+        until = date_text(whole.get("kept_ms", whole["expires_ms"]))
+        output.note(f"{keeper} the results until {until}.")
     output.note(f"This machine may go offline. Get the results: {made.fetch_command(asked)}")
 
 

@@ -40,7 +40,7 @@ def cancel(output: Output, place: DataDir, job_id: str, no_collect: bool) -> Non
 
     The work stops at once. The job ends when the results that wait at hosts and volunteers are
     fetched and checked. If those nodes cannot be reached, they keep the results until a later
-    command collects them, or the job expires.
+    command collects them, for up to 180 days or the job's --expires-h.
     """
 
     async def body(link: Link) -> JobView:
@@ -104,7 +104,7 @@ def resume(output: Output, place: DataDir, job_id: str, no_collect: bool) -> Non
 @click.command("set", epilog=_PUBLISHES)
 @_job_argument
 @term_option("priority", default=None, show_default=False)
-@term_option("expires_h", help="Hours from now until volunteers and hosts may discard the task.")
+@term_option("expires_h", help="Hours from now until it ends, and uncollected rows are deleted.")
 @located
 def set_terms(output: Output, /, place: DataDir, job_id: str, **terms: Any) -> None:
     """Change the priority or the expiry of an unfinished task. Its finished rows are kept.
@@ -135,7 +135,7 @@ def _steer(
     found = with_job_node(output, place, body, _INTERRUPTED)
     stake = Stake.of([found])
     later = results_command(place, found["id"])
-    stake.warn(output, f"Their holders keep them until the job expires. To collect them: {later}")
+    stake.warn(output, f"Their holders still keep them. To collect them: {later}")
     if not (stake.rows and can_ask(output) and click.confirm("Delete them instead?", err=True)):
         return found
 

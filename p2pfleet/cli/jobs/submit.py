@@ -129,7 +129,7 @@ def submit(
     terminal, Ctrl-C asks whether to detach, keep waiting or cancel the job.
 
     With --detach the publisher can go offline. Volunteers finish the job and store the results
-    until it returns ('p2pfleet job results' or 'p2pfleet run') or the job expires.
+    until it returns ('p2pfleet job results' or 'p2pfleet run') for up to 180 days.
 
     With --local this machine computes each unit once. It starts temporary volunteers only with
     --quorum, --confidence, --replicas-max, --ringers, --shards or --own-cores 0. After Ctrl-C, the

@@ -15,7 +15,7 @@ from p2pfleet.ports.control import BlockingLink
 from p2pfleet.ports.replies.jobs import JOBS, JobView, UnfinishedView, fold_retries
 
 SHOWN = 10
-_LIVE = ("expires_ms", "notice_ms", "steerable", "uncollected")
+_LIVE = ("expires_ms", "notice_ms", "kept_ms", "steerable", "uncollected")
 
 
 class OwnTasks(NamedTuple):
@@ -39,7 +39,7 @@ def own_tasks(place: DataDir, node: BlockingLink | None) -> OwnTasks:
         task, held = before, ""
         if job := live.get(task["id"]):
             task, held = _updated(task, job, stakes.state_word(job)), stakes.uncollected_text(job)
-        elif "expires_ms" in task and task["state"] != "expired":
+        elif "kept_ms" in task or ("expires_ms" in task and task["state"] != "expired"):
             held, is_unasked = "unknown, because no other node was asked", True
         if task["state"] == "completed":
             continue

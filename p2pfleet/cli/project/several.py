@@ -76,7 +76,7 @@ def leave(output: Output, home: Path, name: str | None, no_collect: bool) -> Non
             f"this machine owns {found['name']}, so it cannot leave it.",
             f"To stop computing: p2pfleet pause{folder_option(home)}",
         )
-    then = "They are deleted when the jobs expire, unless you join again and collect them."
+    then = "They are deleted within 180 days, unless you join again and collect them."
     collect_first(output, folder, no_collect, then)
     named = withdraw_name(output, home, folder)
     ran = folders.leave(home, folder)

@@ -379,6 +379,10 @@ DISCLOSURES: tuple[Disclosure, ...] = (
                 "network publisher name units total_bytes limits comparison stop shards lease_ms"
                 " issued_ms expires_ms salt trust work labels effort"
             ),
+            "KeptManifest": (
+                "network publisher name units total_bytes limits comparison stop shards lease_ms"
+                " issued_ms expires_ms salt trust work labels effort"
+            ),
             "Labels": "purpose subject licence",
             "Effort": "priority deadline_ms budget",
             "Limits": "memory_bytes cpu_ms output_bytes",
@@ -465,7 +469,7 @@ DISCLOSURES: tuple[Disclosure, ...] = (
         why="Volunteers run it.",
         off="It cannot be hidden from the volunteers that run it.",
         publishing=True,
-        fields={"Manifest": "model model_bytes"},
+        fields=dict.fromkeys(("Manifest", "KeptManifest"), "model model_bytes"),
     ),
     Disclosure(
         key="asking",
@@ -513,7 +517,7 @@ DISCLOSURES: tuple[Disclosure, ...] = (
         why="Every node checks what it receives.",
         off="With '--private', the hashes are those of encrypted data.",
         publishing=True,
-        fields={"Manifest": "table table_bytes"},
+        fields=dict.fromkeys(("Manifest", "KeptManifest"), "table table_bytes"),
     ),
     Disclosure(
         key="chosen",

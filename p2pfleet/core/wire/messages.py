@@ -93,6 +93,7 @@ SPENT_STEPS = 96
 JOBS_RECORD_MAX = 256
 SHARD_ROWS_MAX = 128
 DIRECT_MAX = 64
+RESULTS_KEPT_MS = 180 * 24 * 3600 * 1000
 EXCLUDED_MAX = 1024
 KEYS_MAX = 256
 READERS_MAX = 256
@@ -133,6 +134,22 @@ class Manifest(Packed, frozen=True, tag="p2pfleet/1/manifest"):
     work: Counter = 0
     labels: Labels = Labels()
     effort: Effort = Effort()
+
+    @property
+    def last_ms(self) -> int:
+        """The time after which nobody has to store anything of the job."""
+        return self.expires_ms
+
+
+class KeptManifest(Manifest, frozen=True, tag="p2pfleet/1/kept-manifest"):
+    """A Manifest whose expiry ends only the work: the results stay until ``last_ms``."""
+
+    @property
+    def last_ms(self) -> int:
+        return self.issued_ms + RESULTS_KEPT_MS
+
+
+AnyManifest = Manifest | KeptManifest
 
 
 class Closure(Packed, frozen=True, tag="p2pfleet/1/closure"):
@@ -599,6 +616,7 @@ class JobsRecord(Packed, frozen=True, tag="p2pfleet/1/jobs"):
 
 SignedBody = (
     Manifest
+    | KeptManifest
     | Closure
     | PeerRecord
     | Requirement

@@ -16,6 +16,7 @@ from p2pfleet.core.model.ids import Digest, FrameHash, JobId, PeerId
 from p2pfleet.core.wire.messages import (
     Acceptance,
     Admission,
+    AnyManifest,
     BanList,
     BlockVisitor,
     Closure,
@@ -45,7 +46,7 @@ class VerifiedManifest(msgspec.Struct, frozen=True, tag="manifest"):
 
     sealed: Sealed
     job: JobId
-    manifest: Manifest
+    manifest: AnyManifest
 
 
 class VerifiedClosure(msgspec.Struct, frozen=True, tag="closure"):

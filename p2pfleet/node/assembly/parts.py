@@ -319,6 +319,7 @@ def _executor(
             traffic.is_busy,
         ),
         hosts=node,
+        is_kept=lambda job: job in node.book.kept,
         released=foreign.schedule,
         resident=config.offline,
     )

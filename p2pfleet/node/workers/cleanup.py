@@ -17,6 +17,7 @@ import msgspec
 from p2pfleet.adapters.store import lease
 from p2pfleet.adapters.store.data_folder import FolderInUse, reserve_data_dir
 from p2pfleet.adapters.store.folder_reader import FolderReader
+from p2pfleet.core.effects import KEPT
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.node.workers.pool import joined_folders, report_file, report_of, take_folder
@@ -25,7 +26,7 @@ from p2pfleet.system.clocks import elapsed_ns
 
 log = logging.getLogger(__name__)
 
-_ENDED = ("completed", "cancelled", "expired")
+_ENDED = ("completed", "cancelled", "expired", KEPT)
 
 
 @contextmanager
@@ -56,7 +57,7 @@ def _jobs(folder: Path) -> list[StoredJob]:
 
 
 def _open_jobs(folder: Path) -> set[JobId]:
-    return {one.job for one in _jobs(folder) if one.state == "active"}
+    return {one.job for one in _jobs(folder) if one.state in ("active", KEPT)}
 
 
 def _is_due(folder: Path, ended: dict[JobId, StoredJob]) -> bool:

@@ -255,6 +255,7 @@ class UncollectedView(TypedDict):
         out_of_reach: Why those who may hold results cannot be asked; empty if they can.
         halted: The work on some of the jobs is stopped, and they end once they are collected.
         obstacle: Why none of those can be collected now; empty if one can.
+        expired: The work on all of them has stopped because they have expired.
     """
 
     rows: int
@@ -262,6 +263,7 @@ class UncollectedView(TypedDict):
     out_of_reach: str
     halted: bool
     obstacle: str
+    expired: NotRequired[bool]
 
 
 class SilentView(TypedDict):
@@ -295,6 +297,7 @@ class JointView(TypedDict):
     energy: SpentView | None
     expires_ms: NotRequired[int]
     notice_ms: NotRequired[int]
+    kept_ms: NotRequired[int]
     silent: NotRequired[list[SilentView]]
     disk_trouble: NotRequired[str]
     own_cores: NotRequired[int]
@@ -304,7 +307,8 @@ class JointView(TypedDict):
 class JobView(CoreView, total=False):
     """An active job adds ``not_for_tabs``, and the ``own_cores`` on which its publisher computes.
 
-    Volunteers keep it until ``expires_ms``. ``disk_trouble`` says why this node's disk stalls it.
+    Its work ends at ``expires_ms``. Uncollected results are deleted then, or at ``kept_ms`` if it
+    has that. ``disk_trouble`` says why this node's disk stalls it.
     ``host_trouble`` has the problems of the project's hosts, each with its remedy.
     With ``alone``, the ``reason`` only says that no volunteer is connected.
 
@@ -362,6 +366,7 @@ class JobView(CoreView, total=False):
     output: str
     steerable: bool
     notice_ms: int
+    kept_ms: int
     silent: list[SilentView]
 
 
@@ -375,6 +380,7 @@ class UnfinishedView(TypedDict):
     output: NotRequired[str]
     expires_ms: NotRequired[int]
     notice_ms: NotRequired[int]
+    kept_ms: NotRequired[int]
     steerable: NotRequired[bool]
     uncollected: NotRequired[UncollectedView]
 

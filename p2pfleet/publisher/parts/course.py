@@ -38,7 +38,7 @@ def with_course(
     if with_retries(view)["state"] == "completed" and not (record and record.redo):
         found.pop("paused", None)
         return cast("JobView", {**view, **found})
-    course = _course(found, is_stopped) or ({"reason": trouble} if trouble else {})
+    course = _course(found, is_stopped, record) or ({"reason": trouble} if trouble else {})
     if "with_retries" in view:
         found["with_retries"] = {**view["with_retries"], **course}
         course = course if view["state"] == "active" else {}
@@ -66,10 +66,11 @@ def _joint(each: Sequence[UncollectedView]) -> UncollectedView:
         "out_of_reach": max(one["out_of_reach"] for one in each),
         "halted": bool(obstacles),
         "obstacle": min(obstacles, default=""),
+        "expired": all(one.get("expired") for one in each),
     }
 
 
-def _course(found: dict[str, Any], is_stopped: bool) -> dict[str, Any]:
+def _course(found: dict[str, Any], is_stopped: bool, record: Record | None) -> dict[str, Any]:
     """Return the state and reason of a job on which nobody works; nothing for any other."""
     if not is_stopped:
         return {}
@@ -84,4 +85,7 @@ def _course(found: dict[str, Any], is_stopped: bool) -> dict[str, Any]:
     if found.get("republishing"):
         waits = f"it goes on once its earlier parts are collected; {blocked}"
         return {"state": "active", "reason": waits if blocked else REPUBLISHING}
-    return {"state": "cancelled", "reason": blocked} if blocked else {}
+    has_expired = left and left.get("expired") and not (record and record.cancelled)
+    return (
+        {"state": "expired" if has_expired else "cancelled", "reason": blocked} if blocked else {}
+    )

@@ -41,9 +41,11 @@ class Stopper:
         return known.collection.obstacle if known and known.collection else ""
 
     def is_within_reach(self, job: JobId) -> bool:
-        """Whether the peers that may hold results of a job are connected."""
+        """Whether the peers that may hold results of a job are connected, or have deserted it."""
         known = self.driver.node.jobs.get(job)
-        return known is None or not collecting.out_of_reach(self.driver.node, known)
+        if known is None or (known.collection and known.collection.is_deserted):
+            return True
+        return not collecting.out_of_reach(self.driver.node, known)
 
     async def stop(self, jobs: Iterable[JobId], collect: bool = True) -> None:
         """Stop the work on ``jobs``. Unless they ``collect``, they are closed at once."""

@@ -213,6 +213,7 @@ def _warnings(active: Sequence[JobView]) -> dict[str, Any]:
         "expires_ms": min(view["expires_ms"] for view in active),
         "notice_ms": min(view["notice_ms"] for view in active),
         "silent": [*silent.values()],
+        **({"kept_ms": kept} if (kept := min(view.get("kept_ms", 0) for view in active)) else {}),
     }
 
 

@@ -26,10 +26,10 @@ from p2pfleet.core.model.rows import StoredLayout
 from p2pfleet.core.wire.batches import encode_batch
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.messages import (
+    AnyManifest,
     Audit,
     Certificate,
     Frame,
-    Manifest,
     Sealed,
     VoteRef,
     frame_hash,
@@ -112,7 +112,7 @@ class CopyWriter:
         options = replace(options, batch=size, items=len(counts))
         no_inputs = pack([salt] * len(outputs), cid_of)
         table = encode(with_options(with_needs(no_inputs, rows.needs), options))
-        source, now_ms = decode(rows.manifest, Manifest, MAX_FRAME_BYTES), self.clock.wall_ms()
+        source, now_ms = decode(rows.manifest, AnyManifest, MAX_FRAME_BYTES), self.clock.wall_ms()
         manifest = replace(
             source, network=self.network, publisher=self.signer.peer, name=request.name,
             table=self._add(table, holder), table_bytes=len(table), units=len(outputs),

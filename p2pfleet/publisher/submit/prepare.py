@@ -45,7 +45,7 @@ from p2pfleet.core.rules.tabs import unfit_outputs, unfit_table
 from p2pfleet.core.rules.terms import ITEM_OVERHEAD_US, Load
 from p2pfleet.core.state.job.neighbours import Supply
 from p2pfleet.core.wire.codec import encode
-from p2pfleet.core.wire.messages import Manifest, Ringer
+from p2pfleet.core.wire.messages import KeptManifest, Manifest, Ringer
 from p2pfleet.core.wire.names import MAX_TABLE_BYTES
 from p2pfleet.core.wire.tables import options_of, with_needs, with_options
 from p2pfleet.core.wire.tensors import decode_bundle
@@ -357,7 +357,7 @@ def _manifest(
     weighs = uses_snapshot(job.stop)
     snapshot = Digest(publisher.snapshot) if publisher.snapshot and weighs else None
     batches = None if job.effort.budget is None else max(1, job.effort.budget // packed.size)
-    return Manifest(
+    return (KeptManifest if request.expires_h is None else Manifest)(
         network=publisher.network,
         publisher=publisher.peer,
         name=request.name,

@@ -121,6 +121,7 @@ class Executor:
         hosts: Knows the project's hosts. It needs ``sharing``.
         offer_to: Gives the back end for a publisher, and the needs that its jobs may have.
         released: Called when another publisher's job is over here, and its blobs can be deleted.
+        is_kept: Whether a job's outputs wait here after its expiry. ``released`` deletes the rest.
         resident: Keep the children of the last own model for as long as the node runs.
     """
 
@@ -150,9 +151,10 @@ class Executor:
         sharing: InputSharing | None = None,
         hosts: HostView | None = None,
         released: Callable[[], None] = lambda: None,
+        is_kept: Callable[[JobId], bool] = lambda job: False,
         resident: bool = False,
     ) -> None:
-        self._released = released
+        self._released, self._is_kept = released, is_kept
         self._me = me
         self._offer_to = offer_to
         self._outdated = outdated
@@ -645,7 +647,8 @@ class Executor:
             await self._sharing.store.forget(job)
         while cids is not None or job not in self._wanted:  # a dropped job may have returned
             try:
-                await trio.to_thread.run_sync(self._packs.release, bytes(job), cids)
+                if not self._is_kept(job):
+                    await trio.to_thread.run_sync(self._packs.release, bytes(job), cids)
             except DiskTrouble as error:
                 self._disk.report(error)
                 await self._disk.room()

@@ -19,8 +19,10 @@ def upgrade_reason(node: Node) -> str:
 def _host_text(node: Node) -> str:
     """Say what a host keeps, and why it lacks a job if it does."""
     text = f"this host runs no units; open jobs kept: {sum(j.joined for j in node.jobs.values())}"
-    if archived := sum(job.archive is not None for job in node.jobs.values()):
+    if archived := sum(job.archive is not None and job.joined for job in node.jobs.values()):
         text += f", {archived} of them only on disk, where browser tabs cannot help"
+    if node.book.kept:
+        text += f"; expired jobs whose results wait: {len(node.book.kept)}"
     if len(node.membership.connected) >= (places := node.places.own.places):
         text += f"; all its {places:,} places are taken"
     publishers = {job.manifest.publisher for job in node.jobs.values()}
@@ -31,7 +33,7 @@ def _host_text(node: Node) -> str:
         )
     if node.rationed:
         text += "; its memory is full, so it refuses some votes until a job is collected"
-    for job in node.jobs.values():
+    for job in (one for one in node.jobs.values() if not one.expired):
         table, why = job.custody.table, "" if job.joined else job.reason
         lacking = sum(n for one, n in table.inputs.items() if not job.custody.copies.is_here(one))
         if lacking and not node.has_room(job.manifest.publisher, lacking):

@@ -34,7 +34,7 @@ from p2pfleet.ports.replies.jobs import (
 )
 from p2pfleet.ports.replies.node import ForeignJob, JobReason
 from p2pfleet.runtime.basis import basis_view
-from p2pfleet.runtime.job_warnings import notice_ms, silent_volunteers
+from p2pfleet.runtime.job_warnings import kept_field, notice_ms, silent_volunteers
 from p2pfleet.runtime.waiting import waiting_view
 
 HALTED = "its work is stopped, and its publisher collects the results"
@@ -55,7 +55,7 @@ def job_view(node: Node, job: Job, now: Millis, custody: CustodyView) -> JobView
         not_for_tabs = found.not_for_tabs
     elif waiting is not None and not_for_tabs:
         reason += f"; browser tabs skip the job, because {not_for_tabs}"
-    if job.archive is not None:
+    if job.archive is not None and not job.expired:
         reason = (
             "its votes no longer fit this host's memory, so these counts stand still; "
             f"the disk has all votes and {job.archive.count:,} outputs"
@@ -64,7 +64,7 @@ def job_view(node: Node, job: Job, now: Millis, custody: CustodyView) -> JobView
     waiting_rows = 0 if job.publisher is None else job.publisher.judge.rows_waiting()
     own = {} if job.publisher is None else _own_view(node, job, now)
     return {
-        **cast("JobView", {**ended_view(ended), **own}),
+        **cast("JobView", {**ended_view(ended), **own, **kept_field(job.manifest)}),
         "rows": _rows_view(ended.audits.rows, waiting_rows),
         "running": job.settlement.running(now),
         "volunteers": _volunteers(node, job, now),
@@ -107,6 +107,7 @@ def _uncollected_view(node: Node, job: Job) -> UncollectedView:
         "at_stake": min(unsettled, found.at_stake * settling.lots.largest),
         "out_of_reach": collecting.out_of_reach(node, job),
         "halted": job.halted,
+        "expired": job.expired,
         "obstacle": "" if job.collection is None else job.collection.obstacle,
     }
 

@@ -12,7 +12,7 @@ const OTHERS_SHOWN = 50;
 export function jobState(job) {
   if (job.state === "active") {
     if (job.paused) return ["paused", "Paused"];
-    if (job.collecting && !job.steerable) return ["busy", "Collecting the results"];
+    if (job.collecting && (!job.steerable || job.uncollected?.expired)) return ["busy", "Collecting the results"];
     if (job.reason && !job.running) return ["paused", "Waiting"];
     if (job.done >= job.expected) return ["busy", "Checking the results"];
     return ["busy", job.left_s == null ? "Running" : `About ${duration(job.left_s)} left${job.certified ? ", plus checks" : ""}`];

@@ -29,10 +29,10 @@ function collecting(job) {
   return [`Collecting: ${count(safe, noun)} checked, about ${number(most)} to go.`, h("div.progress.thin", range, h("span.settled", { style: { width: `${(100 * safe) / Math.max(1, safe + most)}%` } }))];
 }
 
-function expiry({ expires_ms: atMs, paused, expires_h: hours }) {
+function expiry({ expires_ms: atMs, kept_ms: keptMs, paused, expires_h: hours }) {
   if (!atMs) return paused && `None while it is paused${hours ? `; ${duration(hours * 3600)} after it is resumed` : ""}.`;
   const span = duration(Math.abs(atMs - Date.now()) / 1000);
-  return `${clock(atMs, Infinity)}, ${atMs < Date.now() ? `${span} ago` : `in ${span}`}`;
+  return `${clock(atMs, Infinity)}, ${atMs < Date.now() ? `${span} ago` : `in ${span}`}${keptMs ? `. Finished results are kept until ${clock(keptMs, Infinity)}.` : ""}`;
 }
 
 function terms(job, held) {
@@ -41,12 +41,19 @@ function terms(job, held) {
   return given.length > 0 && h("dl.terms.stakes", given.map(([name, value]) => [h("dt", name), h("dd", value)]));
 }
 
-const expiresSoon = (job) => job.notice_ms <= Date.now() && Date.now() < job.expires_ms;
-const expiryNotice = (job, remedy) => notice(`It expires in ${duration((job.expires_ms - Date.now()) / 1000)}, and results that are not collected by then are deleted. ${remedy}`);
+const isHeld = (job) => Date.now() < (job.kept_ms ?? job.expires_ms);
+const expiresSoon = (job) => job.notice_ms <= Date.now() && isHeld(job);
+
+function expiryNotice(job, remedy) {
+  const leftS = (job.expires_ms - Date.now()) / 1000;
+  if (leftS < 0) return notice(`It has expired. Its finished results are kept unless their room is needed. ${remedy}`);
+  const then = job.kept_ms ? "which ends its work. Its finished results are kept" : "and results that are not collected by then are deleted";
+  return notice(`It expires in ${duration(leftS)}, ${then}. ${remedy}`);
+}
 
 /** The facts and the notice for a job of a running node. */
 export function stakes(job) {
-  const later = job.steerable && !job.paused ? " For more time, change its expiry on its page." : "";
+  const later = job.steerable && !job.paused && !job.kept_ms ? " For more time, change its expiry on its page." : "";
   return [terms(job, job.uncollected && uncollected(job)), expiresSoon(job) && expiryNotice(job, `This node collects them while it runs and reaches their holders.${later}`)];
 }
 
@@ -58,7 +65,7 @@ export function storedTasksCard({ unfinished, folder_option: folder }) {
       { "data-key": job.id },
       h("div.spread", h("h3", foreign(job.name)), badge(job.state === "paused" ? "paused" : "idle", sentence(job.state).slice(0, -1))),
       h("p.note.mono", job.id.slice(0, 12)),
-      terms(job, job.expires_ms > Date.now() && "Unknown, because no other node was asked."),
+      terms(job, isHeld(job) && "Unknown, because no other node was asked."),
       expiresSoon(job) && [expiryNotice(job, "To collect them, start the node, or run:"), command(`p2pfleet job results ${job.id.slice(0, 12)} --output results-${job.id.slice(0, 12)}${folder}`)],
     );
   return unfinished?.length > 0 && wideCard("Your unfinished jobs", note("As they were when a node last ran here."), unfinished.map(task));

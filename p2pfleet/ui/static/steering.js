@@ -11,7 +11,7 @@ const DAYS_MAX = 30;
 function cancelQuestion(job) {
   const away = job.uncollected?.obstacle || job.uncollected?.out_of_reach;
   const rest = away
-    ? `Checked results are kept. The others cannot be collected now, because ${away}, so ${atStake(job)}. They can be collected until the job expires.`
+    ? `Checked results are kept. The others cannot be collected now, because ${away}, so ${atStake(job)}. They can still be collected later.`
     : "Its finished results are collected, checked and kept.";
   return `Cancel this job? The work stops at once. ${rest}`;
 }
@@ -64,6 +64,6 @@ export function scheduleCard(job) {
       h("label", job.paused ? "Days until expiry, once resumed" : "Days until expiry, from now", h("input.short", { name: "days", type: "number", min: 0.01, max: DAYS_MAX, step: "any" })),
       h("button", "Change"),
     ),
-    note(job.paused ? "The task stays paused." : "The finished rows are collected and kept, and the missing ones are published again.", !job.paused && away && ` Published rows keep their priority and expiry for now, because ${away}.`),
+    note(job.paused ? "The task stays paused." : "The finished rows are collected and kept, and the missing ones are published again.", " If you give days, results that are not collected by then are deleted.", !job.paused && away && ` Published rows keep their priority and expiry for now, because ${away}.`),
   );
 }

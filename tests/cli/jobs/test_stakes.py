@@ -7,12 +7,12 @@ from contextlib import closing
 
 import pyarrow as pa
 import pytest
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from p2pfleet.adapters.store import SqliteStore
 from p2pfleet.core.effects import CloseJob, SaveJob
 from p2pfleet.core.errors import ExitCode
-from p2pfleet.core.wire.messages import job_id
+from p2pfleet.core.wire.messages import KeptManifest, job_id
 from p2pfleet.jobs.group import JobGroup, Member
 from p2pfleet.jobs.job_note import SUBMITTED, JobNote, RetryOf
 from p2pfleet.jobs.task_record import VERSION, Origin, Part, Record, Segment
@@ -42,11 +42,12 @@ def task(**changes):
     return job(**{"rows": ROWS, "steerable": True, "uncollected": left(), **dates, **changes})
 
 
-def stored_job(home, hours, state="active"):
+def stored_job(home, hours, state="active", kept=False):
     """Store an own job that lives for 14 days and expires in ``hours``, and return its id."""
     (home / SUBMITTED).mkdir(parents=True, exist_ok=True)
     signer, expires_ms = Signer(bytes(32)), at(hours)
     terms = manifest(publisher=signer.peer, name="digits")
+    terms = KeptManifest(*astuple(terms)) if kept else terms
     sealed = signer.seal(
         replace(terms, issued_ms=expires_ms - 336 * HOUR_MS, expires_ms=expires_ms)
     )
@@ -114,6 +115,25 @@ def test_a_stored_task_has_its_state_and_only_the_remedies_that_it_allows(
     assert [one["state"] for one in found] == ([shown] if shown else [])
     commands = [text.split()[0] for one in found for text in one["notice"].split(" job ")[1:]]
     assert commands == remedies
+
+
+@pytest.mark.parametrize(
+    ("hours", "said", "remedies"),
+    [
+        (71, "which ends its work", ["resume"]),
+        (-168, "results are kept", ["results", "resume"]),
+        (-167 * 24, "it has expired; to compute", ["resume"]),
+    ],
+)
+def test_by_default_the_notice_says_that_the_expiry_ends_only_the_work(
+    invoke, home, hours, said, remedies
+):
+    stored_task(home, stored_job(home, hours, kept=True))
+    (one,) = unfinished(invoke)
+    assert said in one["notice"]
+    assert [text.split()[0] for text in one["notice"].split(" job ")[1:]] == remedies
+    assert one["kept_ms"] - one["expires_ms"] == 166 * 24 * HOUR_MS
+    assert "finished results are kept until" in invoke("status").stdout
 
 
 def test_a_stored_retry_is_listed_as_the_job_that_it_retries(invoke, home):

@@ -73,6 +73,7 @@ SAMPLES: tuple[Any, ...] = (
     RECORD,
     REQUIREMENT,
     ms.Visitor(NETWORK, bytes(32), ALICE, BOB),
+    ms.KeptManifest(*msgspec.structs.astuple(manifest())),
     ms.BlockVisitor(NETWORK, bytes(32), ALICE, BOB, bytes(8)),
     ms.KeyChange(NETWORK, ALICE, "recover", BOB, 7, 5, (ALICE,)),
     ms.Description(NETWORK, ALICE, 5, 7, "a", "b", "c", (BOB,), ("/d",), "http://e", 1, 2),
@@ -285,7 +286,7 @@ def test_an_unknown_tag_is_refused() -> None:
 
 def test_a_body_of_one_type_is_not_taken_for_another() -> None:
     bodies = [value for value in SAMPLES if isinstance(value, ms.SignedBody)]
-    assert len(bodies) == 18
+    assert len(bodies) == 19
     for body in bodies:
         for other in bodies:
             if other is not body:

@@ -116,6 +116,17 @@ def test_a_near_expiry_and_the_rows_at_stake_are_shown_while_the_host_is_away(pr
 
 
 @pytest.mark.long
+def test_after_the_expiry_the_page_says_that_results_are_kept(project, page):
+    job = detached_task(project)
+    page.clock.set_system_time(job["expires_ms"] / 1000 + 7 * 86_400)
+    with dashboard(project, page, "page=jobs"):
+        stored = page.get_by_role("region", name="Your unfinished jobs")
+        expect(stored).to_contain_text("It has expired. Its finished results are kept")
+        expect(stored).to_contain_text("Finished results are kept until")
+        expect(stored).to_contain_text(f"job results {job['id'][:12]}")
+        check_widths(page, "tasks-expired")
+
+
 def test_a_task_that_is_being_collected_or_has_expired_offers_only_what_it_allows(project, page):
     """The node's view is altered on its way, since a real collection may end at any moment."""
     job, changes = detached_task(project)["id"], {}

@@ -159,7 +159,7 @@ const LABELS = fields(
 )
 const EFFORT = fields(integer(0, 2), orNil(counter), orNil(integer(1, 64_000_000)))
 const MANIFEST = fields(
-  tag('p2pfleet/1/manifest'), hash, bytes(32), text(1, 120), cid, size, cid, size,
+  text(1, 32, /^p2pfleet\/1\/(kept-)?manifest$/), hash, bytes(32), text(1, 120), cid, size, cid, size,
   integer(1, 1_000_000), integer(0, 2 ** 50), LIMITS, COMPARISON, STOP, integer(1, 4_096),
   integer(1_000, DAY_MS), counter, counter, bytes(16), TRUST, counter, LABELS, EFFORT
 )
@@ -285,6 +285,7 @@ export function ownRecord (network, seed, software, addresses) {
 const other = (kind) => () => ({ kind: 'other', what: kind })
 const BODIES = {
   'p2pfleet/1/manifest': manifest,
+  'p2pfleet/1/kept-manifest': manifest,
   'p2pfleet/1/closure': closure,
   'p2pfleet/1/peer': record,
   'p2pfleet/1/requirement': other('requirement'),

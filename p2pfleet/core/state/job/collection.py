@@ -20,6 +20,8 @@ class Collection(msgspec.Struct):
         votes: The number of votes at that time.
         answered_at: When a host last listed its frames.
         is_unanswered: The hosts are connected, but have been silent for too long.
+        alone_at: When this node last had no peer.
+        is_deserted: It has expired, has no host, and its volunteers have had the time to connect.
         obstacle: Why the collection cannot go on; empty while it can.
     """
 
@@ -31,4 +33,6 @@ class Collection(msgspec.Struct):
     votes: int = 0
     answered_at: Millis | None = None
     is_unanswered: bool = False
+    alone_at: Millis = Millis(0)
+    is_deserted: bool = False
     obstacle: str = ""

@@ -127,6 +127,7 @@ class Job(msgspec.Struct):
         wanted_at: When its publisher last asked for further replicas.
         halted_by: Who said that no further unit is to start: its publisher, or a host.
         collection: In a halted own job, how far its results are collected.
+        expired_at: When its work ended, if it stays open so that its results can be collected.
         unit_ms: In an own job, the trial's time for a unit; ``output_bytes`` is its output.
     """
 
@@ -163,6 +164,7 @@ class Job(msgspec.Struct):
     wanted_at: Millis | None = None
     halted_by: PeerId | None = None
     collection: Collection | None = None
+    expired_at: Millis | None = None
     unit_ms: int = 1
     output_bytes: int = 0
     heard: Heard | None = None
@@ -208,6 +210,10 @@ class Job(msgspec.Struct):
         """Whether no further unit starts. A host's word counts only while it is a host."""
         by = self.halted_by
         return by is not None and (by == self.manifest.publisher or by in self.participants.hosts)
+
+    @property
+    def expired(self) -> bool:
+        return self.expired_at is not None
 
     @property
     def kept_bytes(self) -> int:

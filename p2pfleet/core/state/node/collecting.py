@@ -4,7 +4,7 @@ A closure both stops the work and frees the data, so a job that ends early takes
 publisher first **halts** it: volunteers stop, and everybody keeps what they have. The publisher
 then fetches the votes and outputs, and audits them as usual. It signs the closure only when it has
 caught up with the peers that hold results, and no certified unit is left unsettled. While they are
-out of reach the job stays halted, at most until it expires (``protocol/jobs.md``).
+out of reach the job stays halted, at most until nobody has to keep them (``protocol/jobs.md``).
 """
 
 from __future__ import annotations
@@ -27,10 +27,13 @@ PATIENCE_MS = 10_000
 """Four rounds of summaries. That replaces the answer of a peer that gives none."""
 QUIET_MS = 30_000
 """A host counts the votes of peers that the publisher has excluded, so its count may stay ahead."""
+DESERTED_MS = 120_000
+"""How long missing rows wait for the absent volunteers of an expired job, to be computed again."""
 
 NO_HOST = "the project's host cannot be reached"
 NO_ANSWER = "the project's host does not answer"
 NO_VOLUNTEER = "none of the job's volunteers is connected"
+NOT_ALL = "not all of the job's volunteers are connected"
 UNDELIVERED = "no connected peer delivers their results"
 
 
@@ -52,8 +55,13 @@ def out_of_reach(node: NodeState, job: Job) -> str:
     if node.consent.hosts:
         is_unanswered = job.collection is not None and job.collection.is_unanswered
         return NO_HOST if not node.connected_hosts() else NO_ANSWER if is_unanswered else ""
-    had_volunteers = any(peer != node.me for log in job.logs.values() for peer in log.entries)
-    return NO_VOLUNTEER if had_volunteers and not _holders(node, job) else ""
+    volunteers = {peer for log in job.logs.values() for peer in log.entries} - {node.me}
+    if volunteers and not _holders(node, job):
+        return NO_VOLUNTEER
+    # After weeks, the first volunteer that connects may have missed most votes.
+    settlement = job.settlement
+    absent = volunteers.difference(_holders(node, job), settlement.gateways, settlement.excluded)
+    return NOT_ALL if job.expired and absent and not settlement.count("certified") else ""
 
 
 def uncollected(node: NodeState, job: Job) -> Uncollected:
@@ -95,6 +103,7 @@ def advance(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     else:
         is_stuck = _only_lost_outputs_remain(job) or now - state.busy_at >= QUIET_MS
         state.reached_at, state.obstacle = now, UNDELIVERED if is_stuck else ""
+    _note_desertion(node, job, state, now)
     if now < state.ask_at:
         return []
     state.ask_at = Millis(now + ASK_MS)
@@ -103,12 +112,20 @@ def advance(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     return tell(node, job, tuple(p for p in asked if not (job.deferred and p in state.summaries)))
 
 
+def _note_desertion(node: NodeState, job: Job, state: Collection, now: Millis) -> None:
+    if node.consent.hosts or not (job.expired and node.membership.present()):
+        state.alone_at = now
+    state.is_deserted = now - max(state.reached_at, state.alone_at) >= DESERTED_MS
+
+
 def is_complete(node: NodeState, job: Job, now: Millis) -> bool:
     """Whether a halted job may be closed without losing a finished unit."""
     assert job.publisher is not None
     judge = job.publisher.judge
     if job.settlement.count("certified") or judge.outputs.checking or out_of_reach(node, job):
         return False
+    if node.consent.hosts and job.expired_at is not None and now - job.expired_at < PATIENCE_MS:
+        return False  # another host, or a volunteer with what this one lacks, may be connecting
     return _is_confirmed(node, job, now) or _has_waited(node, job, now)
 
 

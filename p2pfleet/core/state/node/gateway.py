@@ -23,7 +23,7 @@ def gateway_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     if job.private is not None:
         visitors.refusal = PRIVATE
         return []
-    effects = _introduce(node, job, visitors)
+    effects = introduce(node, job, visitors)
     if job.archive is not None:
         visitors.refusal = "its votes do not fit the host's memory"
         return effects
@@ -87,7 +87,7 @@ def _ask(node: NodeState, job: Job, visitors: JobVisitors) -> list[Effect]:
     return [AdmitToTabs(job.id)]
 
 
-def _introduce(node: NodeState, job: Job, visitors: JobVisitors) -> list[Effect]:
+def introduce(node: NodeState, job: Job, visitors: JobVisitors) -> list[Effect]:
     """Send the visitors' statements to the participants that have not had them yet."""
     peers = tuple(
         peer

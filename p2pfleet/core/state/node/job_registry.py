@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from itertools import islice
 
 import msgspec
 
@@ -10,13 +11,14 @@ from p2pfleet.core.model.ids import JobId, Millis, PeerId
 from p2pfleet.core.model.network import CLOCK_SKEW_MS
 from p2pfleet.core.rules.rates.backoff import backoff
 from p2pfleet.core.state.job.job import Ended, Job
-from p2pfleet.core.wire.messages import Sealed
+from p2pfleet.core.wire.messages import Manifest, Sealed
 
 JOBS_MAX = 512
 JOBS_A_PUBLISHER = 128
 ENDED_MAX = 256
 TOMBSTONES_MAX = 65_536
 CLOSURES_MAX = 8_192
+KEPT_TOLD = 64
 DROPPED_MAX = 4_096
 RETURN_MS = 60_000
 RETURN_MAX_MS = 6 * 3_600_000
@@ -34,13 +36,27 @@ def worked_for(job: Job) -> bool:
     )
 
 
+class Kept(msgspec.Struct, frozen=True, gc=False):
+    """All that is in memory of an expired job whose results wait on disk."""
+
+    publisher: PeerId
+    until_ms: int
+    since: Millis
+
+    @classmethod
+    def of(cls, manifest: Manifest, now: Millis) -> Kept:
+        """Return the entry for a job that is kept from ``now`` on."""
+        return cls(manifest.publisher, manifest.last_ms, now)
+
+
 class JobRegistry(msgspec.Struct):
     """The ``open`` jobs in the order of first sight, and the ``ended`` in that of their end.
 
     Attributes:
         sources: The peer that delivered each open job.
-        tombstones: The expiry (wall clock) of ended jobs. They keep a job from starting again when
-            a peer that missed its end announces it.
+        tombstones: The ``last_ms`` of ended jobs. They keep a job from starting again when a peer
+            that missed its end announces it.
+        kept: The expired jobs whose results wait here. They are also ``open`` while loaded.
         unworked: The tombstones of jobs that this node did nothing for, oldest first. Anybody can
             create these in bulk. The value is false for a restored job, whose frames are gone.
         dropped: The jobs that this node worked for and dropped in its present incarnation.
@@ -59,6 +75,7 @@ class JobRegistry(msgspec.Struct):
     ended: dict[JobId, Ended] = {}
     sources: dict[JobId, PeerId] = {}
     tombstones: dict[JobId, int] = {}
+    kept: dict[JobId, Kept] = {}
     unworked: dict[JobId, bool] = {}
     dropped: dict[JobId, bool] = {}
     lost_worked: bool = False
@@ -80,9 +97,18 @@ class JobRegistry(msgspec.Struct):
         return self.ended[job].closure if job in self.ended else self.closures.get(job)
 
     def full_for(self, publisher: PeerId) -> bool:
-        """Whether a publisher has as many open jobs as one may."""
-        theirs = sum([job.sealed.manifest.publisher == publisher for job in self.open.values()])
-        return theirs >= JOBS_A_PUBLISHER
+        """Whether a publisher has as many unexpired jobs as one may."""
+        theirs = [job for job in self.open.values() if job.sealed.manifest.publisher == publisher]
+        return sum([not job.expired for job in theirs]) >= JOBS_A_PUBLISHER
+
+    def awaiting_closure(self) -> set[JobId]:
+        """Return the open jobs, and as far as there is room the kept ones whose turn it is."""
+        return {*self.open, *islice(self.kept, max(0, min(KEPT_TOLD, JOBS_MAX - len(self.open))))}
+
+    def rotate_kept(self) -> None:
+        """Give the next kept jobs their turn in :meth:`awaiting_closure`."""
+        for job in list(islice(self.kept, KEPT_TOLD)):
+            self.kept[job] = self.kept.pop(job)
 
     def add(self, job: Job) -> None:
         """Register an open job."""
@@ -113,6 +139,7 @@ class JobRegistry(msgspec.Struct):
     def drop(self, job: Job) -> None:
         """Forget an open job without a tombstone, so that it may return."""
         del self.open[job.id]
+        self.kept.pop(job.id, None)
         self.sources.pop(job.id, None)
         if worked_for(job):
             self._note_dropped(job.id)
@@ -136,6 +163,7 @@ class JobRegistry(msgspec.Struct):
     def _forget(self, jobs: Collection[JobId]) -> list[Ended]:
         for job in jobs:
             self.tombstones.pop(job, None)
+            self.kept.pop(job, None)
             if not self.unworked.pop(job, False):
                 self._note_dropped(job)
         return [self.ended.pop(job) for job in jobs if job in self.ended]
@@ -150,7 +178,7 @@ class JobRegistry(msgspec.Struct):
         if job is not None and not worked_for(job):
             self.unworked[ended.id] = not restored
         self.ended[ended.id] = ended
-        self.tombstones[ended.id] = ended.manifest.expires_ms
+        self.tombstones[ended.id] = ended.manifest.last_ms
         if len(self.tombstones) > TOMBSTONES_MAX:
             if 2 * len(self.unworked) >= TOMBSTONES_MAX:
                 lost = [next(iter(self.unworked))]

@@ -36,6 +36,7 @@ from p2pfleet.core.state.node.handlers import (
     closed,
     consent,
     directory,
+    expiry,
     figures,
     frames,
     halts,
@@ -251,6 +252,7 @@ class Node(NodeState):
             self.book.sweep(self.agreed_ms(now) - CLOCK_SKEW_MS)
             effects.extend(jobs.delete(self, self.book.forget_unexpired(self.wall_ms(now))))
             effects.extend(jobs.drop_unlisted(self))
+            effects.extend(expiry.sweep(self, now))
             self.openings.sweep(self.jobs)
             effects.extend(hosts.periodic(self, now))
             effects.extend(places.tell(self, self.consent.name_readers))
@@ -282,7 +284,7 @@ class Node(NodeState):
             list(self.jobs.values()) if periodic or announce else self.parts.awake(self.jobs)
         ):
             if self._expires_at(job) <= now:
-                effects.extend(jobs.end(self, job, "expired", None, now))
+                effects.extend(expiry.expire(self, job, now))
                 continue
             if job.publisher is not None and announce:
                 self.announce_later(now)

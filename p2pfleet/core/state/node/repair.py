@@ -57,9 +57,8 @@ class Repair(msgspec.Struct):
     @staticmethod
     def known_jobs(book: JobRegistry) -> JobsSummary:
         """List the open jobs and the last ended ones; older closures are sent on request."""
-        return JobsSummary(
-            tuple(sorted(book.open)[:JOBS_MAX]), tuple(sorted(list(book.ended)[-ENDED_TOLD:]))
-        )
+        awaiting, ended = book.awaiting_closure(), list(book.ended)[-ENDED_TOLD:]
+        return JobsSummary(tuple(sorted(awaiting)[:JOBS_MAX]), tuple(sorted({*ended} - awaiting)))
 
     def answer_jobs(
         self, book: JobRegistry, theirs: ev.JobsSummaryReceived, now: Millis
@@ -76,7 +75,7 @@ class Repair(msgspec.Struct):
         first: list[Job] = []
         others: list[Job] = []
         for job_id, job in sorted(book.open.items(), key=lambda o: (o[1].manifest.issued_ms, o[0])):
-            if job_id not in known and job_id not in book.withheld:
+            if not (job_id in known or job_id in book.withheld or job.expired):
                 vouched = job.joined or book.sources.get(job_id) == job.manifest.publisher
                 (first if vouched else others).append(job)
         most = max(0, JOBS_MAX - len(theirs.open)) + BEYOND_ROOM

@@ -12,7 +12,7 @@ from functools import partial
 import msgspec
 
 from p2pfleet.core.effects import Effect, SaveUnits
-from p2pfleet.core.model.ids import Millis, PeerId
+from p2pfleet.core.model.ids import Digest, Millis, PeerId
 from p2pfleet.core.model.permission import Permission
 from p2pfleet.core.rules.effort import until
 from p2pfleet.core.state.job import archiving
@@ -115,8 +115,14 @@ def publisher_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
         salt, delegation = job.manifest.salt, job.private.delegation
         effects.extend(delegation.hand_over(job.id, salt, around.present, now))
     effects.extend(_custody_round(job, around, now))
-    keepers, relayed = job.custody.table.sources, job.relay.routes.get(0, ())
+    keepers, relayed = partial(_keepers, job), job.relay.routes.get(0, ())
     return effects + publisher.advance(settlement, now, around.present, keepers, relayed)
+
+
+def _keepers(job: Job, digest: Digest, present: Callable[[PeerId], bool]) -> list[PeerId]:
+    """Return who may have an output. After the expiry, a host's new key declares nothing."""
+    hosts = filter(present, job.participants.hosts if job.expired else ())
+    return list(dict.fromkeys([*job.custody.table.sources(digest, present), *hosts]))
 
 
 def deferred_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]:

@@ -44,6 +44,7 @@ ANNOUNCE_MS = 150_000  # gossip swallows the same bytes for two minutes
 RECORD_LIFE_MS = 3600 * 1000
 CUSTODY_BYTES = 2**31
 MODEL_BYTES = 5 * 2**30
+RESULTS_WAIT = "it has expired, and its results wait here for its publisher"
 TOO_LARGE = "what its volunteers write takes too much of this machine's memory"
 
 
@@ -297,6 +298,9 @@ class NodeState(msgspec.Struct):
         own = job.manifest.publisher == self.me
         was_hosting = job.hosting
         job.follow_hosts(self.consent.hosts, self.is_host and not own)
+        if job.expired and not own:
+            job.reason = RESULTS_WAIT
+            return False
         if was_hosting and not job.hosting:
             job.reason = "this node is no longer one of the project's hosts"
             return False
@@ -389,8 +393,9 @@ class NodeState(msgspec.Struct):
         return None if deadline_ms is None else self._reached_at(job, deadline_ms)
 
     def _expires_at(self, job: Job) -> Millis:
-        """The first moment at which a job is expired, by the monotonic clock."""
-        return self._reached_at(job, job.manifest.expires_ms + 1)
+        """The first moment at which a job is expired, or its results wait no longer."""
+        terms = job.manifest
+        return self._reached_at(job, (terms.last_ms if job.expired else terms.expires_ms) + 1)
 
     def _reached_at(self, job: Job, wall_ms: int) -> Millis:
         at = Millis(wall_ms - self.wall_offset)
@@ -401,7 +406,7 @@ class NodeState(msgspec.Struct):
     def overdue_jobs(self, now: Millis) -> dict[JobId, int]:
         """Return for how long this node has run with each open job that its clock calls expired."""
         overdue = (job for job in self.jobs.values() if job.manifest.expires_ms < self.wall_ms(now))
-        return {job.id: job.earlier_ms + now - job.first_seen for job in overdue}
+        return {job.id: job.earlier_ms + now - job.first_seen for job in overdue if not job.expired}
 
     @property
     def host_quota(self) -> int:

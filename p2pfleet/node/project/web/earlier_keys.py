@@ -49,12 +49,13 @@ def adopt_earlier_jobs(folder: Path, store: SqliteStore, packs: FilePacks) -> No
 def _adopt(aside: Path, store: SqliteStore, packs: FilePacks) -> None:
     with closing(SqliteStore.open(aside / "node.sqlite")) as old:
         ended = {one.job for one in store.jobs() if one.closure is not None}
-        jobs = [one for one in old.jobs() if one.state == "active" and not one.own]
+        jobs = [one for one in old.jobs() if one.state in ("active", ef.KEPT) and not one.own]
         jobs = [one for one in jobs if one.job not in ended]
         store.apply([ef.SaveJob(one.job, one.manifest, own=False) for one in jobs])
         writes = _records(old, [one.job for one in jobs], current_peer(aside))
         while page := list(islice(writes, WRITES_AT_ONCE)):
             store.apply(page)
+        store.apply([ef.CloseJob(one.job, ef.KEPT, None) for one in jobs if one.state == ef.KEPT])
         if jobs and (aside / "packs").exists():
             with closing(open_packs(aside, sys.maxsize, old)) as old_packs:
                 for one in jobs:
@@ -71,6 +72,5 @@ def _records(old: SqliteStore, jobs: list[JobId], key: str | None) -> Iterator[e
     for job in jobs:
         yield from (ef.SaveSnapshot(job, one) for one in old.snapshots(job))
         yield from (ef.SaveVisitor(job, one) for one in old.visitors(job))
-    for job, frame in old.frames():
-        if job in jobs and peer_text(frame.signer) != key:
-            yield ef.SaveFrame(job, frame)
+        frames = (one for one in old.job_frames(job) if peer_text(one.signer) != key)
+        yield from (ef.SaveFrame(job, one) for one in frames)

@@ -78,6 +78,9 @@ def _delete(node: NodeState, job: Job) -> list[Effect]:
 def on_quota_full(node: NodeState, event: ev.QuotaReached, now: Millis) -> list[Effect]:
     """Shelve abandoned jobs, or else delete them. If none can go, the job has to wait for room."""
     job, held = node.jobs.get(event.job), dict(event.held)
+    # The store has evicted all their outputs, but their frames take room too.
+    if empty := [one for one in node.book.kept if not (held.get(one) or one in node.jobs)]:
+        return [effect for one in empty for effect in jobs.delete_kept(node, one)]
     if job is None:
         return []
     if job.long_away(now) or not _beyond(node, held, node.model_bytes, now):

@@ -6,7 +6,7 @@ from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Send
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.state.job.job import Job
-from p2pfleet.core.state.node import collecting
+from p2pfleet.core.state.node import collecting, gateway
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.wire.messages import FramesSummary
@@ -28,7 +28,7 @@ def on_received(node: NodeState, event: ev.HaltReceived, now: Millis) -> list[Ef
         return []
     if job is None:  # the publisher waits for a host's answer
         nothing = FramesSummary(event.job, (), serving=False, whole=False)
-        return [Send((peer,), nothing)] if node.is_host else []
+        return [Send((peer,), nothing)] if node.is_host and event.job not in node.book.kept else []
     from_publisher = peer == job.manifest.publisher
     if not (from_publisher or peer in job.participants.hosts):
         return []
@@ -39,10 +39,15 @@ def on_received(node: NodeState, event: ev.HaltReceived, now: Millis) -> list[Ef
     if from_publisher or not job.halted:
         job.halted_by = peer
     effects += advance(node, job, now)
-    if from_publisher:
-        shards = range(job.manifest.shards) if job.hosting else sorted(job.logs) or [0]
-        effects += [Send((peer,), job.summary(shard, whole=False)) for shard in shards]
-    return effects
+    return effects + list_frames(node, job) if from_publisher else effects
+
+
+def list_frames(node: NodeState, job: Job) -> list[Effect]:
+    """Tell the publisher which frames are here, and first which of their authors are visitors."""
+    effects = [] if job.visitors is None else gateway.introduce(node, job, job.visitors)
+    shards = range(job.manifest.shards) if job.hosting else sorted(job.logs) or [0]
+    to = (job.manifest.publisher,)
+    return [*effects, *(Send(to, job.summary(shard, whole=False)) for shard in shards)]
 
 
 def greet(node: NodeState, job: Job, peer: PeerId) -> list[Effect]:

@@ -37,7 +37,7 @@ def tell(node: NodeState, peers: Iterable[PeerId], now: Millis) -> list[Effect]:
 
 
 def _inputs_to_come(job: Job) -> int:
-    return max(0, job.manifest.total_bytes - job.kept_bytes)
+    return 0 if job.expired else max(0, job.manifest.total_bytes - job.kept_bytes)
 
 
 def _open_units(node: NodeState, job: Job, now: Millis) -> int:

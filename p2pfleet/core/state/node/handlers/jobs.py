@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-import msgspec
+from msgspec.structs import replace
 
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import (
@@ -194,20 +194,23 @@ def on_remove(node: NodeState, event: ev.RemovalRequested, now: Millis) -> list[
     if event.job in node.jobs or (ended is not None and not ended.own):
         return []
     if ended is not None:
-        node.ended[event.job] = msgspec.structs.replace(ended, state=REMOVED)
+        node.ended[event.job] = replace(ended, state=REMOVED)
     return [ForgetJob(event.job)]
 
 
 def on_closure(node: NodeState, event: ev.ClosureReceived, now: Millis) -> list[Effect]:
     closure = event.closure.closure
     own = event.source == node.me
-    job = node.jobs.get(closure.job)
+    job, kept = node.jobs.get(closure.job), node.book.kept.get(closure.job)
     if job is None:
-        return []
+        if kept is None or (closure.network, closure.publisher) != (node.network, kept.publisher):
+            return []
+        state = "completed" if closure.completed else "expired"
+        return delete_kept(node, closure.job, state, event.closure.sealed)
     verdict = judge_closure(closure, job.manifest)
     if not isinstance(verdict, Accept):
         return [Report(event.source, verdict)]
-    state = "completed" if closure.completed else "cancelled"
+    state = "completed" if closure.completed else "expired" if job.expired else "cancelled"
     effects = end(node, job, state, event.closure.sealed, now)
     if not job.own:
         effects.extend(node.ledger.spent(job.id, job.manifest))
@@ -222,8 +225,9 @@ def on_closure(node: NodeState, event: ev.ClosureReceived, now: Millis) -> list[
 def end(node: NodeState, job: Job, state: str, closure: Sealed | None, now: Millis) -> list[Effect]:
     """Stop work on a job. Of another publisher's job, the store keeps manifest and closure."""
     effects = node.settle_last_lot(job, now)
-    evicted = node.book.end(job.ended(state, closure, now))
-    _release(node, job)
+    if node.book.kept.pop(job.id, None):
+        job.reason = ""
+    evicted = unregister(node, job, state, closure, now)
     if job.publisher is not None:
         judge, kinds = job.publisher.judge, node.standing.updates.get(job.id, {})
         wall_ms = node.wall_ms(now)
@@ -243,6 +247,27 @@ def end(node: NodeState, job: Job, state: str, closure: Sealed | None, now: Mill
     else:
         effects.append(ForgetJob(job.id))
     return [*effects, *delete(node, evicted), ShutJob(job.id, keep=job.own)]
+
+
+def unregister(
+    node: NodeState, job: Job, state: str, closure: Sealed | None, now: Millis
+) -> list[Ended]:
+    """Replace an open job by its summary in memory, and return the summaries that made room."""
+    evicted = node.book.end(job.ended(state, closure, now))
+    _release(node, job)
+    return evicted
+
+
+def delete_kept(
+    node: NodeState, job: JobId, state: str = "expired", closure: Sealed | None = None
+) -> list[Effect]:
+    """Delete the results of a kept job that is not loaded."""
+    del node.book.kept[job]
+    effects: list[Effect] = [CloseJob(job, state, closure), ForgetJob(job), ShutJob(job, False)]
+    if job not in node.ended:
+        return [*effects, DeleteJob(job)]
+    node.ended[job] = replace(node.ended[job], state=state, reason="", closure=closure)
+    return effects
 
 
 def free_votes(node: NodeState, job: Job, now: Millis) -> list[Effect]:

@@ -10,6 +10,7 @@ from p2pfleet.core.rules.admission import judge_record
 from p2pfleet.core.state.node.handlers import bans, halts, hosts, places, project
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.handlers.departures import gone
+from p2pfleet.core.state.node.handlers.stored import reload
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.peers.clock_skew import FRESH_MS
 from p2pfleet.core.wire.messages import Deliver
@@ -86,7 +87,7 @@ def _greet(node: NodeState, event: ev.HelloReceived, now: Millis) -> list[Effect
         elif job.volunteer is not None and job.volunteer.open_at is not None:
             job.volunteer.open_at = now
         effects.extend(advance(node, job, now))
-    return effects
+    return effects + reload.recall(node, now)
 
 
 def on_record(node: NodeState, event: ev.RecordReceived, now: Millis) -> list[Effect]:

@@ -2,6 +2,8 @@
 
 The stored frames are read into a copy of the job, page by page, as at a restart. The job stays
 archived until the copy is complete, so it goes on serving its frames and guarding its outputs.
+
+A kept job (``expiry``) is read in the same way when its publisher connects, and becomes archived.
 """
 
 from __future__ import annotations
@@ -9,10 +11,13 @@ from __future__ import annotations
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, LoadFrames
 from p2pfleet.core.model.ids import Millis, PeerId
+from p2pfleet.core.state.job import archiving
 from p2pfleet.core.state.job.job import Job
+from p2pfleet.core.state.node.handlers import halts, hosts
 from p2pfleet.core.state.node.handlers.advance import advance
 from p2pfleet.core.state.node.handlers.frames import votes_fit
 from p2pfleet.core.state.node.handlers.stored.restart import replay, resume
+from p2pfleet.core.state.node.job_registry import JOBS_MAX
 from p2pfleet.core.state.node.parts import is_wanted
 from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.state.volunteer.volunteer import Volunteer
@@ -26,6 +31,8 @@ def begin(node: NodeState, now: Millis) -> list[Effect]:
     if now < node.reload_at:
         return []
     node.reloading = None
+    if recalled := recall(node, now):
+        return recalled
     for job in node.jobs.values():
         if job.archive is not None and _has_work(node, job, now) and votes_fit(node, job):
             node.reloading, node.reload_at = _empty_copy(node, job, now), Millis(now + PATIENCE_MS)
@@ -33,7 +40,36 @@ def begin(node: NodeState, now: Millis) -> list[Effect]:
     return []
 
 
+def recall(node: NodeState, now: Millis) -> list[Effect]:
+    """Start to load the oldest kept job of a connected publisher, unless a job is being loaded."""
+    kept, here = node.book.kept, node.membership.here
+    due = [job for job, one in kept.items() if here(one.publisher) and job not in node.jobs]
+    if not due or now < node.reload_at or len(node.jobs) >= JOBS_MAX:
+        return []
+    node.reloading, node.reload_at = None, Millis(now + PATIENCE_MS)
+    return [LoadFrames(min(due, key=lambda job: (kept[job].until_ms, job)), kept=True)]
+
+
+def _recalled(node: NodeState, job: Job, page: ev.FramesLoaded, now: Millis) -> list[Effect]:
+    """Read a page of a kept job. Its publisher hears of it only once all frames are here."""
+    for frame in page.frames:
+        if job.admit(frame, node.wall_ms(now), bounded=False) is None:
+            archiving.apply(job, frame, now)
+    if not page.last:
+        node.reloading, node.reload_at = job, Millis(now + PATIENCE_MS)
+        return []
+    if job.id not in node.book.kept:  # it was closed meanwhile
+        return recall(node, now)
+    assert job.archive is not None
+    job.archive.missing.clear()  # they may be on disk all the same, as under a host's new key
+    node.book.add(job)
+    effects = hosts.tell(node, (job.manifest.publisher,), now)
+    return effects + halts.list_frames(node, job) + recall(node, now)
+
+
 def _has_work(node: NodeState, job: Job, now: Millis) -> bool:
+    if job.expired:
+        return False
     if not node.slots or job.dormant or node.parts.reason(job.id) or node.consent.to(job.manifest):
         return False
     return sum(job.settlement.decided.values()) < job.manifest.units or is_wanted(job, now)
@@ -52,7 +88,9 @@ def on_loaded(node: NodeState, event: ev.FramesLoaded, now: Millis) -> list[Effe
     if copy is None or copy.id != event.job:
         return []
     node.reloading, node.reload_at = None, now
-    if job is None or job.archive is None:
+    if copy.expired:
+        return _recalled(node, copy, event, now)
+    if job is None or job.archive is None or job.expired:
         return []
     assert copy.volunteer is not None
     copy.volunteer.answers.restore(event.seeds)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from p2pfleet.core import events as ev
-from p2pfleet.core.effects import DeleteJob, Effect
+from p2pfleet.core.effects import KEPT, DeleteJob, Effect
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.network import CLOCK_SKEW_MS
 from p2pfleet.core.state.job import archiving, intake
@@ -14,8 +14,9 @@ from p2pfleet.core.state.node.handlers.frames import grown, room_taken
 from p2pfleet.core.state.node.handlers.jobs import delete, discard, new_job
 from p2pfleet.core.state.node.handlers.trust import proved
 from p2pfleet.core.state.node.handlers.visitors import remember
+from p2pfleet.core.state.node.job_registry import Kept
 from p2pfleet.core.state.node.rounds import counts, rows
-from p2pfleet.core.state.node.state import NodeState
+from p2pfleet.core.state.node.state import RESULTS_WAIT, NodeState
 from p2pfleet.core.state.voting import decision
 from p2pfleet.core.state.voting.leases import HEARSAY_MS
 from p2pfleet.core.wire.verified import VerifiedFrame
@@ -33,11 +34,18 @@ def on_proof_restored(node: NodeState, event: ev.ProofRestored, now: Millis) -> 
 
 
 def on_job_restored(node: NodeState, event: ev.JobRestored, now: Millis) -> list[Effect]:
+    if event.state == KEPT and node.restored:
+        node.reloading = _kept_job(node, event, now)
+        return []
+    return _restore_job(node, event, now)
+
+
+def _restore_job(node: NodeState, event: ev.JobRestored, now: Millis) -> list[Effect]:
     # A refused job is judged again, since the cause may be gone.
     unwanted = event.state == "refused" or not node.admits(event.manifest.manifest.publisher)
     if unwanted and not event.own:
         known = event.manifest.job
-        return discard(known) if event.state == "active" else [DeleteJob(known)]
+        return discard(known) if event.state in ("active", KEPT) else [DeleteJob(known)]
     job = new_job(node, event.manifest, event.own, now)
     job.earlier_ms = event.earlier_ms
     lasted = node.wall_ms(now) - event.manifest.manifest.issued_ms
@@ -67,12 +75,29 @@ def on_job_restored(node: NodeState, event: ev.JobRestored, now: Millis) -> list
             job.readers.charge(row.peer, row.unit, now)
         if event.delegation is not None:
             job.private.delegation.restore(event.delegation, event.keys_given)
-    if event.state != "active":
-        closure = None if event.closure is None else event.closure.sealed
-        node.standing.drop(job.id)
-        node.ledger.open.pop(job.id, None)
-        return delete(node, node.book.end(job.ended(event.state, closure, now), restored=True))
-    return grown(node, job, 0, now)
+    return grown(node, job, 0, now) if event.state == "active" else _end(node, job, event, now)
+
+
+def _end(node: NodeState, job: Job, event: ev.JobRestored, now: Millis) -> list[Effect]:
+    state, closure = event.state, None if event.closure is None else event.closure.sealed
+    node.standing.drop(job.id)
+    node.ledger.open.pop(job.id, None)
+    if state == KEPT:
+        node.book.kept[job.id] = Kept.of(job.manifest, now)
+        state, job.reason = "expired", RESULTS_WAIT
+    return delete(node, node.book.end(job.ended(state, closure, now), restored=True))
+
+
+def _kept_job(node: NodeState, event: ev.JobRestored, now: Millis) -> Job:
+    """Return a kept job as an archived one, whose frames are yet to be read."""
+    job = Job.create(node.me, event.manifest, False, now, node.sampling_secret)
+    job.expired_at = now
+    node.consents(job)
+    job.restore(event.units, ())
+    for statement in event.visitors:
+        remember(node, job, statement)
+    archiving.archive(job, node.sampling_secret, now)
+    return job
 
 
 def on_frame_restored(node: NodeState, event: ev.FrameRestored, now: Millis) -> list[Effect]:
