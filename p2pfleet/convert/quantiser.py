@@ -35,9 +35,6 @@ MOST_UNROUNDED = 0.05
 
 _RANGES = (1.1, 1.04, 0.99, 0.94, 0.87)
 """The shares of a block's range that are tried. A smaller one clips, and has finer steps."""
-_SCALE_BITS = 7
-"""With so few significant bits in a scale, float16 holds each int4 weight exactly, as a GPU's
-tensor cores need."""
 _DAMPING = 0.1
 """This share of the median importance is added to each, for inputs that calibration left idle."""
 _SPLIT_OPSET = 13
@@ -165,8 +162,6 @@ def _int4(rows: Array, importance: Array) -> tuple[Array, ...]:
         fitted = product / np.maximum(norm, 1e-30)
         explained = product * fitted
         scale, best = np.where(explained > best, fitted, scale), np.maximum(explained, best)
-    mantissa, exponent = np.frexp(scale)
-    scale = np.ldexp(np.rint(mantissa * 2**_SCALE_BITS), exponent - _SCALE_BITS)
     codes = (rounded(scale) + zero).astype(np.uint8)
     packed = (codes[::2] | codes[1::2] << 4).T.copy().reshape(len(rows), -1, BLOCK // 2)
     zeros = np.pad(zero.astype(np.uint8).reshape(len(rows), -1), ((0, 0), (0, packed.shape[1] % 2)))

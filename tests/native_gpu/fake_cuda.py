@@ -45,9 +45,6 @@ mode = Counting(allow_non_fake_inputs=True)
 
 
 class FakeDevice(Device):
-    def __init__(self, name):
-        self._device, self.has_graphs, self.has_tensor_cores = torch.device(name), False, False
-
     def upload(self, array):
         counts["uploads"] += 1
         dtype = torch.from_numpy(np.empty(0, array.dtype)).dtype
@@ -58,8 +55,8 @@ class FakeDevice(Device):
         counts["downloads"] += 1
         return np.zeros(tuple(tensor.shape), np.float32)
 
-    def zeros(self, shape, dtype=torch.float32):
-        return self.empty(shape, dtype)
+    def zeros(self, shape):
+        return self.empty(shape, torch.float32)
 
     def empty(self, shape, dtype):
         with mode:

@@ -51,7 +51,7 @@ def counting(tensor):
     """A call of the model ends with the download of its checksums' error."""
     global calls
     callers = {frame.f_code.co_name for frame, _ in traceback.walk_stack(sys._getframe())}
-    if "_check" not in callers or "_trial" in callers:
+    if "_check" not in callers:
         return cpu(tensor)
     calls += 1
     with Path(folder, "calls").open("a") as file:

@@ -31,6 +31,8 @@ class Nowhere(loading.Device):
 
 
 class Instant(loading.DeviceEngine):
+    wide_tokens = property(lambda _: terms.GROUP_ROWS_MAX, lambda *_: None)
+
     def zeros(self, shape, dtype, mapped=False):
         return stacks.Buffer(Nowhere(), torch.empty(tuple(shape), device="meta"))
 
@@ -63,10 +65,9 @@ class Remembered(logits.CallLogits):
         return self.answers[key]
 
 
-def packed(engine, device, room):
-    engine.wide_tokens = terms.GROUP_ROWS_MAX
-    return loading.place(engine.products, 0, halves=False) - 2**38  # its cache takes no memory
+def packed(products, room, place=loading.place):
+    return place(products, 0) - 2**38  # its cache takes no memory
 
 
-loading.DeviceEngine, loading._place_fastest = Instant, packed
+loading.DeviceEngine, loading.place = Instant, packed
 importlib.import_module("inside.alone").main(*mode.split(",")[1:])

@@ -89,28 +89,3 @@ def test_schemas_and_choices_download_no_row(pieces, tmp_path):
 
 def test_the_device_answers_each_query_as_the_host_does():
     assert in_pytorch("reductions.py", DEVICE).split() == ["True"] * 4
-
-
-@pytest.mark.parametrize(
-    "how", [{"states": "builder"}, {"longrope": (48, (1.0, 3.0))}, {"sees": True}]
-)
-def test_replayed_steps_give_the_same_answers(tmp_path, how):
-    folder = write_built(tmp_path / "model", "int4", vocabulary=320, **how)
-    published, units = Published.of(folder, Decoding(80)), short_prompts(9, limit=70)
-    found, outputs = answered(published, units, tmp_path, graphs=True)
-    assert DEVICE != "cpu" or found["replays"] > 50
-    assert distance(published, units, outputs) < HALF_TOLERANCE
-
-
-@pytest.mark.parametrize(("cores", "used"), [("fast", True), ("slow", False), ("rough", False)])
-def test_tensor_cores_are_used_only_if_they_are_faster_and_exact(tmp_path, cores, used):
-    folder = write_built(tmp_path / "model", "int4", hidden=8_192)
-    published, units = Published.of(folder), free_text()
-    found, outputs = answered(published, units, tmp_path, halves=cores)
-    assert ("half_products" in found) == used
-    assert distance(published, units, outputs) < HALF_TOLERANCE
-
-
-def test_weights_that_float16_would_round_stay_in_float32(tmp_path):
-    published = Published.of(write_built(tmp_path / "model"))
-    assert "half_products" not in answered(published, free_text(), tmp_path, halves="fast")[0]

@@ -11,7 +11,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from ..generation.caches import width_for
 from ..generation.engine import Place, Step
 from ..generation.layout import Array, Layout
 from ..generation.loop import CHUNK_TOKENS
@@ -22,11 +21,7 @@ from .hardware import Device, Placement, reporting_faults
 from .logits import Logits, on_device
 from .products import CHECKSUM_LIMIT, largest_error
 from .program import Program
-from .replay import Replays
 from .stacks import Buffer, Stacks
-
-SIZES_AN_OCTAVE = 8
-"""A replayed step has one of so many sizes between two powers of two."""
 
 
 class DeviceEngine:
@@ -47,13 +42,7 @@ class DeviceEngine:
         self.products = [product for one in programs for product in one.products]
         constants = (array for one in programs for array in one.constants.values())
         self._uploaded: dict[int, Tensor | None] = dict.fromkeys(map(id, constants))
-        self.wide_tokens, self._replays = CHUNK_TOKENS, Replays(device)
-
-    def padded(self, count: int) -> int:
-        if not self._device.has_graphs:
-            return count
-        step = max(1, 2 ** (count.bit_length() - 1) // SIZES_AN_OCTAVE)
-        return width_for(-(-count // step) * step)
+        self.wide_tokens = CHUNK_TOKENS
 
     def call_limits(self, tokens: int, rows: int) -> tuple[int, int]:
         return tokens, rows
@@ -91,23 +80,14 @@ class DeviceEngine:
 
     @reporting_faults()
     def _step(self, stacks: list[Tensor], feeds: dict[str, Array]) -> Logits:
-        put, launch = Placement(self._device.upload, self._uploaded), partial(self._launch, stacks)
-        if self._device.has_graphs and feeds["input_ids"].shape[1] == 1:
-            logits, error = self._replays.run(put, partial(launch, feeds), feeds, stacks)
-        else:
-            logits, error = launch(feeds, put)
-        self._check(error)
-        return on_device(self._device, logits)
-
-    def _launch(
-        self, stacks: list[Tensor], feeds: dict[str, Array], put: Placement
-    ) -> list[Tensor]:
+        put = Placement(self._device.upload, self._uploaded)
         cache = self._stacks.by_name(stacks)
         logits, *present = self._decoder.launch(put, feeds | cache)
         for name, new in zip(self._names, present, strict=True):
             if new is not cache[name]:  # a state
                 cache[name].copy_(new)
-        return [logits, largest_error(put)]
+        self._check(largest_error(put))
+        return on_device(self._device, logits)
 
     def _check(self, values: Tensor) -> Array:
         """Download a call's largest error and what follows it. End the child unless it is small."""

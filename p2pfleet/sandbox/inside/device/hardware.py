@@ -14,8 +14,6 @@ from ..generation.layout import Array
 from ..units import EngineFault, ModelError, fault_of
 
 VERSION = str(torch.__version__)
-_TENSOR_CORES = 7, 0
-"""The compute capability from which NVIDIA's cards have them."""
 
 _T = TypeVar("_T")
 
@@ -53,22 +51,10 @@ def reporting_faults() -> Iterator[None]:
 
 
 class Device:
-    """One device. No other code moves values to it or waits for it.
-
-    Attributes:
-        has_graphs: Whether :meth:`capture` works.
-        has_tensor_cores: Whether :meth:`half_product` does.
-    """
+    """One device. No other code moves values to it or waits for it."""
 
     def __init__(self, name: str) -> None:
         self._device = torch.device(name)
-        self.has_graphs = self._device.type == "cuda" and not torch.version.hip
-        self.has_tensor_cores = False
-        if self.has_graphs:
-            torch.cuda.set_stream(torch.cuda.Stream(self._device))  # the default cannot be captured
-            self.has_tensor_cores = "dtype" in torch.ops.aten.mm.overloads() and (
-                torch.cuda.get_device_capability() >= _TENSOR_CORES
-            )
 
     def upload(self, array: Array) -> Tensor:
         """Return a copy on the device. CUDA reads the array at once, and queues the transfer."""
@@ -81,21 +67,9 @@ class Device:
         found: Array = tensor.cpu().numpy()
         return found
 
-    def zeros(self, shape: Sequence[int], dtype: torch.dtype = torch.float32) -> Tensor:
-        """Return a new tensor."""
-        return torch.zeros(tuple(shape), dtype=dtype, device=self._device)
-
-    def half_product(self, x: Tensor, weights: Tensor) -> Tensor:
-        """Multiply float16 operands into float32. ``weights`` has a row for each output."""
-        return torch.mm(x, weights.T, out_dtype=torch.float32)
-
-    def capture(self, launch: Callable[[], _T], pool: Any) -> tuple[Any, _T]:
-        """Record the kernels of ``launch`` without running them; return the graph and results."""
-        graph = torch.cuda.CUDAGraph()
-        graph.capture_begin(pool=pool)
-        results = launch()
-        graph.capture_end()
-        return graph, results
+    def zeros(self, shape: Sequence[int]) -> Tensor:
+        """Return a new float32 tensor."""
+        return torch.zeros(tuple(shape), device=self._device)
 
     def free_bytes(self, job_bytes: int) -> int:
         """Return its free memory. Without memory of its own, a device gets the job's."""
@@ -121,17 +95,12 @@ class Placement:
 
     Attributes:
         checksums: Those of the products so far.
-        made: The function, the arguments and the result of each :meth:`once`, in their order.
-        passed: The id of each array that was moved or passed to :meth:`once`, in order.
-        read: By id, the other arrays that operators on the device have got, such as shapes.
     """
 
     def __init__(self, move: Callable[[Array], Tensor], kept: dict[int, Tensor | None]) -> None:
         """``kept`` has the id of each constant, and its copy once that has been needed."""
         self.checksums: list[Checksum] = []
-        self.made: dict[Hashable, tuple[Callable[..., Any], tuple[object, ...], Any]] = {}
-        self.passed: list[int] = []
-        self.read: dict[int, Array] = {}
+        self._made: dict[Hashable, tuple[object, Any]] = {}
         self._move, self._kept = move, kept
 
     def __call__(self, value: Array | Tensor) -> Tensor:
@@ -147,18 +116,7 @@ class Placement:
     def once(self, make: Callable[..., _T], *arguments: object) -> _T:
         """Return ``make(*arguments)``, which all layers with the same arguments share."""
         key = make, *(one if isinstance(one, int | tuple) else (id(one),) for one in arguments)
-        self.passed += map(id, arguments)
-        if key not in self.made:  # with its arguments, since a freed array's id would be reused
-            self.made[key] = make, arguments, make(*arguments)
-        found: _T = self.made[key][2]
-        return found
-
-    def run(self, operator: Callable[..., _T], *values: object) -> _T:
-        """Run an operator on the device, and note which arrays have decided its kernels."""
-        before = len(self.passed)
-        found = operator(self, *values)
-        for one in values:
-            is_variable = isinstance(one, np.ndarray) and id(one) not in self._kept
-            if is_variable and id(one) not in self.passed[before:]:
-                self.read[id(one)] = one  # type: ignore[assignment]
+        if key not in self._made:
+            self._made[key] = arguments, make(*arguments)  # a freed array's id would be reused
+        found: _T = self._made[key][1]
         return found

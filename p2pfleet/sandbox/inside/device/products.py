@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import partial
-from math import frexp, sqrt
+from math import sqrt
 
 import numpy as np
 import torch
@@ -26,11 +26,6 @@ HOST_WEIGHTS = 2**18
 """The host sums so many weights at once, which fit into its cache."""
 CHECKSUM_LIMIT = 1e-4
 """Float32 stays far below this share of a result's length. TF32 and float16 exceed it."""
-SPAN_INPUTS = 4096
-"""Tensor cores truncate their sums, so a wider product is added up outside them."""
-_HALF_TOP = 2.0**15
-"""Operands are scaled up to just below float16's limit, so that small ones keep their bits."""
-_UNDERFLOW = 2.0**-24
 
 
 class Product:
@@ -53,11 +48,7 @@ class Product:
             sums += matrix.summed(signs[at : at + step], *chunk)
         self._signs, self._sums = device.upload(signs), device.upload(sums.astype(np.float32))
         self._gain = sqrt(np.square(sums).mean())  # on average, that of the matrix
-        self._multiply: Callable[[Tensor, Tensor], Tensor] | None = None
-
-    def unload(self) -> None:
-        """Free its memory on the device."""
-        self._multiply = None
+        self._multiply: Callable[[Tensor], Tensor] | None = None
 
     def keep_packed(self) -> None:
         """Keep the matrix as it is stored, and expand it in every call."""
@@ -66,46 +57,27 @@ class Product:
 
     def keep_floats(self) -> None:
         """Keep it in float32."""
+        assert self.matrix is not None
         weights = self._device.zeros((self.outputs, self.inputs))
-        for place, rows in self._expanded():
-            weights[place] = rows
-        self._multiply = lambda x, _: torch.nn.functional.linear(x, weights)
-
-    def keep_halves(self) -> bool:
-        """Keep it in float16 for tensor cores, and return true, if that holds it exactly."""
-        read = self._device.download
-        largest = max(float(read(rows.abs().max())) for _, rows in self._expanded())
-        scale = _HALF_TOP / 2.0 ** max(-64, frexp(largest)[1])
-        weights = self._device.zeros((self.outputs, self.inputs), torch.float16)
-        for place, rows in self._expanded():
-            weights[place] = scaled = rows * scale
-            if not read((scaled - weights[place]).abs().max()) <= _UNDERFLOW:
-                return False
-        self._multiply = partial(_in_halves, self._device, weights, scale)
-        return True
+        end = 0
+        for chunk in self._uploaded():
+            start, end = end, end + len(chunk[0])
+            weights[start:end] = self.matrix.expand(*chunk)
+        self._multiply = lambda x: torch.nn.functional.linear(x, weights)
 
     def _uploaded(self) -> Iterator[list[Tensor]]:
         assert self.matrix is not None
         for chunk in self.matrix.chunks(max(1, CHUNK_WEIGHTS // self.inputs)):
             yield list(map(self._device.upload, chunk))
 
-    def _expanded(self) -> Iterator[tuple[slice, Tensor]]:
-        assert self.matrix is not None
-        end = 0
-        for chunk in self._uploaded():
-            start, end = end, end + len(chunk[0])
-            yield slice(start, end), self.matrix.expand(*chunk)
-
     def __call__(self, put: Placement, value: Array | Tensor) -> Tensor:
         """Return the product, and add its sums to ``put.checksums``."""
         assert self._multiply is not None
         x = put(value).reshape(-1, self.inputs)
-        length = torch.linalg.vector_norm(x, dim=1)
-        y = self._multiply(x, length)
+        y = self._multiply(x)
         sums = y @ self._signs, x @ self._sums
-        put.checksums.append(
-            Checksum(*sums, torch.linalg.vector_norm(y, dim=1), length, self._gain)
-        )
+        lengths = torch.linalg.vector_norm(y, dim=1), torch.linalg.vector_norm(x, dim=1)
+        put.checksums.append(Checksum(*sums, *lengths, self._gain))
         return y.view(*value.shape[:-1], self.outputs)
 
 
@@ -123,21 +95,6 @@ def _repeated(gains: tuple[float, ...], counts: tuple[int, ...]) -> Array:
     return np.repeat(np.array(gains, np.float32), counts)
 
 
-def _in_chunks(
-    expand: Callable[..., Tensor], chunks: list[list[Tensor]], x: Tensor, _: Tensor
-) -> Tensor:
+def _in_chunks(expand: Callable[..., Tensor], chunks: list[list[Tensor]], x: Tensor) -> Tensor:
     parts = [torch.nn.functional.linear(x, expand(*one)) for one in chunks]
     return torch.cat(parts, 1) if parts[1:] else parts[0]
-
-
-def _in_halves(device: Device, weights: Tensor, scale: float, x: Tensor, length: Tensor) -> Tensor:
-    """Write each input as a sum of two float16 numbers, and multiply both by the exact weights."""
-    unit = length.clamp_min(1e-20).div_(_HALF_TOP)[:, None]
-    scaled, both = x / unit, x.new_empty((2, *x.shape), dtype=torch.float16)
-    torch.sub(scaled, both[0].copy_(scaled), out=both[1])
-    spans = -(-x.shape[1] // SPAN_INPUTS)
-    terms = map(device.half_product, both.flatten(0, 1).chunk(spans, 1), weights.chunk(spans, 1))
-    total = next(terms)
-    for term in terms:
-        total += term
-    return torch.add(*total.chunk(2)).mul_(unit / scale)

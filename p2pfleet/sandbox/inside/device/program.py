@@ -62,7 +62,7 @@ class Program:
         for at, (function, inputs, outputs, placed) in enumerate(self._calls):
             given = [values[name] if name else None for name in inputs]
             if placed or any(isinstance(one, Tensor) for one in given):
-                made = _as_list(put.run(function, *given))
+                made = _as_list(function(put, *given))
             else:
                 made = put.once(_on_host, function, *given)
             values.update(zip(outputs, made, strict=False))

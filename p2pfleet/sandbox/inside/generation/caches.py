@@ -119,23 +119,11 @@ class SharedCache(_Rows):
     def step(self, tokens: Sequence[int], shifts: Sequence[int] = ()) -> Array:
         """Run the model on the buffers in place."""
         self._make_room(self._lengths)
-        mask = self._padded(self._grown())
-        if (rows := len(mask)) not in self._bound:
+        if (rows := len(tokens)) not in self._bound:
             self._bound = {rows: self._engine.in_place(self._buffers, rows)}
-        spare = [0] * (rows - len(tokens))
-        given, shifts = [[token] for token in (*tokens, *spare)], shifts and [*shifts, *spare]
-        logits: Array = self._bound[rows](self._layout.feeds(given, (), mask, shifts=shifts))
-        return logits[: len(tokens)]
-
-    def _padded(self, mask: Array) -> Array:
-        """Bring a step to one of the engine's sizes. Each spare row has a text of one token."""
-        (count, length), (rows, _, width, _) = mask.shape, self._buffers[0].shape
-        if length <= self._layout.short_tokens:  # the mask's width selects the rotary factors
-            width = min(width, self._layout.short_tokens)
-        shape = min(rows, self._engine.padded(count)), min(width, self._engine.padded(length))
-        padded = np.zeros(shape, bool)
-        padded[:count, :length], padded[count:, 0] = mask, True
-        return padded
+        feeds = self._layout.feeds([[token] for token in tokens], (), self._grown(), shifts=shifts)
+        logits: Array = self._bound[rows](feeds)
+        return logits
 
     def _make_room(self, filled: Sequence[int]) -> None:
         """Let the buffers hold the next step of all rows. ``filled`` has the positions to keep.

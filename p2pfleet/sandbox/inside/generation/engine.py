@@ -35,9 +35,6 @@ class Engine(Protocol):
     spare_slots: int
     wide_tokens: int
 
-    def padded(self, count: int) -> int:
-        """Round the rows or the positions of a group's step up, if few sizes are faster."""
-
     def call_limits(self, tokens: int, rows: int) -> tuple[int, int]:
         """Lower the new tokens and the rows of logits of a call to what the engine can take."""
 

@@ -66,9 +66,6 @@ class NativeEngine:
     def call_limits(self, tokens: int, rows: int) -> tuple[int, int]:
         return tokens, rows
 
-    def padded(self, count: int) -> int:
-        return count
-
     def clock_ns(self) -> int:
         return self._model.clock_ns()
 

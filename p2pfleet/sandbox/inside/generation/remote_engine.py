@@ -83,9 +83,6 @@ class RemoteEngine:
         most = max(FEW_LOGITS_ROWS, LOGITS_BYTES // (self.vocabulary * _FLOAT.itemsize))
         return min(tokens, CHUNK_TOKENS), min(rows, most)
 
-    def padded(self, count: int) -> int:
-        return count
-
     def clock_ns(self) -> int:
         return time.perf_counter_ns()
 
