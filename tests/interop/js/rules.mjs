@@ -194,15 +194,19 @@ function inTime (body, nowMs) {
   if (body.issuedMs - CLOCKS_DIFFER_MS > nowMs) throw new Ignored('future')
 }
 
-export const TABLE = fields(
-  listOf(cid, 1, 1_024),
-  listOf(fields(integer(0, 1_023), size, size, hash), 1, 1_000_000)
-)
+const INPUTS = [listOf(cid, 1, 1_024), listOf(fields(integer(0, 1_023), size, size, hash), 1, 1_000_000)]
+// The guest runs nothing, so it leaves a job's decoding and weights unread.
+const OPTIONS = fields(integer(0, 65_536), integer(0, 1_000_000), boolean, () => {}, () => {})
+const hasOptions = (table) => table?.[0] === 'options'
+export const TABLE = (value) => (
+  hasOptions(value) ? fields(tag('options'), ...INPUTS, listOf(text(1, 32), 1, 256), OPTIONS) : fields(...INPUTS)
+)(value)
 
 /** The unit table of a job: { packs, units: [{ pack, offset, length, sha256 }] }. */
 export function openTable (content, job) {
   need(content.length === job.tableBytes && same(cidOf(content), job.table), 'content')
-  const [packs, rows] = read(TABLE, content, TABLE_MAX)
+  const table = read(TABLE, content, TABLE_MAX)
+  const [packs, rows] = hasOptions(table) ? table.slice(1) : table
   const units = rows.map(([pack, offset, length, sha256]) => ({ pack, offset, length, sha256 }))
   need(units.length === job.units, 'units')
   need(units.reduce((sum, { length }) => sum + length, 0) === job.totalBytes, 'total')
