@@ -56,8 +56,8 @@ class Terms(TypedDict, total=False):
         batch: Number of units that are scheduled and sent together; each keeps its own result
             (default: up to 2 s of work, 20 s in a long job, 8 minutes in long text generation). 1
             turns batches off.
-        expires_h: Hours until the job ends, and its uncollected results are deleted. By default
-            its work ends after 14 days or more, and results are kept for 180 days.
+        expires_h: Hours until the job ends, and its uncollected results are deleted. By default its
+            work ends after 14 days or more, and results are kept for 180 days.
         priority: Priority among your own jobs. It does not affect other publishers' jobs. One of
             low, normal, high. Default: ``'normal'``.
         deadline: Stop computing at this time and fail unfinished units: 6h, or 2027-03-01T18:00.

@@ -333,7 +333,10 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     ),
     Disclosure(
         key="lan",
-        what="that a node of this network is present, with its key, LAN address and port",
+        what=(
+            "that p2pfleet runs here, with its LAN address and port, under a name that changes "
+            "with the address; only those who know the project can tell which one it is"
+        ),
         to="lan",
         why="Nodes on one LAN find each other without an outside server.",
         off="Set 'mdns = false' in node.toml.",
@@ -342,8 +345,8 @@ DISCLOSURES: tuple[Disclosure, ...] = (
     Disclosure(
         key="upnp",
         what=(
-            "a search for a UPnP router; the router is asked to forward two ports, labelled "
-            "'p2pfleet' and the end of your node's key, until the node stops"
+            "in an open project: a search for a UPnP router; the router is asked to forward two "
+            "ports, labelled 'p2pfleet', until the node stops"
         ),
         to="lan",
         why="Peers can then dial a node behind NAT directly, instead of through a relay.",
@@ -700,7 +703,7 @@ DISCLOSURES: tuple[Disclosure, ...] = (
 NEVER = (
     "battery charge, range, temperatures and all other telemetry",
     "the location of your car or machine, and your car's VIN or name",
-    "why and until when your node pauses, your schedule and your tariffs",
+    "why and until when your node pauses, and your tariffs",
     "your energy use, except for the rough figure per job",
     "your user name, paths and file names, and without the worker profile your host name",
     "private network addresses (except to your LAN) and hardware addresses",
