@@ -81,5 +81,5 @@ def test_needs_do_not_change_whether_a_job_is_private(packs: FilePacks) -> None:
     assert own_lock(packs, needing(packs, "contrib_ops"), secret_of) is None
 
 
-def test_a_job_without_needs_keeps_the_table_that_older_nodes_read(packs: FilePacks) -> None:
+def test_a_job_without_needs_has_the_plain_table(packs: FilePacks) -> None:
     assert needing(packs) == job_of(packs, b"an input")
