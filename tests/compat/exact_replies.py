@@ -12,6 +12,7 @@ from unittest.mock import patch
 
 import msgspec
 
+from p2pfleet.core.model.notes import Note
 from p2pfleet.ports.control import ControlMethod
 
 decode, decoded, changed = ControlMethod.decode, set(), {}
@@ -19,7 +20,9 @@ decode, decoded, changed = ControlMethod.decode, set(), {}
 
 def compared(method: ControlMethod[Any], reply: object) -> Any:
     found = decode(method, reply)
-    before, after = (json.dumps(msgspec.to_builtins(one)) for one in (reply, found))
+    before, after = (
+        json.dumps(msgspec.to_builtins(one, enc_hook=Note.as_json)) for one in (reply, found)
+    )
     decoded.add(method.name)
     if before != after:
         changed[method.name] = before, after
