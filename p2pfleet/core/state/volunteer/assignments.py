@@ -89,6 +89,7 @@ class Assignments(msgspec.Struct):
         ahead: By shard and run of units, the members that rank before this volunteer.
         barriers: The syncs in progress, by their numbers.
         silent: Peers that let a sync time out. They are not expected until they answer one.
+        round_trip_ms: How long the first answer to the latest sync took.
         unanswered_ms: How long the next sync waits for its first answer. It doubles with each sync
             that nobody answers, since that is a sign of congestion and not of absent peers.
     """
@@ -99,6 +100,7 @@ class Assignments(msgspec.Struct):
     barriers: dict[int, Barrier] = {}
     count: int = 0
     silent: dict[PeerId, bool] = {}
+    round_trip_ms: int = 0
     unanswered_ms: int = SYNC_UNANSWERED_MS
 
     def expect(self, shard: int, workers: ExpectedWorkers) -> None:
@@ -161,7 +163,7 @@ class Assignments(msgspec.Struct):
         if barrier is None:
             return
         if barrier.round_trip_ms is None:
-            barrier.round_trip_ms = now - barrier.began
+            self.round_trip_ms = barrier.round_trip_ms = now - barrier.began
             self.unanswered_ms = max(SYNC_UNANSWERED_MS, 2 * barrier.round_trip_ms)
         if answer.written is None:
             barrier.awaited.pop(peer, None)

@@ -14,11 +14,9 @@ from p2pfleet.core.state.voting.settlement import Counts, Settlement
 
 
 def late_peers(
-    settlement: Settlement, me: PeerId, slots: int, mean_ms: float | None, now: Millis
+    settlement: Settlement, me: PeerId, slots: int, mean_ms: float, now: Millis
 ) -> frozenset[PeerId]:
     """Return the peers whose claims take much longer than this volunteer would."""
-    if mean_ms is None:
-        return frozenset()
     leases = settlement.leases
     at_once = slots * GROUP_UNITS if settlement.drafting else slots
     own_ms = max(mean_ms, leases.paces[me].needs_ms(at_once) if me in leases.paces else 0)

@@ -152,7 +152,7 @@ class Volunteer(msgspec.Struct):
         entries: list[Entry] = []
         effects: list[Effect] = []
         if leases.held:
-            late = partial(late_peers, settlement, self.me, self.slots, self.mean_ms, now)
+            late = partial(self._late, settlement, now)
             entries, effects = leases.give_up(settlement, now, context.counts, self.mean_ms, late)
             if settlement.dirty or settlement.all_dirty:
                 beyond = budget.beyond(settlement, self.me, now)
@@ -187,6 +187,13 @@ class Volunteer(msgspec.Struct):
             entries += claim
             effects += executions
         return entries, effects
+
+    def _late(self, settlement: Settlement, now: Millis) -> frozenset[PeerId]:
+        """Return the late peers. Each needs a round trip after its claim to get the input."""
+        if self.mean_ms is None:
+            return frozenset()
+        needs_ms = self.mean_ms + self.assignments.round_trip_ms
+        return late_peers(settlement, self.me, self.slots, needs_ms, now)
 
     def set_slots(self, slots: int, gpus: int) -> None:
         """Claim for so many ``slots`` from now on, of which ``gpus`` are native GPUs."""
@@ -266,7 +273,7 @@ class Volunteer(msgspec.Struct):
         ]
         late: frozenset[PeerId] = frozenset()
         if not rivals and (idle := min(claims, self.slots - len(held))) > 0:
-            late = late_peers(settlement, self.me, self.slots, self.mean_ms, now)
+            late = self._late(settlement, now)
             rivals = self.selector.backups(settlement, context, self.assignments, taken, idle, late)
         picked = list(rivals)[:claims]
         allowed = budget.within(settlement, picked, now, volunteers)
