@@ -544,6 +544,12 @@ def private(case: dict[str, Any]) -> Iterator[Any]:
         yield privacy.padded(case["length"]), case["padded"]
     elif judged == "box":
         yield privacy.keys_in(case["box"], case["receiver"]), case["keys"]
+    elif judged == "members":
+        yield privacy.members_key(case["owner"]), case["members_key"]
+        yield (
+            refusal(lambda: privacy.members_input(case)) or privacy.members_input(case),
+            case["data"],
+        )
     elif judged == "entrusted":
         yield privacy.entrusted(case["box"], case["seed"], case["job"]), case["secret"]
     else:

@@ -415,6 +415,9 @@ OPTIONS_TABLE = tagged(
     ("options", "OptionsTable", record(**INPUTS, needs=NEEDS, options=OPTIONS)),
     ("private options", "PrivateOptionsTable", record(**PRIVATE, needs=NEEDS, options=OPTIONS)),
 )
+MEMBERS_TABLE = tagged(("members", "MembersTable", record(
+    **INPUTS, needs=many(text(1, 32), 0, 256), options=OPTIONS,
+    boxes=many(record(recipient=HASH, box=octets(112, 112)), 0, 16_384))))  # fmt: skip
 CERTIFICATE = record(
     job=HASH, unit=UNIT, digest=HASH, snapshot=nullable(HASH), votes=many(VOTE, 0, 64),
     against=many(VOTE, 0, 64), audit=nullable(VOTE),
@@ -447,6 +450,7 @@ KINDS: dict[str, tuple[Reader, int]] = {
     "inputs message": (INPUTS_MESSAGE, 2048),
     "network": (network, 1024), "table": (TABLE, 64 * 2**20), "bundle": (bundle, 16 * 2**30),
     "private table": (PRIVATE_TABLE, 64 * 2**20), "needs table": (NEEDS_TABLE, 64 * 2**20),
+    "members table": (MEMBERS_TABLE, 64 * 2**20),
     "options table": (OPTIONS_TABLE, 64 * 2**20),
     "certificate": (CERTIFICATE, 32 * 1024), "sealed": (SEALED, 68 * 1024),
 }  # fmt: skip

@@ -5,8 +5,10 @@ from __future__ import annotations
 import hashlib
 from typing import Any
 
+import msgpack
 from independent import Refused, need
 from independent import judge_table as judge_any
+from independent_compression import unpacked
 from nacl import bindings
 from nacl.exceptions import CryptoError
 from nacl.public import PrivateKey, SealedBox
@@ -90,6 +92,20 @@ def entrusted(box: str, seed: str, job: str) -> str:
         raise Refused("box") from error
     need(len(content) == 128 and content[:64] == job, "job")
     return content[64:]
+
+
+def members_key(owner: str) -> str:
+    return mac(owner, b"p2pfleet-members-key-1:")
+
+
+def members_input(case: dict[str, Any]) -> str:
+    """Open a box with the members' key, and with its secret decrypt an input of one block."""
+    named = b"p2pfleet-members-job-1:" + bytes.fromhex(case["publisher"] + case["salt"])
+    secret = entrusted(case["box"], case["members_key"], hashlib.sha256(named).hexdigest())
+    key = unit_key(secret, case["unit"])
+    data = decrypted(key, "input", case["salt"], case["unit"], case["sealed"])
+    length, (block,) = msgpack.unpackb(bytes.fromhex(data))
+    return (unpacked(msgpack.packb(block), length) or b"").hex()
 
 
 def judge_table(data: bytes, manifest: dict[str, Any]) -> str:

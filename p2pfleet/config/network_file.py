@@ -47,6 +47,7 @@ _NETWORK_KEYS: dict[str, Any] = {
     "requirement": dict[str, Any],
     "succession": dict[str, Any],
     "swarm_key": Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")],
+    "members_key": Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")],
     "members": Annotated[tuple[dict[str, Any], ...], Meta(max_length=MEMBER_PAGES)],
 }
 _PARAMETER_KEYS: dict[str, Any] = {
@@ -113,7 +114,7 @@ def load_network(path: Path) -> NetworkFile:
     if closed and "owner" not in values.get("parameters", {}):
         mistakes.add("parameters.closed", "a closed network needs an owner to sign its member list")
     pages = tuple(_page(one, mistakes) for one in values.get("members", ()))
-    for key in ("members", "swarm_key"):
+    for key in ("members", "swarm_key", "members_key"):
         if key in table and not closed:
             mistakes.add(key, "applies only to closed networks, and this one is open")
     if "swarm_key" in values and exposure(path):
@@ -131,6 +132,7 @@ def load_network(path: Path) -> NetworkFile:
         requirement,
         tuple(page for page in pages if page is not None),
         bytes.fromhex(values["swarm_key"]) if "swarm_key" in values else None,
+        members_key=bytes.fromhex(values["members_key"]) if "members_key" in values else None,
         **succession,
     )
 
@@ -193,6 +195,7 @@ def save_network(path: Path, network: NetworkFile) -> None:
         *(f"    {quoted(address)}," for address in network.bootstrap),
         "]",
         *_swarm_key_lines(network),
+        *_members_key_lines(network),
         "",
         "[parameters]",
         f"testnet = {'true' if network.parameters.testnet else 'false'}",
@@ -247,6 +250,15 @@ def _swarm_key_lines(network: NetworkFile) -> list[str]:
         "",
         "# Secret: every connection is encrypted with this key. Share it only with members.",
         f"swarm_key = {quoted(network.swarm_key.hex())}",
+    ]
+
+
+def _members_key_lines(network: NetworkFile) -> list[str]:
+    if network.members_key is None:
+        return []
+    return [
+        "# Secret: this key opens the project's jobs. Do not give this file to a host.",
+        f"members_key = {quoted(network.members_key.hex())}",
     ]
 
 

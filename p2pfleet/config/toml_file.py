@@ -22,6 +22,7 @@ from p2pfleet.core.model.ids import PeerId, parse_peer
 from p2pfleet.durable_file import remedy_for, replace_file
 from p2pfleet.system.files import open_to_read
 
+_SECRETS = ("swarm_key", "members_key")
 MAX_FILE_BYTES = 2**20
 
 
@@ -171,7 +172,7 @@ def _explained(reason: str, text: str) -> str:
             if typed and not re.match(r"(true|false)\b", value):
                 remedy = typed.expand(template)
                 break
-    shown = "swarm_key = ..." if "swarm_key" in line else line.strip()[:60]
+    shown = next((f"{key} = ..." for key in _SECRETS if key in line), line.strip()[:60])
     return f"line {number}, {shown!r}: {remedy}"
 
 
@@ -188,7 +189,7 @@ def checked(
         try:
             values[key] = msgspec.convert(_in_any_case(value, words), keys[key], strict=True)
         except msgspec.ValidationError as error:
-            shown = "..." if key == "swarm_key" else value
+            shown = "..." if key in _SECRETS else value
             mistakes.add(prefix + key, plain(str(error), shown, words))
     return values
 

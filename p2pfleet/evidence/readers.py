@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from p2pfleet.core.model.ids import JobId, PeerId, cid_sha256, peer_text
-from p2pfleet.core.model.job import PrivateTable, UnitTable
+from p2pfleet.core.model.job import MembersTable, PrivateTable, UnitTable
 from p2pfleet.core.wire.messages import Claim, Commit, Frame, Gave, Keep, Read, Reveal
 from p2pfleet.core.wire.verified import VerifiedVisitor
 from p2pfleet.evidence.batches import Batching
@@ -26,6 +26,10 @@ class JobRows(NamedTuple):
     table: UnitTable
     counts: Sequence[int]
     hosts: Collection[PeerId]
+
+    def opens_to(self, peer: PeerId) -> bool:
+        """Whether a peer can read what it gets. A closed project's hosts cannot."""
+        return not (isinstance(self.table, MembersTable) and peer in self.hosts)
 
 
 def rows_read(
@@ -55,7 +59,7 @@ def rows_read(
         spans = map(batching.span, units)
         return sum(sum(rows.counts[span.start : span.stop]) or len(span) for span in spans)
 
-    readers = {peer: units for peer, units in sorted(read.items()) if units}
+    readers = {peer: units for peer, units in sorted(read.items()) if units and rows.opens_to(peer)}
     return (
         {peer_text(peer): count(units) for peer, units in readers.items()},
         {peer_text(peer): count(units & claimed[peer]) for peer, units in readers.items()},

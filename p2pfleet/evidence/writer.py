@@ -473,6 +473,7 @@ def _report(
     texts: Mapping[str, bytes],
 ) -> dict[str, Any]:
     store, stored, batching, private = job.store, job.stored, job.batching, job.lock is not None
+    by_unit = job.lock is not None and not job.lock.for_members
     # A running job may have settled more units since its view was taken.
     spans = (batching.span(line.unit) for line in decided.lines if line.state == "settled")
     void = sum(len(batching.span(unit)) - len(job.failures_of(unit)) for unit in job.void)
@@ -494,7 +495,7 @@ def _report(
         "retry_report": None,
         "files": {name: sha256(text).hex() for name, text in texts.items()},
         "certificates_without_keys": sha256(keyless(decided.lines)).hex() if private else None,
-        "keys_given": _readers(store, stored.job, batching) if private else None,
+        "keys_given": _readers(store, stored.job, batching) if by_unit else None,
         "key_delegate": job.delegate and _delegated(store, stored.job, job.delegate),
     }
 

@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from p2pfleet.config.machine_share import default_settings
 from p2pfleet.config.network_file import NETWORK_FILE, load_network, save_network
 from p2pfleet.config.node_file import NODE_FILE, default_data_dir
@@ -115,6 +117,8 @@ def join_network(folder: Path, network: NetworkFile) -> None:
             identity does not fit the network.
     """
     known = remembered_network(folder)
+    if known is not None and known.id == network.id and network.members_key is None:
+        network = msgspec.structs.replace(network, members_key=known.members_key)
     if known == network:
         return
     if known is not None and known.id != network.id:

@@ -30,7 +30,7 @@ IDENTITY_FILE: Final = identity.IDENTITY_FILE
 NEXT_FILE: Final = "identity.next"
 _RECORDS: Final = (
     "node.sqlite-wal", "node.sqlite-shm", "node.sqlite", "packs", "submitted", "invitations.json",
-    "published.json",
+    "published.json", "jobs.key",
 )  # fmt: skip
 """The index of row keys stays: through it, tasks find the rows in the subfolder."""
 _OFFLINE: Final = b"""roles = ["publisher"]

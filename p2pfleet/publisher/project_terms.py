@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import trio
 
-from p2pfleet.core.errors import usage_error
+from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
 from p2pfleet.core.events import OffersWanted
-from p2pfleet.core.model.ids import peer_text
+from p2pfleet.core.model.ids import PeerId, peer_text
+from p2pfleet.core.rules.hosts import HOST_NAME, members_key_in
+from p2pfleet.core.state.node.state import NodeState
 from p2pfleet.core.wire.messages import Description, Manifest
 from p2pfleet.runtime.driver import Driver
 
@@ -40,6 +42,33 @@ async def check_listed(driver: Driver, within_s: float) -> None:
             )
         await driver.submit(OffersWanted())
         await trio.sleep(ASK_EVERY_S)
+
+
+async def check_described(driver: Driver, within_s: float) -> None:
+    """Wait for a closed project's description, which says from whom to keep a job's secret."""
+    with trio.move_on_after(within_s):
+        while driver.node.consent.description is None:
+            await driver.changed()
+        return
+    raise P2pfleetError(
+        "This node has not reached the project yet, so it cannot tell its members from its hosts.",
+        suggest("Try again when '{}' shows a peer.", "status"),
+    )
+
+
+def secret_holders(node: NodeState, own_members_key: PeerId) -> list[PeerId]:
+    """Return a closed project's members but its hosts, and the key of those that join later."""
+    roster, project = node.roster, node.consent.description
+    assert project is not None
+    known = {*roster.entries, *roster.named, project.description.owner} - {
+        node.me,
+        *node.consent.hosts,
+    }
+    # A host could pass on the page that admits it, and withhold the description that names it.
+    members = [p for p in known if roster.member(p) and not roster.name(p).startswith(HOST_NAME)]
+    is_owner = node.me == project.description.owner
+    later = own_members_key if is_owner else members_key_in(project.description.addresses)
+    return sorted({*members, *filter(None, [later])})
 
 
 def project_warnings(project: Description, manifest: Manifest, weights_bytes: int) -> list[str]:

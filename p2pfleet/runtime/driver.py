@@ -146,6 +146,7 @@ class Driver:
         self._network = network
         self._executor = executor
         self._signer = signer
+        self.members_key = signer.members_peer
         self._clock = clock
         self._recorder = recorder
         self._disk = disk or DiskWatch()

@@ -16,7 +16,14 @@ from samples import ALICE, MANIFEST, PRIVATE_TABLE, PUBLISHER, seed_of
 from p2pfleet.core.model.ids import cid_of, sha256
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import job_id
-from p2pfleet.runtime.crypto.private_jobs import JobCipher, Purpose, UnitCipher, padded_length
+from p2pfleet.runtime.crypto.private_jobs import (
+    JobCipher,
+    Purpose,
+    UnitCipher,
+    box_name,
+    padded_length,
+)
+from p2pfleet.runtime.crypto.signing import Signer
 
 Case = dict[str, Any]
 SALT = MANIFEST.salt
@@ -52,6 +59,7 @@ def private() -> Iterable[Case]:
             "keys": [key.hex() for key in keys],
         }
     yield _entrusted()
+    yield _for_members()
     yield from _tables()
 
 
@@ -66,6 +74,20 @@ def _entrusted() -> Case:
         "box": _box(job + SECRET, SigningKey(seed).to_curve25519_private_key()).hex(),
         "secret": SECRET.hex(),
     }
+
+
+def _for_members() -> Case:
+    """From a project's owner to an input, as a member that joins later reads it."""
+    owner, data = seed_of("an owner"), b"a row that compresses well, " * 8
+    key = Signer(owner).members_key()
+    content = box_name(PUBLISHER.peer, SALT) + SECRET
+    return {
+        "about": "an input of a closed project's job", "judged": "members", "owner": owner.hex(),
+        "members_key": key.hex(), "publisher": PUBLISHER.peer.hex(), "salt": SALT.hex(), "unit": 3,
+        "box": _box(content, SigningKey(key).to_curve25519_private_key()).hex(),
+        "sealed": JobCipher(SECRET, SALT, for_members=True).unit(3).encrypt("input", data).hex(),
+        "data": data.hex(),
+    }  # fmt: skip
 
 
 def _key(lock: UnitCipher, purpose: str) -> bytes:

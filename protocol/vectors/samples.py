@@ -19,6 +19,7 @@ from p2pfleet.core.model.job import (
     Exact,
     FixedQuorum,
     Limits,
+    MembersTable,
     NeedsTable,
     OptionsTable,
     PrivateNeedsTable,
@@ -26,6 +27,7 @@ from p2pfleet.core.model.job import (
     PrivateTable,
     QuorumOrOwn,
     RunOptions,
+    SecretBox,
     Trust,
     UnitInput,
     UnitTable,
@@ -557,6 +559,8 @@ VALID_OTHERS: tuple[tuple[str, str, Any], ...] = (
         RunOptions(decoding=Decoding(64, (2,), 700_000, 900_000, 2**63 - 1)))),
     ("options table", "a private table at the full optimisation level", PrivateOptionsTable(
         TABLE.packs, TABLE.units, (), None, ("full_optimization",), RunOptions(0, 0, True))),
+    ("members table", "a closed project's table", MembersTable(
+        TABLE.packs, TABLE.units, (), RunOptions(), (SecretBox(BOB.peer, bytes(range(112))),))),
     ("options table", "a table with weights", OptionsTable(
         TABLE.packs, TABLE.units, ("weights",),
         RunOptions(weights=(WeightBlob(TABLE.units[0].sha256, 2**26),)))),

@@ -1,4 +1,7 @@
-"""``tapped_node.py RECORD ARGUMENTS...`` runs a node and records its traffic without encryption."""
+"""``tapped_node.py RECORD ARGUMENTS...`` runs a node and records its traffic without encryption.
+
+The traffic with its sandboxes counts too.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +42,19 @@ def record_arrivals(record: Record) -> None:
     NoiseIO.read, TlsSocket._read_into = noted_read, noted_read_into
 
 
+def record_executions(record: Record) -> None:
+    from p2pfleet.sandbox.job import ChildJob
+
+    execute = ChildJob.execute_some
+
+    async def noted(self, inputs):
+        done = await execute(self, inputs)
+        record.write("sandbox", id(self), "", b"".join([*inputs, *(one.outputs for one in done)]))
+        return done
+
+    ChildJob.execute_some = noted
+
+
 if __name__ == "__main__":
     from p2pfleet.cli.main import cli
 
@@ -46,4 +62,5 @@ if __name__ == "__main__":
     record = Record(Path(file))
     record_everything(record)
     record_arrivals(record)
+    record_executions(record)
     cli.main(arguments)

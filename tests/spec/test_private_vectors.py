@@ -16,6 +16,7 @@ from p2pfleet.runtime.crypto.private_jobs import (
     JobCipher,
     KeyBox,
     UnitCipher,
+    box_name,
     encrypted_output,
     entrusting,
     padded_length,
@@ -66,6 +67,17 @@ def test_private_jobs_are_as_the_chapter_says(case: Case) -> None:
                 signer.entrusted(JobId(bytes(32)), box)
             with pytest.raises(Malformed, match="not made for this node"):
                 Signer(bytes(32)).entrusted(job, box)
+        case "members":
+            given = {
+                name: bytes.fromhex(case[name])
+                for name in ("owner", "publisher", "salt", "box", "sealed")
+            }
+            member = Signer(Signer(given["owner"]).members_key())
+            secret = member.entrusted(box_name(given["publisher"], given["salt"]), given["box"])
+            lock = JobCipher(secret, given["salt"], for_members=True).unit(case["unit"])
+            assert lock.decrypt("input", given["sealed"]).hex() == case["data"]
+            with pytest.raises(Malformed, match="too many"):
+                lock.decrypt("input", given["sealed"], most_bytes=100)
         case "table":
             opened = open_bytes(bytes.fromhex(case["manifest"]))
             assert isinstance(opened, VerifiedManifest)

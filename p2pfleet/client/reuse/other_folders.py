@@ -18,7 +18,7 @@ import msgspec
 
 from p2pfleet.adapters.store.folder_reader import FolderReader
 from p2pfleet.core.errors import Malformed, P2pfleetError
-from p2pfleet.core.model.ids import JobId, cid_from_sha256
+from p2pfleet.core.model.ids import Cid, JobId, cid_from_sha256
 from p2pfleet.core.model.job import RunOptions
 from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.wire.batches import HEAD_BYTES
@@ -27,6 +27,7 @@ from p2pfleet.core.wire.messages import Certificate, Manifest
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.tables import decode_table, needs_of, options_of
 from p2pfleet.evidence.batches import Batching
+from p2pfleet.jobs.earlier_keys import folder_cipher
 from p2pfleet.jobs.job_note import SUBMITTED, JobNote
 from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.jobs.usage import RowFolder
@@ -34,6 +35,7 @@ from p2pfleet.publisher.results.answers import arrays_of
 from p2pfleet.publisher.reuse.index import DEPENDENT, UNTESTED, Entry, KeyIndex
 from p2pfleet.publisher.reuse.terms import weaker_own_term
 from p2pfleet.publisher.reuse.usable import GONE, IN_PROJECT, IN_UNITS, usable
+from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.crypto.signing import stored_manifest
 from p2pfleet.sandbox.inside.bundle import BadBundle, BundleReader
 
@@ -48,13 +50,23 @@ class SourceJob:
 
     ``units`` has the file of each unit whose hash was checked, and the offsets of its records. A
     sorted table needs some rows of every unit in each window, and must not hash them all again.
+    An encrypted unit has its CID instead of a file, and the ``last`` one read stays decrypted.
     """
 
     manifest: Manifest
     options: RunOptions
     needs: tuple[str, ...]
     layout: RowLayout
-    units: dict[int, tuple[Path, Sequence[int]] | str] = field(default_factory=dict)
+    lock: JobCipher | None = None
+    units: dict[int, tuple[Path | Cid, Sequence[int]] | str] = field(default_factory=dict)
+    last: tuple[int, bytes] = (-1, b"")
+
+    def decrypted(self, reader: FolderReader, unit: int, cid: Cid) -> bytes:
+        """Return the output of a unit of an encrypted job."""
+        assert self.lock is not None
+        if self.last[0] != unit:
+            self.last = unit, self.lock.unit(unit).decrypt("output", reader.read(cid)[0])
+        return self.last[1]
 
 
 class Hit(NamedTuple):
@@ -133,9 +145,12 @@ class OtherFolders:
         start, end = place[1][2 * at : 2 * at + 2]
         if start == end:  # the item has failed
             return ""
-        with place[0].open("rb") as file:
-            file.seek(start)
-            bundle = file.read(end - start)
+        if isinstance(place[0], Path):
+            with place[0].open("rb") as file:
+                file.seek(start)
+                bundle = file.read(end - start)
+        else:
+            bundle = job.decrypted(reader, unit, place[0])[start:end]
         ends = job.options.decoding.end_tokens if job.options.decoding else ()
         if (output := usable(job.layout, item, arrays_of(bundle, BundleReader()), ends)) is None:
             return ""
@@ -150,12 +165,13 @@ class OtherFolders:
             return term
         manifest = stored_manifest(stored.manifest)
         table = decode_table(reader.read(manifest.table)[0])
-        return SourceJob(manifest, options_of(table), needs_of(table), note.layout.layout())
+        lock = folder_cipher(reader.data_dir, table, manifest)
+        return SourceJob(manifest, options_of(table), needs_of(table), note.layout.layout(), lock)
 
 
 def _locate(
     reader: FolderReader, name: JobId, job: SourceJob, unit: int, local: bool
-) -> tuple[Path, Sequence[int]] | str:
+) -> tuple[Path | Cid, Sequence[int]] | str:
     """Return the file of a unit of this machine's, and the start and end of each of its items."""
     rows = [one for _, state, one in reader.store.units_among(name, [unit]) if state == "settled"]
     if not rows:
@@ -163,7 +179,8 @@ def _locate(
     certificate: Certificate = decode(rows[0], Certificate, MAX_FRAME_BYTES)
     if not local and (certificate.audit is None or certificate.votes):
         return IN_PROJECT
-    data, path, start = reader.read(cid_from_sha256(certificate.digest))
+    cid = cid_from_sha256(certificate.digest)
+    data, path, start = (job.decrypted(reader, unit, cid), cid, 0) if job.lock else reader.read(cid)
     head, steps = HEAD_BYTES if job.options.batch else 0, list[int]()
     for item in Batching.of(job.options, job.manifest).split(unit, data):
         steps += (head + len(item.encode()), 0) if isinstance(item, str) else (head, len(item))

@@ -31,6 +31,8 @@ MAX_UNITS = 1_000_000
 MAX_BATCH = 65_536
 MAX_SHARDS = 4_096
 MAX_PACKS = 1_024
+MAX_BOXES = 16_384
+SECRET_BOX_BYTES = 112
 MAX_CHOSEN = 4_096
 MAX_BLOB_BYTES = 16 * 2**30
 MAX_WEIGHT_BLOB_BYTES = 64 * 2**20
@@ -259,6 +261,24 @@ class PrivateOptionsTable(PrivateNeedsTable, frozen=True, tag="private options")
     """A :class:`PrivateNeedsTable` with the ``options`` of an :class:`OptionsTable`."""
 
     options: RunOptions = PLAIN
+
+
+class SecretBox(Packed, frozen=True):
+    """A job's secret, encrypted for one key."""
+
+    recipient: PeerIdField
+    box: Annotated[bytes, Meta(min_length=SECRET_BOX_BYTES, max_length=SECRET_BOX_BYTES)]
+
+
+class MembersTable(UnitTable, frozen=True, tag="members"):
+    """The unit table of a closed project's job, which hosts store but cannot read.
+
+    Its units are encrypted like those of a private job, and ``boxes`` give members the secret.
+    """
+
+    needs: Annotated[tuple[Need, ...], Meta(max_length=NEEDS_MAX)]
+    options: RunOptions
+    boxes: Annotated[tuple[SecretBox, ...], Meta(max_length=MAX_BOXES)]
 
 
 class BlobRef(msgspec.Struct, frozen=True, array_like=True, gc=False):

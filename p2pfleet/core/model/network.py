@@ -89,7 +89,8 @@ class NetworkFile(msgspec.Struct, frozen=True):
     """A network file. Only ``parameters`` define the network's id; the rest may change.
 
     If a project's key was replaced, ``successor`` has signed the requirement and the pages, and
-    ``changes`` are the encoded key changes that lead to it, not yet verified.
+    ``changes`` are the encoded key changes that lead to it, not yet verified. The ``members_key``
+    of a closed project opens the jobs that were published before this node joined.
     """
 
     parameters: NetworkParameters
@@ -99,6 +100,7 @@ class NetworkFile(msgspec.Struct, frozen=True):
     swarm_key: bytes | None = None
     successor: PeerId | None = None
     changes: tuple[bytes, ...] = ()
+    members_key: bytes | None = None
 
     @property
     def owner(self) -> PeerId | None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -17,6 +18,10 @@ from p2pfleet.core.wire.messages import PAGE
 HOST_PREFIX = "/p2pfleet/host/"
 KEPT_PREFIX = "/p2pfleet-kept/"
 """Of the entry with the date of ``project recover --keep-before``."""
+MEMBERS_PREFIX = "/p2pfleet/members/"
+"""Of the entry with the public half of the key that a closed project's hosts do not have."""
+HOST_NAME = "host: "
+"""Begins a host's name in the list of members."""
 HOSTS_MAX = 4
 HOST_PEERS = 256
 """The places of a server with ``BASE_MB`` of memory."""
@@ -54,6 +59,15 @@ def hosts_in(entries: tuple[str, ...]) -> tuple[Host, ...]:
                 continue
             found.setdefault(peer, Host(peer, page))
     return tuple(found.values())[:HOSTS_MAX]
+
+
+def members_key_in(entries: Iterable[str]) -> PeerId | None:
+    """Return the members' key that the entries name, if any."""
+    for entry in entries:
+        if entry.startswith(MEMBERS_PREFIX):
+            with suppress(Malformed):
+                return parse_peer(entry.removeprefix(MEMBERS_PREFIX))
+    return None
 
 
 def without_hosts(entries: Iterable[str]) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""Unit tables of ordinary and private jobs, with and without needs and options."""
+"""Unit tables of ordinary and encrypted jobs, with and without needs and options."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ from collections.abc import Iterable
 
 from p2pfleet.core.model.job import (
     PLAIN,
+    MembersTable,
     NeedsTable,
     OptionsTable,
     PrivateNeedsTable,
     PrivateOptionsTable,
     PrivateTable,
     RunOptions,
+    SecretBox,
     UnitTable,
 )
 from p2pfleet.core.wire.codec import decode
@@ -23,30 +25,28 @@ _TAGGED: dict[bytes, type[UnitTable]] = {
     b"\x96\xadprivate needs": PrivateNeedsTable,
     b"\x95\xa7options": OptionsTable,
     b"\x97\xafprivate options": PrivateOptionsTable,
+    b"\x96\xa7members": MembersTable,
 }
 """The tagged kinds by their first bytes: the array header and the tag."""
 
 
 START_BYTES = max(map(len, _TAGGED))
+_WITH_OPTIONS = (OptionsTable, PrivateOptionsTable, MembersTable)
 
 
-def _kind(data: bytes) -> type[UnitTable]:
+def kind_of(data: bytes) -> type[UnitTable]:
+    """Return the kind of a table, from its first ``START_BYTES`` bytes."""
     return next((kind for start, kind in _TAGGED.items() if data.startswith(start)), UnitTable)
-
-
-def is_private(start: bytes) -> bool:
-    """Return whether a table is private, from its first ``START_BYTES`` bytes."""
-    return issubclass(_kind(start), PrivateTable)
 
 
 def has_options(start: bytes) -> bool:
     """Return whether a table has options, from its first ``START_BYTES`` bytes."""
-    return issubclass(_kind(start), OptionsTable | PrivateOptionsTable)
+    return issubclass(kind_of(start), _WITH_OPTIONS)
 
 
 def decode_table(data: bytes) -> UnitTable:
     """Decode a unit table of any kind. Raises :class:`Malformed`."""
-    table: UnitTable = decode(data, _kind(data), MAX_TABLE_BYTES)
+    table: UnitTable = decode(data, kind_of(data), MAX_TABLE_BYTES)
     return table
 
 
@@ -72,11 +72,16 @@ def with_options(table: UnitTable, options: RunOptions) -> UnitTable:
     return OptionsTable(table.packs, table.units, needs, options)
 
 
+def for_members(table: UnitTable, boxes: Iterable[SecretBox]) -> MembersTable:
+    """Return a complete ``table`` as that of a job whose secret is in ``boxes``."""
+    return MembersTable(table.packs, table.units, needs_of(table), options_of(table), tuple(boxes))
+
+
 def options_of(table: UnitTable) -> RunOptions:
     """Return how the units of a table are executed."""
-    return table.options if isinstance(table, OptionsTable | PrivateOptionsTable) else PLAIN
+    return table.options if isinstance(table, _WITH_OPTIONS) else PLAIN
 
 
 def needs_of(table: UnitTable) -> tuple[str, ...]:
     """Return the needs that a table declares."""
-    return table.needs if isinstance(table, NeedsTable | PrivateNeedsTable) else ()
+    return table.needs if isinstance(table, NeedsTable | PrivateNeedsTable | MembersTable) else ()

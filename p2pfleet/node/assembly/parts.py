@@ -24,6 +24,7 @@ from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.verified import VerifiedAdmission
+from p2pfleet.jobs.earlier_keys import keep_jobs_key
 from p2pfleet.node.data_dir import pool_of
 from p2pfleet.node.job_cleanup import ForeignData
 from p2pfleet.node.machine import Machine
@@ -128,6 +129,8 @@ async def open_parts(
         admission: The node's own, if it joined a closed network with an invitation.
     """
     config, clock, signer = folder.config, machine.clock, Signer(folder.seed)
+    publishes = config.network.terms.closed and "publisher" in config.roles
+    keep_jobs_key(config.data_dir, signer, publishes)
     fair_share = machine.shares.publishers(config.network.id)
     work_filter = WorkFilter(config.work, config.data_dir, fair_share)
     node = _core(machine, config, signer.peer, await work_filter.load())
@@ -322,6 +325,7 @@ def _executor(
         is_kept=lambda job: job in node.book.kept,
         released=foreign.schedule,
         resident=config.offline,
+        member_keys=[signer, *map(Signer, filter(None, [config.network.members_key]))],
     )
 
 

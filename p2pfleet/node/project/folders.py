@@ -45,7 +45,7 @@ PROJECT_FILES: Final = (
     "figures.sqlite", "figures.sqlite-shm", "figures.sqlite-wal", "name-told.json",
     "owner-bans.json", "project-bans.json", "public-jobs", "share.json", "submitted", "turns.json",
     "work.json", "trust.json", "invited_pages.json", "worker-names.json", "own-workers.json",
-    "identity.made", "identity.key", NETWORK_FILE,
+    "jobs.key", "identity.made", "identity.key", NETWORK_FILE,
 )  # fmt: skip
 """What belongs to a project and not to the machine, in the order in which it is moved."""
 _IMPORTED: Final = {

@@ -23,15 +23,16 @@ from msgspec.structs import replace
 from p2pfleet.adapters.store.folder_reader import FolderReader
 from p2pfleet.core import effects as fx
 from p2pfleet.core.errors import Malformed, P2pfleetError
-from p2pfleet.core.model.ids import Cid, JobId, PeerId, cid_from_sha256
-from p2pfleet.core.model.job import Effort
+from p2pfleet.core.model.ids import Cid, Digest, JobId, PeerId, cid_from_sha256, cid_sha256
+from p2pfleet.core.model.job import Effort, UnitTable
 from p2pfleet.core.state.job.job import REMOVED
 from p2pfleet.core.state.peers.reputation import ReputationTable
-from p2pfleet.core.wire.codec import decode
+from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.messages import Audit, Certificate, Manifest, frame_hash
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
+from p2pfleet.core.wire.tables import decode_table, needs_of, options_of, with_needs, with_options
 from p2pfleet.durable_file import os_errors_explained, replace_file
-from p2pfleet.jobs.earlier_keys import earlier_folders
+from p2pfleet.jobs.earlier_keys import earlier_folders, folder_cipher
 from p2pfleet.jobs.earlier_votes import EarlierVotes
 from p2pfleet.jobs.job_note import SUBMITTED, VERSION, JobNote, is_copy
 from p2pfleet.jobs.task_record import Record, stored_records
@@ -40,6 +41,7 @@ from p2pfleet.publisher.results.items import failures_path
 from p2pfleet.publisher.reuse.copy_job import UNIT_BYTES, CopyWriter, copy_record
 from p2pfleet.publisher.reuse.usable import EARLIER_NETWORK, EARLIER_PRIVATE, GONE
 from p2pfleet.runtime.crypto.signing import stored_manifest
+from p2pfleet.runtime.executor.unit_keys import own_lock
 
 _UNREADABLE: Final = (OSError, LookupError, P2pfleetError, Malformed, msgspec.MsgspecError)
 
@@ -121,17 +123,41 @@ class EarlierJobs:
             return EARLIER_NETWORK
         if best.note.request.get("private"):
             return EARLIER_PRIVATE
+        if best.folder != self._data_dir:
+            with suppress(*_UNREADABLE):
+                best = self._decrypted(best, holder)
         # The table has a file of its own, because it outlasts the outputs.
         for blobs in [best.manifest.table], best.outputs:
             self._fetch(blobs, versions, holder)
         if best.folder == self._data_dir:
             self._hold(best.stored.job, best)
             return best.stored.job
+        if own_lock(self.copies.packs, best.manifest, self.copies.signer.job_secret):
+            return EARLIER_PRIVATE  # the earlier key is gone
         try:
             votes = self._votes(best)
         except _UNREADABLE:
             return GONE
         return self._store(job, best, votes) if self.copies.packs.has(best.manifest.table) else GONE
+
+    def _decrypted(self, source: _Version, holder: bytes) -> _Version:
+        """Store a closed project's job unencrypted, since its copy gets another key and salt."""
+        packs, settled = self.copies.packs, list[Certificate]()
+        with FolderReader(source.folder) as reader:
+            table = decode_table(reader.read(source.manifest.table)[0])
+            if (lock := folder_cipher(source.folder, table, source.manifest)) is None:
+                return source
+            for one in source.settled:
+                with suppress(*_UNREADABLE):
+                    data = reader.read(cid_from_sha256(one.digest))[0]
+                    cid = packs.add(lock.unit(one.unit).decrypt("output", data), owner=holder)
+                    settled.append(replace(one, digest=Digest(cid_sha256(cid))))
+        plain = with_needs(UnitTable(table.packs, table.units), needs_of(table))
+        data = encode(with_options(plain, options_of(table)))
+        manifest = replace(
+            source.manifest, table=packs.add(data, owner=holder), table_bytes=len(data)
+        )
+        return source._replace(manifest=manifest, settled=settled)
 
     def _versions(self, folder: Path, job: JobId) -> list[_Version]:
         names = [one.id for one in self._records(folder) if one.original == job.hex()]

@@ -239,7 +239,7 @@ def pack_items(items: Iterable[bytes], size: int, keep: Keep, lock: JobCipher | 
     """
     units = items if size == 1 else _batches(items, size)
     if lock is not None:
-        units = (lock.unit(number).encrypt("input", data) for number, data in enumerate(units))
+        units = (lock.unit(n).encrypt("input", data, lock.shrinks) for n, data in enumerate(units))
     return pack(units, keep)
 
 

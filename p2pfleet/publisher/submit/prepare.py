@@ -47,7 +47,7 @@ from p2pfleet.core.state.job.neighbours import Supply
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import KeptManifest, Manifest, Ringer
 from p2pfleet.core.wire.names import MAX_TABLE_BYTES
-from p2pfleet.core.wire.tables import options_of, with_needs, with_options
+from p2pfleet.core.wire.tables import for_members, options_of, with_needs, with_options
 from p2pfleet.core.wire.tensors import decode_bundle
 from p2pfleet.jobs.effort import effort_of, too_little
 from p2pfleet.jobs.keywords import check_complete
@@ -206,7 +206,7 @@ class NodeServices(NamedTuple):
     packs: Packs
     sandbox: Sandbox
     secret_of: SecretOf
-    """Derives the secret of a private job, whose inputs are stored only encrypted."""
+    """Derives the secret of an encrypted job, whose inputs are stored only encrypted."""
     spare: SpareBench | None = None
     """May hold a child that has already loaded the model."""
     adopt: Callable[[Manifest, UnitTable, bytes, WarmChild], None] | None = None
@@ -232,6 +232,8 @@ class PublisherContext(NamedTuple):
     upload_mbit: float = ASSUMED_MBIT
     estimates: bool = False
     """The job is only drafted, for an estimate of its cost."""
+    members: Callable[[], Sequence[PeerId]] | None = None
+    """In a closed project, returns the keys that get a job's secret."""
 
 
 async def prepare(
@@ -338,7 +340,7 @@ async def prepare(
         request.quorum == TRUSTED,
         sandbox.most_threads(model.in_memory, options_of(table)),
         0 if request.decoding is None else bench.usage.output_bytes,
-        0 if request.decoding else trial.output_bytes_for(manifest.total_bytes / len(names)),
+        0 if request.decoding else trial.output_bytes_for(packed.input_bytes / len(names)),
         needs_no_volunteers(*audited),
     )
 
@@ -409,7 +411,12 @@ class _Job(NamedTuple):
     ) -> _Job:
         effort = effort_of(request, publisher.wall_ms, publisher.wall_ms + lifetime_ms(request))
         salt = secrets.token_bytes(16)
-        lock = JobCipher(node.secret_of(salt), salt) if request.private else None
+        lock = None
+        if request.private:
+            lock = JobCipher(node.secret_of(salt), salt)
+        elif publisher.members is not None:
+            # Volunteers estimate the length of prompts from the size of their units.
+            lock = JobCipher(node.secret_of(salt, True), salt, True, request.decoding is None)
         stop, chosen = stop_of(request), chosen_of(request)
         keep = partial(keep_blob, node.packs, pin=pin)
         return cls(publisher, effort, stop, chosen, salt, lock, node, pin, keep)
@@ -435,6 +442,7 @@ class _Packed(NamedTuple):
     size: int
     names: Sequence[str]
     notes: tuple[str, ...]
+    input_bytes: int
 
     @property
     def first(self) -> Execution:
@@ -579,7 +587,9 @@ async def _try_and_pack(
         again = chain.from_iterable(map(read, range(len(table.units))))
         table = await trio.to_thread.run_sync(pack_items, again, better, job.keep, job.lock)
         size, note = better, remark
-    return _Packed(trial, samples, table, size, items.names, (note,) if note else ())
+    return _Packed(
+        trial, samples, table, size, items.names, (note,) if note else (), items.total_bytes
+    )
 
 
 async def _plan(
@@ -606,6 +616,9 @@ async def _plan(
         table = PrivateTable(table.packs, table.units, job.chosen, delegate_of(request))
         notes = (PRIVATE_NOTE if request.key_delegate is None else DELEGATE_NOTE, *notes)
     table = with_options(with_needs(table, needs + pinned), options)
+    if job.lock is not None and job.publisher.members is not None and not request.private:
+        boxes = job.lock.boxes(job.publisher.peer, job.publisher.members())
+        table = await trio.to_thread.run_sync(for_members, table, boxes)
     encoded = encode(table)
     if len(encoded) > MAX_TABLE_BYTES:
         raise P2pfleetError(

@@ -8,15 +8,14 @@ from typing import NamedTuple
 
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.model.ids import JobId
-from p2pfleet.core.model.job import PrivateTable, UnitTable
+from p2pfleet.core.model.job import UnitTable
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.tables import decode_table, options_of
 from p2pfleet.jobs.job_note import RetryOf
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.publisher.submit.items import stored_items
-from p2pfleet.runtime.crypto.private_jobs import JobCipher
-from p2pfleet.runtime.executor.unit_keys import SecretOf
+from p2pfleet.runtime.executor.unit_keys import SecretOf, own_cipher
 
 
 class Source(NamedTuple):
@@ -74,10 +73,9 @@ class StoredUnits:
         return cls(retried, tuple(tables)) if present else None
 
     def read(self, packs: Packs, secret_of: SecretOf) -> Generator[tuple[str, bytes]]:
-        """Yield each unit's name and input, decrypted if the job is private. Blocks."""
+        """Yield each unit's name and input, decrypted if the job is encrypted. Blocks."""
         for (manifest, names), table in zip(self.retried.sources, self.tables, strict=True):
-            salt = manifest.salt
-            lock = JobCipher(secret_of(salt), salt) if isinstance(table, PrivateTable) else None
+            lock = own_cipher(type(table), manifest.salt, secret_of)
             options, held, inputs = options_of(table), -1, []
             for item, name in names.items():
                 if (unit := options.unit_of(item)) != held:

@@ -43,7 +43,12 @@ from p2pfleet.jobs.job_note import SUBMITTED, VERSION, JobNote
 from p2pfleet.jobs.request import SubmitRequest, rule_terms
 from p2pfleet.ports.replies.jobs import Findings, SubmitReply
 from p2pfleet.publisher.own_machines import own_machines
-from p2pfleet.publisher.project_terms import check_listed, project_warnings
+from p2pfleet.publisher.project_terms import (
+    check_described,
+    check_listed,
+    project_warnings,
+    secret_holders,
+)
 from p2pfleet.publisher.submit import legacy
 from p2pfleet.publisher.submit.batching import Audience, first_replicas
 from p2pfleet.publisher.submit.fingerprint import SameJob
@@ -70,6 +75,8 @@ OFFERS_S = 60.0
 """How old the offers may be on which a job is left to the neighbours."""
 LISTED_S = 6.0
 """How much longer it waits for a description that lists it as a publisher."""
+DESCRIBED_S = 30.0
+"""How long a new member of a closed project waits for its first description."""
 
 Announce = Callable[[JobId, PreparedJob], Awaitable[None]]
 
@@ -92,6 +99,7 @@ class Submitter:
         unfetched: Callable[[Sequence[JobId]], list[JobId]] = lambda jobs: [],
         rate: Callable[[], LineRate] = LineRate,
     ) -> None:
+        self._members_key = config.network.members_key
         self.prepare = prepare
         self._rate = rate
         self._unfetched = unfetched
@@ -285,6 +293,7 @@ class Submitter:
             unit_limits=self._most,
             upload_mbit=rate.upload_mbit or ASSUMED_MBIT,
             estimates=estimates,
+            members=await self._members(),
         )
         draft: PreparedJob = await self.prepare(
             request,
@@ -315,6 +324,14 @@ class Submitter:
         terms = JobNeeds(draft.manifest, draft.needs)
         found = survey(self._driver.node, terms, 1, Millis(0))  # then no offer is too old
         return 2 * len(found.peers(*ABLE, "unavailable")) >= found.connected
+
+    async def _members(self) -> Callable[[], list[PeerId]] | None:
+        """In a closed project, return how to list the keys that get a job's secret."""
+        node, invited = self._driver.node, self._members_key is not None
+        if not node.roster.closed or not (invited or node.consent.description):
+            return None
+        await check_described(self._driver, DESCRIBED_S)
+        return partial(secret_holders, node, self._driver.members_key)
 
     async def _check_listed(self) -> None:
         if self._driver.node.consent.description is not None:

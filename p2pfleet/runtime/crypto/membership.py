@@ -44,7 +44,6 @@ MAX_MEMBERS = 4096
 _ADDRESSES_MAX = 256
 ADMISSION_FILE = "admission"
 MAX_INVITATION_CHARACTERS = 2**20
-_PREFIX, _SUCCESSORS_PREFIX = "p2pfleet-invitation-1:", "p2pfleet-invitation-2:"
 
 
 # ---- the list of members ---------------------------------------------------------------------
@@ -204,6 +203,18 @@ class _SuccessorsText(_InvitationText, frozen=True):
     changes: Annotated[tuple[bytes, ...], Meta(min_length=1, max_length=KEY_CHANGES_MAX)]
 
 
+class _ProjectsText(_InvitationText, frozen=True):
+    """Format 3: an invitation to a project, with the key for the jobs that are already open."""
+
+    successor: PeerIdField | None
+    changes: Annotated[tuple[bytes, ...], Meta(max_length=KEY_CHANGES_MAX)]
+    members_key: Annotated[bytes, Meta(min_length=32, max_length=32)]
+
+
+_FORMATS = (_InvitationText, _SuccessorsText, _ProjectsText)
+_PREFIXES = {kind: f"p2pfleet-invitation-{number}:" for number, kind in enumerate(_FORMATS, 1)}
+
+
 class OpenedInvitation(msgspec.Struct, frozen=True):
     """A verified invitation, with its network and the seed of its secret key."""
 
@@ -260,12 +271,13 @@ def write_invitation(
         signer.seal(body),
         seed,
     )
-    prefix = _PREFIX
-    if network.successor is not None:
-        fields = msgspec.structs.asdict(text)
-        fields.update(successor=network.successor, changes=network.changes)
-        prefix, text = _SUCCESSORS_PREFIX, _SuccessorsText(**fields)
-    return body, prefix + base64.urlsafe_b64encode(encode(text)).decode().rstrip("=")
+    fields = msgspec.structs.asdict(text)
+    fields.update(successor=network.successor, changes=network.changes)
+    if network.members_key is not None:
+        text = _ProjectsText(**fields, members_key=signer.members_key())
+    elif network.successor is not None:
+        text = _SuccessorsText(**fields)
+    return body, _PREFIXES[type(text)] + base64.urlsafe_b64encode(encode(text)).decode().rstrip("=")
 
 
 def read_invitation(text: str) -> OpenedInvitation:
@@ -280,12 +292,10 @@ def read_invitation(text: str) -> OpenedInvitation:
 
 
 def _opened_invitation(text: str) -> OpenedInvitation:
-    if len(text) > MAX_INVITATION_CHARACTERS or not text.startswith((_PREFIX, _SUCCESSORS_PREFIX)):
-        raise Malformed(f"it does not begin with {_PREFIX} or {_SUCCESSORS_PREFIX}")
-    kind, body = (
-        _InvitationText if text.startswith(_PREFIX) else _SuccessorsText,
-        text[len(_PREFIX) :],
-    )
+    kind = next((kind for kind, prefix in _PREFIXES.items() if text.startswith(prefix)), None)
+    if len(text) > MAX_INVITATION_CHARACTERS or kind is None:
+        raise Malformed(f"it does not begin with one of {', '.join(_PREFIXES.values())}")
+    body = text.removeprefix(_PREFIXES[kind])
     data = base64.b64decode(body + "=" * (-len(body) % 4), altchars=b"-_", validate=True)
     found: _InvitationText = decode(data, kind, MAX_INVITATION_CHARACTERS)
     checked = checked_seed(found.seed, found.swarm_key)
@@ -293,7 +303,9 @@ def _opened_invitation(text: str) -> OpenedInvitation:
         raise Malformed("its swarm key is damaged")
     addresses, web_pages = split_addresses(found.bootstrap)
     network = NetworkFile(found.parameters, addresses, swarm_key=found.swarm_key)
-    if isinstance(found, _SuccessorsText):
+    if isinstance(found, _ProjectsText):
+        network = msgspec.structs.replace(network, members_key=found.members_key)
+    if isinstance(found, _SuccessorsText | _ProjectsText) and found.successor is not None:
         network = msgspec.structs.replace(network, successor=found.successor, changes=found.changes)
         checked_changes(network)
     network = msgspec.structs.replace(network, pages=_pages(found, network.owner))

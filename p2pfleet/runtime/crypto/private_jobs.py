@@ -1,15 +1,17 @@
-"""Encrypt the inputs and outputs of private jobs per unit (``protocol/private-jobs.md``).
+"""Encrypt the inputs and outputs of a job per unit (``protocol/private-jobs.md``).
 
 Each unit's key is derived from the publisher's job secret, and its input and output keys from that.
 Encryption is deterministic: volunteers with the unit's key and equal outputs vote for the same
 digest, while others cannot test a guess. Data is encrypted in transit and on disk; keys stay in
-memory.
+memory. In a private job each volunteer gets the keys of its units, and in a closed project's job
+each member gets the secret.
 """
 
 from __future__ import annotations
 
 import hmac
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import Final, Literal
 
 from nacl.bindings import (
@@ -21,7 +23,8 @@ from nacl.public import PrivateKey, PublicKey, SealedBox
 from nacl.signing import VerifyKey
 
 from p2pfleet.core.errors import Malformed
-from p2pfleet.core.model.ids import JobId, PeerId
+from p2pfleet.core.model.ids import JobId, PeerId, sha256
+from p2pfleet.core.model.job import MAX_BLOB_BYTES, SecretBox
 
 KEY_BYTES: Final = 32
 NONCE_BYTES: Final = 24
@@ -31,6 +34,8 @@ AROUND_BYTES: Final = NONCE_BYTES + 16
 _CONTEXT: Final = b"p2pfleet-private-1:"
 _UNIT: Final = b"p2pfleet-private-unit-1:"
 _CIPHER: Final = b"p2pfleet-private-cipher-1:"
+_SECRET: Final = b"p2pfleet-private-job-1:"
+_BOXES: Final = b"p2pfleet-members-job-1:"
 _OF_INPUT: Final = b"p2pfleet-input-key-1:"
 _PURPOSES: Final = {
     "input": b"p2pfleet-private-input-1:",
@@ -42,11 +47,15 @@ Purpose = Literal["input", "output", "draft"]
 
 
 class UnitCipher:
-    """Encrypts and decrypts one unit's data. ``salt`` comes from the job's manifest."""
+    """Encrypts and decrypts one unit's data. ``salt`` comes from the job's manifest.
 
-    def __init__(self, key: bytes, salt: bytes, unit: int) -> None:
+    With ``blocks``, an input is encrypted as a list of blocks, which may be compressed. An output
+    never is: it must be the same bytes at every voter, which compressors do not promise.
+    """
+
+    def __init__(self, key: bytes, salt: bytes, unit: int, blocks: bool = False) -> None:
         assert len(key) == KEY_BYTES
-        self.key = key
+        self.key, self._blocks = key, blocks
         self._context = _CONTEXT + salt + unit.to_bytes(8, "big")
 
     @classmethod
@@ -62,33 +71,58 @@ class UnitCipher:
     def _key(self, purpose: Purpose) -> bytes:
         return hmac.digest(self.key, _PURPOSES[purpose], "sha256")
 
-    def encrypt(self, purpose: Purpose, data: bytes) -> bytes:
-        """Encrypt ``data`` deterministically."""
+    def encrypt(self, purpose: Purpose, data: bytes, shrink: bool = True) -> bytes:
+        """Encrypt ``data`` deterministically. Blocks are compressed if they may ``shrink``."""
+        if purpose == "input" and self._blocks:
+            from p2pfleet.compression import compress_all  # imports numpy, which is slow
+
+            data = compress_all(data, shrink)
         return _encrypt(self._key(purpose), self._context, data)
 
-    def decrypt(self, purpose: Purpose, ciphertext: bytes) -> bytes:
-        """Decrypt the result of :meth:`encrypt`.
+    def decrypt(
+        self, purpose: Purpose, ciphertext: bytes, most_bytes: int = MAX_BLOB_BYTES
+    ) -> bytes:
+        """Decrypt the result of :meth:`encrypt`, unpacking no more than ``most_bytes``.
 
         Raises:
             Malformed: ``ciphertext`` was not made with this key for this purpose.
         """
-        return _decrypt(self._key(purpose), self._context, ciphertext)
+        data = _decrypt(self._key(purpose), self._context, ciphertext)
+        if purpose == "input" and self._blocks:
+            from p2pfleet.compression import decompress_all
+
+            return decompress_all(data, most_bytes)
+        return data
 
     seal, open = encrypt, decrypt  # their names in releases (docs/compatibility.md)
 
 
 class JobCipher:
-    """Derives the keys of all units from a job's secret."""
+    """Derives the keys of all units from a job's secret, which may be ``for_members``.
 
-    def __init__(self, secret: bytes, salt: bytes) -> None:
+    The inputs of such a job are to be compressed if it ``shrinks``.
+    """
+
+    def __init__(
+        self, secret: bytes, salt: bytes, for_members: bool = False, shrinks: bool = True
+    ) -> None:
         assert len(secret) == KEY_BYTES
+        self.for_members, self.shrinks = for_members, shrinks
         self._secret = secret
         self._salt = salt
 
     def unit(self, number: int) -> UnitCipher:
         """Return the cipher of one unit."""
         key = hmac.digest(self._secret, _UNIT + number.to_bytes(8, "big"), "sha256")
-        return UnitCipher(key, self._salt, number)
+        return UnitCipher(key, self._salt, number, blocks=self.for_members)
+
+    def boxes(self, publisher: PeerId, recipients: Iterable[PeerId]) -> Iterator[SecretBox]:
+        """Encrypt the secret for each of ``recipients`` that is a valid key."""
+        for peer in recipients:
+            with suppress(Malformed):
+                yield SecretBox(
+                    peer, entrusting(box_name(publisher, self._salt), self._secret, peer)
+                )
 
     def boxed(self, units: Sequence[int], recipient: bytes) -> bytes:
         """Encrypt the concatenated keys of ``units`` to the X25519 key ``recipient``.
@@ -124,8 +158,18 @@ class KeyBox:
         return [joined[at : at + KEY_BYTES] for at in range(0, len(joined), KEY_BYTES)]
 
 
+def secret_from(key: bytes, salt: bytes) -> bytes:
+    """Derive a job's secret from a key of its publisher."""
+    return hmac.digest(key, _SECRET + salt, "sha256")
+
+
+def box_name(publisher: PeerId, salt: bytes) -> JobId:
+    """Return what a box in a unit table names in place of the job's id, which depends on it."""
+    return JobId(sha256(_BOXES + publisher + salt))
+
+
 def entrusting(job: JobId, secret: bytes, delegate: PeerId) -> bytes:
-    """Encrypt a job's secret to the identity key of its delegate.
+    """Encrypt a job's secret to an identity key, as that of its delegate.
 
     Raises:
         Malformed: ``delegate`` is not a valid key.

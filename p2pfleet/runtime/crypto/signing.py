@@ -18,9 +18,10 @@ from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.messages import SIGNATURE_PREFIX, Manifest, Sealed, SignedBody
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES, MAX_MESSAGE_BYTES
 from p2pfleet.core.wire.verified import Verified, VerifiedManifest, as_verified
-from p2pfleet.runtime.crypto.private_jobs import entrusted
+from p2pfleet.runtime.crypto.private_jobs import entrusted, secret_from
 
-JOB_SECRET = b"p2pfleet-private-job-1:"
+JOBS_KEY = b"p2pfleet-jobs-key-1:"
+MEMBERS_KEY = b"p2pfleet-members-key-1:"
 RESULTS_PREFIX = b"p2pfleet-results-1:"
 
 
@@ -31,6 +32,8 @@ class Signer:
         """``seed``: the 32 bytes of the identity file."""
         self._key = SigningKey(seed)
         self.peer = PeerId(bytes(self._key.verify_key))
+        self.jobs_key = hmac.digest(seed, JOBS_KEY, "sha256")
+        """Yields the secrets of own jobs for members. Unlike the identity, it may be copied."""
 
     def seal(self, body: SignedBody) -> Sealed:
         """Sign a body's canonical bytes, which peers then forward unchanged."""
@@ -42,15 +45,24 @@ class Signer:
         """Sign the bytes of a job's ``report.json``. The signature is valid for no wire message."""
         return self._key.sign(RESULTS_PREFIX + job + sha256(report)).signature
 
-    def job_secret(self, salt: bytes) -> bytes:
-        """Derive the 32-byte secret of the private own job whose manifest has this ``salt``.
+    def job_secret(self, salt: bytes, for_members: bool = False) -> bytes:
+        """Derive the 32-byte secret of the encrypted own job whose manifest has this ``salt``.
 
         It depends only on the identity and the salt, so it is never stored.
         """
-        return hmac.digest(bytes(self._key), JOB_SECRET + salt, "sha256")
+        return secret_from(self.jobs_key if for_members else bytes(self._key), salt)
+
+    def members_key(self) -> bytes:
+        """Derive the seed of the key that a closed project's owner gives to members, not hosts."""
+        return hmac.digest(bytes(self._key), MEMBERS_KEY, "sha256")
+
+    @property
+    def members_peer(self) -> PeerId:
+        """The public half of :meth:`members_key`."""
+        return Signer(self.members_key()).peer
 
     def entrusted(self, job: JobId, box: bytes) -> bytes:
-        """Decrypt the 32-byte secret of a private job for which this node is the delegate.
+        """Decrypt the 32-byte secret of a job from a box that was made for this key.
 
         Raises:
             Malformed: :func:`entrusting` did not make the box for this node and job.

@@ -30,7 +30,7 @@ from p2pfleet.core.model.ids import (
     cid_sha256,
     sha256,
 )
-from p2pfleet.core.model.job import BlobRef, Exact, PrivateTable, UnitTable
+from p2pfleet.core.model.job import BlobRef, Exact, MembersTable, PrivateTable, UnitTable
 from p2pfleet.core.model.memory import UNSHARED, Sharing, as_held
 from p2pfleet.core.rules.admission import table_fault
 from p2pfleet.core.rules.commitment import SEED_BYTES
@@ -43,6 +43,7 @@ from p2pfleet.ports.bulk import BlobNotFound, Bulk, Packs
 from p2pfleet.ports.sandbox import Backend, Sandbox
 from p2pfleet.ports.traffic import UNLIMITED, OverBudget, TrafficLimit
 from p2pfleet.runtime.crypto.private_jobs import KeyBox
+from p2pfleet.runtime.crypto.signing import Signer
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.executor.batcher import Batcher, Failed, Work
 from p2pfleet.runtime.executor.batches import WITHHELD
@@ -65,13 +66,21 @@ from p2pfleet.runtime.executor.serving import BlobServing
 from p2pfleet.runtime.executor.storage_challenges import UNASKED, StorageChallenges
 from p2pfleet.runtime.executor.tabs.tab_runner import Outdated, TabRunner
 from p2pfleet.runtime.executor.tabs.visitors import VisitorRuns
-from p2pfleet.runtime.executor.unit_keys import SecretOf, UnitCiphers, may_read, own_lock
+from p2pfleet.runtime.executor.unit_keys import (
+    SecretOf,
+    UnitCiphers,
+    may_read,
+    members_cipher,
+    own_cipher,
+    own_lock,
+)
 from p2pfleet.runtime.executor.worker_pool import KEEP_WARM_S, Loaded, WarmChild, WorkerPool
 from p2pfleet.runtime.power.metering import Metering
 
 log = logging.getLogger(__name__)
 
 NOT_CHOSEN = "the job is private, and its publisher chose other volunteers"
+TOO_LATE = "it was encrypted for the members before this node became one"
 
 ExecutorEffect = (
     ef.OpenJob
@@ -114,7 +123,8 @@ class Executor:
             share ``own_memory_bytes``.
         carry_out: Like ``submit``, but waits until the core has handled the event.
         manifest_of: Looks up a job that need not be open here. It may block, and runs in a thread.
-        secret_of: Derives the secret of a private own job from its manifest's salt.
+        secret_of: Derives the secret of an encrypted own job from its manifest's salt.
+        member_keys: The keys for which a closed project's publishers may encrypt a job's secret.
         declared_outputs: Parses a model. Like ``is_quantised``, it sees own models only.
         link_blob: Stores a model or its weights without a download, if it can. It may block.
         sharing: Exchanges inputs with other volunteers.
@@ -153,6 +163,7 @@ class Executor:
         released: Callable[[], None] = lambda: None,
         is_kept: Callable[[JobId], bool] = lambda job: False,
         resident: bool = False,
+        member_keys: Sequence[Signer] = (),
     ) -> None:
         self._released, self._is_kept = released, is_kept
         self._me = me
@@ -169,7 +180,7 @@ class Executor:
         self._bulk = bulk
         self._submit = submit
         self._manifest_of = manifest_of
-        self._secret_of = secret_of
+        self._secret_of, self._member_keys = secret_of, member_keys
         self.key_box = KeyBox()
         self._project = bytes(network)
         self._children = workers
@@ -403,11 +414,7 @@ class Executor:
         if self._sharing is not None and not own:
             search = self._sharing.search(effect.job, manifest, self._bulk, self._start)
         inputs = Inputs(effect.job, units, self._packs, self.fetch, self._bulk, search)
-        ciphers = None
-        if isinstance(units, PrivateTable):
-            ciphers = (
-                await self._ciphers(effect.job, manifest) if own else UnitCiphers(manifest, None)
-            )
+        ciphers = self._ciphers_for(manifest, units)
         opened = OpenedJob(effect.job, manifest, inputs, ciphers, context)
         pipeline = JobPipeline(opened, native, sharing, workload)
         self._pipelines[effect.job] = pipeline
@@ -462,6 +469,8 @@ class Executor:
         """Return why this node would not compute a job, if it would not."""
         if not may_read(units, self._me):
             return NOT_CHOSEN
+        if isinstance(units, MembersTable) and self._ciphers_for(manifest, units) is None:
+            return TOO_LATE
         needs, exact = needs_of(units), isinstance(manifest.comparison, Exact)
         backend, accepts = self._offer_to(manifest.publisher)
         if why := backend.refusal(needs, exact) or unaccepted(needs, accepts):
@@ -581,8 +590,18 @@ class Executor:
                     verdict = await judge_tie(effect, pipeline, self._packs, self._bulk)
         return compared(effect, verdict)
 
+    def _ciphers_for(self, manifest: Manifest, units: UnitTable) -> UnitCiphers | None:
+        """Return the ciphers of a job that is being opened; ``None`` if it has none here."""
+        if manifest.publisher == self._me:
+            lock = own_cipher(type(units), manifest.salt, self._secret_of)
+        elif isinstance(units, MembersTable):
+            lock = members_cipher(manifest, units, self._member_keys)
+        else:
+            return UnitCiphers(manifest, None) if isinstance(units, PrivateTable) else None
+        return None if lock is None else UnitCiphers(manifest, lock)
+
     async def _ciphers(self, job: JobId, manifest: Manifest) -> UnitCiphers | None:
-        """Return the ciphers of a job, or ``None`` if it is not private."""
+        """Return the ciphers of a job, or ``None`` if it is not encrypted."""
         pipeline = self._pipelines.get(job)
         if pipeline is not None:
             return pipeline.job.ciphers
@@ -666,7 +685,7 @@ def log_unexpected(job: JobId, error: Exception, confidential: bool) -> str:
     kind = type(error).__name__
     if confidential:
         frames = "".join(traceback.format_tb(error.__traceback__))
-        log.error("unexpected %s in private job %s\n%s", kind, job.hex()[:8], frames)
+        log.error("unexpected %s in encrypted job %s\n%s", kind, job.hex()[:8], frames)
         return f"{kind}: {WITHHELD}"
     log.error("unexpected error in job %s", job.hex()[:8], exc_info=error)
     return f"{kind}: {error}"[:300]

@@ -1,27 +1,35 @@
-"""Hold the keys of private units in memory while the units are in progress.
+"""Hold the keys of encrypted units in memory while the units are in progress.
 
-A node derives the keys of its own jobs, and waits for the publisher to send those of others.
+A node derives the keys of its own jobs, and those of a closed project's from the secret in their
+tables. In a private job it waits for the publisher to send them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Protocol
 
+from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import PeerId
-from p2pfleet.core.model.job import PrivateTable, UnitTable
+from p2pfleet.core.model.job import MembersTable, PrivateTable, UnitTable
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.core.wire.tables import START_BYTES, decode_table, is_private
+from p2pfleet.core.wire.tables import START_BYTES, decode_table, kind_of
 from p2pfleet.ports.bulk import BlobReader, Packs
 from p2pfleet.ports.sandbox import ExecutionFault
-from p2pfleet.runtime.crypto.private_jobs import JobCipher, UnitCipher
+from p2pfleet.runtime.crypto.private_jobs import JobCipher, UnitCipher, box_name
+from p2pfleet.runtime.crypto.signing import Signer
 
-SecretOf = Callable[[bytes], bytes]
-"""Derives the secret of a private own job from the salt in its manifest."""
+
+class SecretOf(Protocol):
+    """Derives the secret of an encrypted own job from the salt in its manifest."""
+
+    def __call__(self, salt: bytes, for_members: bool = False, /) -> bytes: ...
 
 
 class UnitCiphers:
-    """The unit ciphers of one private job. Its publisher passes ``own``, which derives them all.
+    """The unit ciphers of one job. A node with the job's secret passes ``own``, which derives all.
 
     A job with a tolerance keeps keys until it is shut, because a volunteer must read the other
     answers to a unit that it ran.
@@ -52,8 +60,29 @@ def may_read(table: UnitTable, peer: PeerId) -> bool:
     return not isinstance(table, PrivateTable) or not table.chosen or peer in table.chosen
 
 
+def own_cipher(kind: type[UnitTable], salt: bytes, secret_of: SecretOf) -> JobCipher | None:
+    """Return the cipher of an own job with this kind of table, if the job is encrypted."""
+    if kind is MembersTable:
+        return JobCipher(secret_of(salt, True), salt, for_members=True)
+    return JobCipher(secret_of(salt), salt) if issubclass(kind, PrivateTable) else None
+
+
+def members_cipher(
+    manifest: Manifest, table: MembersTable, keys: Sequence[Signer]
+) -> JobCipher | None:
+    """Return the cipher of a closed project's job, if one of ``keys`` opens a box of its table."""
+    boxes, name = (
+        {one.recipient: one.box for one in table.boxes},
+        box_name(manifest.publisher, manifest.salt),
+    )
+    for key in keys:
+        with suppress(KeyError, Malformed):
+            return JobCipher(key.entrusted(name, boxes[key.peer]), manifest.salt, for_members=True)
+    return None
+
+
 def own_lock(packs: BlobReader, manifest: Manifest, secret_of: SecretOf) -> JobCipher | None:
-    """Return an own job's cipher; ``None`` if the job is not private or its table is missing.
+    """Return an own job's cipher; ``None`` if the job is not encrypted or its table is missing.
 
     Reads only the first bytes of the table. Blocks.
     """
@@ -63,8 +92,7 @@ def own_lock(packs: BlobReader, manifest: Manifest, secret_of: SecretOf) -> JobC
     path, offset, _ = located
     with path.open("rb") as file:
         file.seek(offset)
-        private = is_private(file.read(START_BYTES))
-    return JobCipher(secret_of(manifest.salt), manifest.salt) if private else None
+        return own_cipher(kind_of(file.read(START_BYTES)), manifest.salt, secret_of)
 
 
 def delegate_of(packs: Packs, manifest: Manifest) -> PeerId | None:

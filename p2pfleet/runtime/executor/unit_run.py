@@ -14,7 +14,7 @@ import trio
 
 from p2pfleet.core.errors import Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import Digest, JobId, cid_from_sha256, cid_sha256, peer_text
-from p2pfleet.core.model.job import BlobRef, Limits, PrivateTable, RunOptions
+from p2pfleet.core.model.job import BlobRef, Limits, MembersTable, PrivateTable, RunOptions
 from p2pfleet.core.model.memory import as_held
 from p2pfleet.core.rules.admission import beyond
 from p2pfleet.core.state.node.consent import Consent
@@ -29,11 +29,11 @@ from p2pfleet.ports.bulk import BlobNotFound, Packs
 from p2pfleet.ports.replies.sandbox import LimitView, TensorView, UnitRun
 from p2pfleet.ports.sandbox import ExecutionFault, Sandbox
 from p2pfleet.ports.store import Store
-from p2pfleet.runtime.crypto.private_jobs import JobCipher, UnitCipher
+from p2pfleet.runtime.crypto.private_jobs import UnitCipher
 from p2pfleet.runtime.executor.comparison import flat
 from p2pfleet.runtime.executor.executor import checked_table
 from p2pfleet.runtime.executor.inputs import Inputs
-from p2pfleet.runtime.executor.unit_keys import SecretOf
+from p2pfleet.runtime.executor.unit_keys import SecretOf, own_cipher
 from p2pfleet.runtime.views.machine import sandbox_view
 
 UNIT_RUN = JobId(b"unit run")
@@ -67,7 +67,7 @@ async def run_unit(
         consent: What the node may run.
         own: Whether this node published the job.
         decided: Returns a unit's locally known state and its certified digest.
-        secret_of: Derives the secret of a private own job.
+        secret_of: Derives the secret of an encrypted own job.
 
     Raises:
         P2pfleetError: The item does not exist, a blob is unavailable, or the sandbox is too weak
@@ -206,7 +206,7 @@ async def _blobs(
     fetch: FetchBlob,
     secret_of: SecretOf | None,
 ) -> tuple[bytes, bytes, UnitCipher | None, RunOptions]:
-    """Fetch the model and the item's input; also return a private unit's cipher and the options."""
+    """Fetch the model and the item's input; also return the unit's cipher and the options."""
     table = BlobRef(manifest.table, 0, manifest.table_bytes, cid_sha256(manifest.table))
     model = BlobRef(manifest.model, 0, manifest.model_bytes, cid_sha256(manifest.model))
     what = "unit table"
@@ -222,14 +222,13 @@ async def _blobs(
                 suggest("See `{}`.", f"job show {job.hex()[:12]}"),
             )
         cipher = None
-        if isinstance(units, PrivateTable):
-            if secret_of is None:
-                raise usage_error(
-                    "The job is private: its inputs are encrypted, and only its publisher can look "
-                    "at one.",
-                    "A volunteer gets a unit's key only while it has a claim on the unit.",
-                )
-            cipher = JobCipher(secret_of(manifest.salt), manifest.salt).unit(unit)
+        if secret_of is None and isinstance(units, PrivateTable | MembersTable):
+            raise usage_error(
+                "The job's inputs are encrypted, and only its publisher can look at one.",
+                "A volunteer reads a unit only while it has a claim on the unit.",
+            )
+        if secret_of is not None and (lock := own_cipher(type(units), manifest.salt, secret_of)):
+            cipher = lock.unit(unit)
         what = "model"
         for ref in (model, *(blob.ref for blob in options.weights)):
             await fetch(ref)

@@ -19,13 +19,14 @@ from tests.tasks import tiny
 pytestmark = pytest.mark.e2e
 
 
-def test_all_parts_are_at_the_host_before_the_laptop_may_leave(tmp_path, monkeypatch):
+@pytest.mark.parametrize("closed", [False, True], ids=["open", "closed"])
+def test_all_parts_are_at_the_host_before_the_laptop_may_leave(tmp_path, monkeypatch, closed):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(TextEncoder, "window", 256)
     monkeypatch.setattr("p2pfleet.client.task_request.DETACHED_PART_UNITS", 1)
     tiny.text_model(Path("model"))
     Path("in.txt").write_text("\n".join(TEXTS))
-    with LocalProject(tmp_path) as project:
+    with LocalProject(tmp_path, closed=closed) as project:
         (host,), here = project.hosts, ("--data-dir", project.laptop)
         detach = "embed", "model", "in.txt", "--detach", *here
         with monkeypatch.context() as few:

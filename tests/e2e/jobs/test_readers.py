@@ -8,6 +8,11 @@ import sys
 import numpy as np
 import pytest
 
+from p2pfleet.adapters.store.folder_reader import FolderReader
+from p2pfleet.config.network_file import load_network
+from p2pfleet.core.model.ids import peer_text
+from p2pfleet.core.wire.tables import decode_table
+from p2pfleet.runtime.crypto.signing import Signer, stored_manifest
 from tests.e2e.hosted_locally import LocalProject
 from tests.e2e.local import NodeProcess, document, p2pfleet
 from tests.e2e.tapped_node import traffic
@@ -46,7 +51,11 @@ def peer_of(node):
 
 def computed(project, tmp_path):
     """Detach a job, and let two volunteers compute it. Return its id and them."""
-    model, files = job_files(tmp_path, 64)
+    model, files = job_files(tmp_path, 4096)
+    for number, file in enumerate(files):  # a search would miss a row that is only compressed
+        arrays = dict(np.load(file))
+        arrays["x"][16:] = np.random.default_rng(number).integers(0, 255, 4080)
+        np.savez(file, **arrays)
     job = project.owner("submit", model, *files[:UNITS], "--batch", "1", "--detach")["job"]["id"]
     volunteers = [project.volunteer(name) for name in ("ann", "bob")]
     host = project.hosts[0].client
@@ -85,3 +94,25 @@ def test_a_bystander_gets_no_row_and_job_show_names_those_who_did(tmp_path):
         shown = p2pfleet("job", "show", job, "--data-dir", project.laptop).stdout
         print(shown)
         assert re.search(rf"{keeper}\s+{UNITS}\s+0\n", shown)
+
+
+def test_a_closed_projects_host_gets_no_row_and_no_key(tmp_path):
+    """The members join after the laptop has left, so their invitations open the job."""
+    with TappedProject(tmp_path, closed=True) as project:
+        (host,) = project.hosts
+        job, volunteers = computed(project, tmp_path)
+        collect(project, job, tmp_path / "out")
+        found = {node.data_dir.name: rows_at(node) for node in (volunteers[0], host)}
+        print(found)  # a volunteer has rows only in memory, and passes them to its sandbox
+        assert found == {"ann": ALL | {"disk": (0, 0)}, "host-0": NOTHING}
+
+        key = load_network(volunteers[0].data_dir / "network.toml").members_key
+        either = b"|".join([re.escape(key), key.hex().encode()])
+        assert (count(either, volunteers[0]), count(either, host)) == (1, 0)
+        assert not re.search(either, traffic(host.data_dir.with_suffix(".traffic")))
+        with FolderReader(project.laptop) as reader:
+            manifest = stored_manifest(reader.store.job(bytes.fromhex(job)).manifest)
+            boxes = decode_table(reader.read(manifest.table)[0]).boxes
+        assert [peer_text(one.recipient) for one in boxes] == [peer_text(Signer(key).peer)]
+        readers = project.owner("job", "show", job)["account"]["readers"]
+        assert readers == dict.fromkeys(map(peer_of, volunteers), UNITS)

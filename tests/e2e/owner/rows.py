@@ -17,10 +17,12 @@ import pyarrow.parquet as pq
 
 from p2pfleet.adapters.store.database import read_only
 from p2pfleet.adapters.store.folder_reader import FolderReader
-from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.model.ids import cid_from_sha256
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Certificate
+from p2pfleet.runtime.crypto.private_jobs import JobCipher, secret_from
+from p2pfleet.runtime.crypto.signing import stored_manifest
 from p2pfleet.tables.inputs import arrays_from_bundle
 from tests.tasks import tiny
 
@@ -94,14 +96,34 @@ def _rows_in(output: bytes) -> set[int]:
     return {row_of(vector) for vector in vectors} - {None}
 
 
+_JOBS_KEYS: set[bytes] = set()
+"""All that were seen, since a host's results may outlast their publisher's folder."""
+
+
+def _decrypted(reader: FolderReader, certificate: Certificate, output: bytes) -> bytes:
+    """Return an output readably. One of a copy or an earlier release is not encrypted."""
+    for key in _JOBS_KEYS:
+        if (stored := reader.store.job(certificate.job)) is None:
+            raise KeyError(certificate.job)
+        salt = stored_manifest(stored.manifest).salt
+        with suppress(Malformed):
+            cipher = JobCipher(secret_from(key, salt), salt).unit(certificate.unit)
+            return cipher.decrypt("output", output)
+    return output
+
+
 def stored_results(folder: Path, states="'certified', 'settled'") -> Stored:
     voted, own = set(), set()
+    for file in (*folder.parent.glob("*/jobs.key"), *folder.parent.glob("*/identity-*/jobs.key")):
+        with suppress(FileNotFoundError):
+            _JOBS_KEYS.add(file.read_bytes())
     units = _query(folder, f"SELECT detail FROM units WHERE state IN ({states})")
     with FolderReader(folder) as reader:
         for (detail,) in units:
             certificate = decode(detail, Certificate, len(detail))
             try:
                 output = reader.read(cid_from_sha256(certificate.digest))[0]
+                output = _decrypted(reader, certificate, output)
             except KeyError, OSError, P2pfleetError:
                 continue
             (voted if certificate.votes else own).update(

@@ -209,7 +209,8 @@ def sign_description(
     values: dict[str, Any] = {"sequence": now_ms, "purpose": "", "contact": "", "addresses": ()}
     values |= {"publishers": (signer.peer,), "download_mb": 0, "memory_mb": 0} | fields
     required = values.pop("required", Required())
-    entries = with_release(values["addresses"], __version__, required)
+    members_key = signer.members_peer if parameters.closed else None
+    entries = with_release(values["addresses"], __version__, required, members_key)
     if required and len(entries) > PROJECT_ADDRESSES_MAX:
         raise usage_error(
             f"The project would have {len(entries)} addresses; the limit is "

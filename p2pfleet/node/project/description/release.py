@@ -9,7 +9,8 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from p2pfleet.core.rules.hosts import HOST_PREFIX
+from p2pfleet.core.model.ids import PeerId, peer_text
+from p2pfleet.core.rules.hosts import HOST_PREFIX, MEMBERS_PREFIX
 from p2pfleet.core.rules.required import FLOOR, RELEASE, Required, is_newer
 from p2pfleet.core.wire.messages import PROJECT_ADDRESSES_MAX
 
@@ -23,12 +24,15 @@ def without_release(entries: Iterable[str]) -> tuple[str, ...]:
     )
 
 
-def with_release(entries: Iterable[str], release: str, required: Required) -> tuple[str, ...]:
-    """Return the entries with this requirement, and with ``FLOOR`` and ``release`` if they fit."""
+def with_release(
+    entries: Iterable[str], release: str, required: Required, members_key: PeerId | None = None
+) -> tuple[str, ...]:
+    """Return the entries with this requirement, and ``FLOOR``, the key and release if they fit."""
     found, raised = without_release(entries), required or FLOOR
     if not is_newer(required.release, FLOOR.release):
         raised = replace(raised, release=FLOOR.release)
-    for more in (*raised.entries, _PREFIX + release), raised.entries:
+    key = () if members_key is None else (MEMBERS_PREFIX + peer_text(members_key),)
+    for more in (*raised.entries, *key, _PREFIX + release), (*raised.entries, *key), raised.entries:
         if len(found) + len(more) <= PROJECT_ADDRESSES_MAX:
             return (*found, *more)
     return (*found, *required.entries)

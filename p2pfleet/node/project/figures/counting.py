@@ -14,6 +14,7 @@ import trio
 from p2pfleet.core.effects import Earning
 from p2pfleet.core.model.amounts import ITEMS, ROWS, TIMED, Size
 from p2pfleet.core.model.ids import JobId, PeerId
+from p2pfleet.core.model.job import PrivateTable
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout
 from p2pfleet.core.rules.credit import base
 from p2pfleet.core.state.job.job import REMOVED
@@ -30,7 +31,7 @@ from p2pfleet.core.wire.messages import (
     TaskFigures,
 )
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
-from p2pfleet.core.wire.tables import START_BYTES, is_private
+from p2pfleet.core.wire.tables import START_BYTES, kind_of
 from p2pfleet.evidence.batches import Batching
 from p2pfleet.jobs.group import Member, first_job
 from p2pfleet.jobs.job_note import SUBMITTED, JobNote, note_path
@@ -50,7 +51,7 @@ _SETTLED, _CERTIFIED = LETTERS["settled"], LETTERS["certified"]
 def table_is_public(packs: Packs, manifest: Manifest) -> bool | None:
     """Return whether a job is public, or ``None`` if its table is not here. Blocks."""
     start = next(packs.ranges([(manifest.table, 0, min(START_BYTES, manifest.table_bytes))]))
-    return None if start is None else not is_private(start)
+    return None if start is None else not issubclass(kind_of(start), PrivateTable)
 
 
 @dataclass

@@ -18,6 +18,7 @@ from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.project.owner.entry_points import own_addresses
 from p2pfleet.node.project.owner.members import name_workers
 from p2pfleet.node.project.owner.records import Issued, folder_key, issued_file
+from p2pfleet.ports.network import PageRoute
 
 MAX_HOURS: Final = 720
 MAX_USES: Final = 256
@@ -43,9 +44,10 @@ def issue_invitation(
     own = own_addresses(folder, network, peer_text(signer.peer))
     addresses = tuple(dict.fromkeys((*network.bootstrap, *own)))[:MAX_BOOTSTRAP]
     project = read_project(folder)
-    routes = (
-        page_routes(folder, project, None) if project and project.network.id == network.id else ()
-    )
+    routes: Sequence[PageRoute] = ()
+    if project and project.network.id == network.id:
+        routes = page_routes(folder, project, None)
+        network = msgspec.structs.replace(network, members_key=signer.members_key())
     body, text = write_invitation(
         msgspec.structs.replace(network, bootstrap=addresses),
         signer,

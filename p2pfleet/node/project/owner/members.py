@@ -241,6 +241,7 @@ def _entry(text: str, name: str) -> MemberEntry:
 def _change(
     file: Path, folder: Path, change: Callable[[NetworkFile], Sequence[MemberEntry]]
 ) -> Change:
+    from p2pfleet.node.project.description import read_project
     from p2pfleet.runtime.crypto.membership import (
         check_owner,
         member_rows,
@@ -255,6 +256,8 @@ def _change(
         found = merged_pages(known, found)
     check_owner(found, signer)
     changes = change(found)
+    if (project := read_project(folder)) and project.network.id == found.id:
+        found = msgspec.structs.replace(found, members_key=signer.members_key())
     after = with_entries(found, signer, changes, time.time_ns() // 10**6)
     save_network(file, after)
     return Change(after, member_rows(changes), _update_folder(folder, after))

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.core.model.ids import PeerId, peer_text
-from p2pfleet.core.rules.hosts import Host
+from p2pfleet.core.rules.hosts import HOST_NAME, Host
 from p2pfleet.node.project.owner import hosts
 from p2pfleet.node.project.owner.members import add_members, remove_members
 
@@ -32,7 +32,7 @@ def admit(folder: Path, key_folder: Path, new: NewHost | None, gone: Sequence[Ho
     hosts.record_hosts(folder, () if new is None else new.entries, gone)
     if load_network(file).parameters.closed:
         if new is not None:
-            name = hosts.name_of(new.server.page)[:40]
+            name = (HOST_NAME + hosts.name_of(new.server.page))[:40]
             add_members(file, key_folder, [peer_text(new.peer)], name)
         if gone:
             remove_members(file, key_folder, [peer_text(one.peer) for one in gone])

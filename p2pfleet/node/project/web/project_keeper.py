@@ -157,7 +157,10 @@ class ProjectKeeper:
         here, now = self._network.addresses, trio.current_time()
         self._hosts.update(map(_host, (*here, *own_part(known))))
         changes = moved(known, here, self._network.told, self._hosts)
-        current = with_release(known.addresses, __version__, required_in(known.addresses))
+        members_key = self._signer.members_peer if self._parameters.closed else None
+        current = with_release(
+            known.addresses, __version__, required_in(known.addresses), members_key
+        )
         if not changes and current != known.addresses:
             changes = {"addresses": without_release(known.addresses)}
         if changes != self._moved[0]:

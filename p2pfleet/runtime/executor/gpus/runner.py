@@ -107,7 +107,7 @@ class GpuRunner:
         finally:
             self._native.reserved = 0
             self._gpus.watchers.remove(self._wake)
-            if self._job.ciphers is not None:  # a private job's inputs must not stay in memory
+            if self._job.private:  # a private job's inputs must not stay in memory
                 for gpu in self._gpus.present:
                     self._unload(gpu)
 
@@ -193,7 +193,7 @@ class GpuRunner:
         job, manifest = self._job, self._manifest
         options = replace(job.options, batch=0, items=0)
         shared = manifest.publisher, manifest.model, manifest.limits, manifest.comparison, options
-        return shared if job.ciphers is None else job.id
+        return job.id if job.private else shared
 
     async def _loaded(self, gpu: Gpu) -> LoadedModel:
         """Return the GPU's child, after loading and testing the job's model if it has another."""

@@ -140,7 +140,7 @@ class NativeCalls:
 
     def _start(self, groups: bool, cores: int, skip: Container[int] = ()) -> None:
         job, queue, most = self._job, self._queue, 1
-        alone = queue.suspects or job.ciphers is not None or job.options.batch or groups
+        alone = queue.suspects or job.private or job.options.batch or groups
         if self.unit_ms is not None and not alone:
             most = max(1, min(CALL_UNITS, int(CALL_MS / self.unit_ms)))
         step = Step(group=groups and not queue.suspects)
@@ -159,7 +159,7 @@ class NativeCalls:
             new=new,
             options=job.options,
             # A private job's inputs must not stay in memory after it has ended.
-            shared=manifest.model if job.ciphers is None else None,
+            shared=None if job.private else manifest.model,
             ramp=self._ramp,
             charged=self._charge(limits),
             cores=cores,
@@ -253,9 +253,8 @@ class NativeCalls:
 
     async def _execute(self, step: Step, cores: int) -> None:
         job, queue, metering = self._job, self._queue, self._job.context.metering
-        inputs = {unit: queue.ahead[unit] for unit in step.units}
+        inputs = await job.all_decrypted({unit: queue.ahead[unit] for unit in step.units})
         first = next(iter(inputs))
-        inputs[first] = await job.decrypted(first, inputs[first])  # a private unit is alone
         if job.options.batch:  # it is split before a child is lent
             inputs[first] = job.with_draft(first, inputs[first])
         run, done = None, dict[int, Execution]()

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import trio
 
 from p2pfleet.core.model.ids import JobId, PeerId
+from p2pfleet.core.model.job import PrivateTable
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.runtime.crypto.private_jobs import UnitCipher
@@ -47,6 +48,8 @@ class OpenedJob:
     ) -> None:
         self.id, self.manifest, self.context = job, manifest, context
         self.inputs, self.options, self.ciphers = inputs, inputs.options, ciphers
+        self.private = isinstance(inputs.table, PrivateTable)
+        """Whether a unit's input may be here only while it runs, and goes to no tab."""
         self.confidential = ciphers is not None and not context.own
         """Whether the texts of internal errors, which may quote an input, stay out of the log."""
         checked = self.options.decoding is not None and self.options.decoding.gap_ppm > 0
@@ -58,14 +61,22 @@ class OpenedJob:
         self.context.start(self.id, work, failed)
 
     def cipher(self, unit: int) -> UnitCipher | None:
-        """Return a unit's cipher, if the job is private and the key is here."""
+        """Return a unit's cipher, if the job is encrypted and the key is here."""
         return None if self.ciphers is None else self.ciphers.here(unit)
 
     async def decrypted(self, unit: int, data: bytes) -> bytes:
         """Return a unit's input, decrypted if its key is here. Raises :class:`Malformed`."""
-        if (cipher := self.cipher(unit)) is None:
-            return data
-        return await trio.to_thread.run_sync(cipher.decrypt, "input", data)
+        return (await self.all_decrypted({unit: data}))[unit]
+
+    async def all_decrypted(self, inputs: dict[int, bytes]) -> dict[int, bytes]:
+        """Like :meth:`decrypted`, for the inputs of several units."""
+        ciphers = {unit: cipher for unit in inputs if (cipher := self.cipher(unit))}
+        most_bytes = self.manifest.limits.memory_bytes
+
+        def decrypt() -> dict[int, bytes]:
+            return {n: one.decrypt("input", inputs[n], most_bytes) for n, one in ciphers.items()}
+
+        return inputs | await trio.to_thread.run_sync(decrypt) if ciphers else inputs
 
     def with_draft(self, unit: int, data: bytes) -> bytes:
         """Return a unit's input with its draft, if the job has drafts."""

@@ -107,9 +107,10 @@ class TabCalls:
                 inputs = {unit: queue.ahead[unit] for unit in step.units}
                 if not inputs:
                     return 0.0
-                slot.transfer(sum(map(len, inputs.values())))
+                plain = await job.all_decrypted(inputs)
+                slot.transfer(sum(map(len, plain.values())))
                 began = trio.current_time()
-                drafted = {unit: job.with_draft(unit, data) for unit, data in inputs.items()}
+                drafted = {unit: job.with_draft(unit, data) for unit, data in plain.items()}
                 done, slow = await self._watched(use, child, step, drafted)
             busy_s = trio.current_time() - began
             slot.traffic.count(sum(len(one.outputs) for one in done.values()))

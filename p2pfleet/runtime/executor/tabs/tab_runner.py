@@ -37,6 +37,7 @@ TURN_S: Final = 5.0
 TURN_LOADS: Final = 10
 LOOK_S: Final = 1.0
 FAULTS_MAX: Final = 3
+ENCRYPTED: Final = "it is encrypted, and the connection to another device is not"
 WAITS: Final = "it waits for memory that native slots use"
 NATIVE_GPU: Final = "the native GPU computes it"
 
@@ -199,7 +200,7 @@ class TabRunner:
     async def _admit(self) -> str:
         """Return why the job does not suit tabs; else an empty text."""
         job = self._job
-        if job.ciphers is not None:
+        if job.private:
             return PRIVATE
         if (browser := self.browser) is None:
             if why := unfit_for_tabs(job.manifest, job.inputs.needs):
@@ -227,13 +228,18 @@ class TabRunner:
         known, self._uses = self._uses, {}
         for slot in self._candidates():
             self._uses[slot] = known.get(slot) or TabUse(slot)
-            why = unsuited if self.work is None else slot.misfit(self.work)
+            why = unsuited if self.work is None else self._misfit(slot, self.work)
             if slot.local:
                 why = why or self._without_gpu()
             if not why and self.work is not None and self.gpu_only(slot):
                 why = too_large(self.work, self._tabs.room_beside(slot, self._native.child_bytes))
             if why and slot not in known:
                 self._decline(slot, why)
+
+    def _misfit(self, slot: TabSlot, work: TabWork) -> str:
+        """Return why a tab cannot take the job. Decrypted rows never leave this machine."""
+        stays_here = self._job.ciphers is None or slot.local or slot.paired_here
+        return slot.misfit(work) if stays_here else ENCRYPTED
 
     def _without_gpu(self) -> str:
         """Return why this machine's browser is of no use to a job that wants only its GPU."""

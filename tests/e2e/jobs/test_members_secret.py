@@ -1,0 +1,81 @@
+"""Every kind of member can open a closed project's jobs, which its host cannot."""
+
+from __future__ import annotations
+
+import re
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+import trio
+
+from p2pfleet.config.node_file import load_config
+from p2pfleet.node.app import open_node
+from tests.e2e.hosted_locally import LocalProject, executed
+from tests.e2e.local import COMMAND
+from tests.e2e.owner.rows import stored_jobs
+from tests.reuse.commands import TEXTS, assert_right, vectors
+from tests.sandbox.guarded import guarded
+from tests.support.node.own_browser import browser, leave_linux
+from tests.support.waiting import PATIENCE_S, wait_until
+from tests.tasks import tiny
+
+__all__ = ["browser", "leave_linux"]
+
+pytestmark = pytest.mark.e2e
+
+
+@pytest.fixture
+def project(tmp_path):
+    with LocalProject(tmp_path, closed=True) as project:
+        yield project
+
+
+def embed(folder: Path, *options):
+    tiny.text_model(folder / "model")
+    (folder / "in.txt").write_text("\n".join(TEXTS))
+    return "embed", folder / "model", folder / "in.txt", "--own-cores", "0", *options
+
+
+def host_has_all(project, job):
+    view = project.hosts[0].client.call("job", job=job)
+    return view["custody"]["outputs_kept"] == view["units"]
+
+
+def test_an_early_member_and_a_newcomer_finish_a_task_while_the_laptop_sleeps(project, tmp_path):
+    """The early member lacks the members' key, as if release 0.7.0 had invited it."""
+    (host,), file = project.hosts, project.join("ann", slots=1) / "network.toml"
+    text, removed = re.subn(r"(?m)^members_key = .*", "", file.read_text())
+    assert removed == 1
+    file.write_text(text)
+    ann, later = project.run(file.parent), project.join("bob", slots=1)
+    wait_until("ann is admitted", lambda: ann.client.call("status")["peers"])
+    words = embed(tmp_path, "--output", tmp_path / "out.parquet", "--data-dir", project.laptop)
+    task = project.enter_context(subprocess.Popen([*COMMAND, *words]))
+    project.callback(task.kill)
+    wait_until("ann has begun", lambda: executed(ann))
+    (job,) = stored_jobs(project.laptop)
+    wait_until("the host has the job", lambda: job in stored_jobs(host.data_dir))
+
+    task.send_signal(signal.SIGSTOP)
+    bob = project.run(later)
+    wait_until("the host has all outputs", lambda: host_has_all(project, job))
+    assert executed(bob) > 0
+    task.send_signal(signal.SIGCONT)
+    assert task.wait(PATIENCE_S) == 0
+    assert_right(vectors(tmp_path / "out.parquet"), TEXTS)
+
+
+@guarded()
+async def test_a_member_computes_in_its_own_browser(project, tmp_path, leave_linux, browser):
+    job = project.owner(*embed(tmp_path, "--detach"))["job"]["id"]
+    project.volunteer("ann")
+    folder, unconfined = project.join("bob", slots=1), leave_linux()
+    async with open_node(load_config(None, data_dir=folder)):
+        await trio.to_thread.run_sync(
+            wait_until, "the host has all outputs", lambda: host_has_all(project, job)
+        )
+    assert (browser.calls > 0, unconfined) == (True, [])
+    project.owner("job", "results", job, "--output", tmp_path / "out.parquet")
+    assert_right(vectors(tmp_path / "out.parquet"), TEXTS)
