@@ -26,7 +26,7 @@ export function devicesCard({ status: { devices } }) {
     note(
       browser && "Strangers' jobs run only in a browser's sandbox here. The node starts one without a window. ",
       devices.only ? "This node computes only in its devices. " : "A phone, a tablet or a car's screen can compute for this node in its browser. ",
-      "They pause when the node does, and get no private job.",
+      "They pause when the node does, and get no private job and none of a closed project.",
     ),
     problem && notice(sentence(problem)),
     rows.length > 0 && table(["Device", "State", ">Units", ">"], rows),
