@@ -8,6 +8,7 @@ from msgspec.structs import astuple
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
+from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.ids import cid_from_sha256
 from p2pfleet.core.model.job import Trust
 from p2pfleet.core.state.node import collecting, job_registry
@@ -136,6 +137,35 @@ def test_results_are_deleted_180_days_after_publication_also_after_a_restart():
     bench.tell(ev.ClockSet(bench.node.wall_offset + 200 * DAY_MS))
     assert not deleted(later(bench, 0.9)), "its clock may be wrong, and it has no peer to ask"
     assert deleted(later(bench, 0.2)) == [job]
+
+
+def test_denying_a_publisher_deletes_its_kept_results():
+    bench, job, _ = expired_host()
+    assert not deleted(bench.tell(ev.ChoiceMade(Choice(deny=(BOB,)))) + bench.wait(60_000))
+    assert deleted(bench.tell(ev.ChoiceMade(Choice(deny=(PAULA,)))) + bench.wait(60_000)) == [job]
+
+
+def test_a_clock_that_is_set_a_year_ahead_and_back_deletes_nothing():
+    bench, job, _ = expired_host()
+    right, told = bench.node.wall_offset, []
+    for offset in (right + 365 * DAY_MS, right):
+        told += bench.tell(ev.ClockSet(offset)) + bench.wait(60_000)
+    assert not deleted(told)
+    assert only(ef.LoadFrames, returns(bench, PAULA)) == [ef.LoadFrames(job, kept=True)]
+
+
+def test_a_volunteer_that_was_off_at_the_expiry_computes_nothing_more():
+    bench, job = Bench(), kept()
+    bench.meet(BOB)
+    bench.tell(ev.ManifestReceived(BOB, job))
+    bench.tell(ev.JobOpened(job.job))
+    bench.wait(6_000)
+    execute(bench, job, min(bench.volunteer().held))
+    bench.wait(60_000)
+    bench = restarted(bench)
+    told = bench.tell(ev.ClockSet(bench.node.wall_offset + 21 * DAY_MS)) + returns(bench, BOB)
+    told += bench.wait(1) + bench.tell(ev.JobOpened(job.job)) + bench.wait(60_000)
+    assert (executed_units(told), list(bench.node.book.kept)) == ([], [job.job])
 
 
 def test_a_keeper_asks_its_peers_for_the_closure_and_takes_only_the_publishers():
