@@ -70,15 +70,16 @@ class Challenges(msgspec.Struct):
     ) -> Candidates | None:
         """Return the blobs to probe connected keepers for; ``None`` if there is nobody to probe.
 
-        The publisher checks every copy of an input. A volunteer checks each keeper once: on an
+        The publisher checks every copy of an input. A volunteer checks a new keeper on an
         input that both keep, else on the model, which every keeper has fetched to open the job.
+        Packs are copied later than the model, so it checks it again once they share a pack.
         """
         settlement = context.settlement
         peers = [
             peer
             for peer in table.custodians
             if peer != table.me and context.present(peer) and not table.discredited(peer)
-            if settlement.judge or peer not in table.passed
+            if settlement.judge or table.packs.isdisjoint(table.passed.get(peer, ()))
         ]
         if not peers or not table.known:
             return None
@@ -96,7 +97,8 @@ class Challenges(msgspec.Struct):
                 if peer in table.claimed.get(digest, ())
                 and not (table.checked(digest, peer) or table.caught(digest, peer))
             ]
-            if unchecked or (not settlement.judge and model in table.inputs):
+            is_new = not settlement.judge and peer not in table.passed
+            if unchecked or (is_new and model in table.inputs):
                 blobs[peer] = unchecked or [model]
         return blobs
 
