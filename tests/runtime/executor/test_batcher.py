@@ -12,7 +12,6 @@ from p2pfleet.core.effects import Execute, Fetch, ShutJob
 from p2pfleet.core.events import BlobArrived, BlobFailed, Event, UnitExecuted
 from p2pfleet.core.model.ids import JobId, cid_of
 from p2pfleet.core.wire.names import RANGES_MAX, SMALL_RANGE_BYTES
-from p2pfleet.runtime.executor import inputs
 from p2pfleet.runtime.executor.batcher import Batcher
 from tests.runtime.workbench import JOB, PUBLISHER, Peers, bench, job_of, ref_to
 from tests.sandbox.guarded import guarded
@@ -42,8 +41,6 @@ async def test_small_outputs_are_asked_for_together_and_missing_ones_of_others(
 async def test_small_inputs_of_a_large_pack_come_together_and_are_not_kept(
     packs: FilePacks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(inputs, "SMALL_BYTES", 0)
-
     peers = Peers(OUTPUTS)
     manifest = job_of(packs, *OUTPUTS)
     async with bench(packs, peers=peers, slots=2) as there:

@@ -12,7 +12,7 @@ from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.effects import Execute, OpenJob, ShutJob, Withdraw
 from p2pfleet.core.events import InputsKnown, JobOpened, UnitExecuted, UnitFaulted, UnitUnavailable
 from p2pfleet.core.model.ids import cid_of, sha256
-from p2pfleet.runtime.executor import inputs, pipeline
+from p2pfleet.runtime.executor import pipeline
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.pipeline import buffer, calls, queue
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
@@ -45,9 +45,8 @@ async def answers(there: Bench, count: int) -> dict[int, object]:
     return found
 
 
-async def open_elsewhere(there: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+async def open_elsewhere(there: Bench) -> None:
     """A job of ``LARGE`` inputs, whose pack only others have."""
-    monkeypatch.setattr(inputs, "SMALL_BYTES", 0)
     await there.open(job_of(there.packs, *LARGE))
     there.packs.locate(cid_of(b"".join(LARGE)))[0].unlink()
 
@@ -132,7 +131,7 @@ async def test_inputs_come_ahead_within_a_bound_and_a_shut_job_leaves_no_task(
     monkeypatch.setattr(queue, "AHEAD_BYTES", 500_000)
     async with bench(packs, peers=Peers(LARGE)) as there:
         there.sandbox.unit_s = FOREVER
-        await open_elsewhere(there, monkeypatch)
+        await open_elsewhere(there)
         order(there, 20)
         await until(lambda: there.sandbox.calls and len(there.peers.asked) >= 5)
         await trio.testing.wait_all_tasks_blocked(0.05)
@@ -148,7 +147,7 @@ async def test_inputs_that_do_not_come_hold_up_no_other_unit(
     monkeypatch.setattr(buffer, "LINGER_MS", 50)
     async with bench(packs, peers=Peers(LARGE[:4])) as there:
         there.peers.silent = {sha256(each) for each in LARGE[:3]}
-        await open_elsewhere(there, monkeypatch)
+        await open_elsewhere(there)
         order(there, 5)
         found = await answers(there, 2)
     assert {unit: type(event) for unit, event in found.items()} == {

@@ -153,10 +153,14 @@ class ReplicaTable(msgspec.Struct):
         return (on_trial or peer in self.passed) and self._reachable(peer, context)
 
     def _was_served(self, digest: Digest, peer: PeerId, manifest: Manifest) -> bool:
-        """Whether a keeper can have a blob. Only with one shard does every node hear each Gave."""
+        """Whether a keeper can have a blob. Only with one shard does every node hear each Gave.
+
+        One that has a pack from another job is given nothing, but passes a challenge.
+        """
+        if digest not in self.packs or manifest.shards > 1 or digest in self.passed.get(peer, ()):
+            return True
         stores = (manifest.publisher, *self.hosts)
-        is_unknown = digest not in self.packs or manifest.shards > 1
-        return is_unknown or peer in stores or self.was_given(digest, peer, stores.__contains__)
+        return peer in stores or self.was_given(digest, peer, stores.__contains__)
 
     def _reachable(self, peer: PeerId, context: CustodyContext) -> bool:
         return context.present(peer) or self._in_grace(peer, context.now)

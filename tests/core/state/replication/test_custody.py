@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
-from p2pfleet.core.model.ids import Digest, JobId, PeerId, cid_from_sha256
+from p2pfleet.core.model.ids import Digest, JobId, Millis, PeerId, cid_from_sha256
 from p2pfleet.core.model.job import PLAIN, RunOptions
 from p2pfleet.core.rules import custody as rule
 from p2pfleet.core.state.replication.challenges import CHALLENGE_MS
@@ -370,6 +370,23 @@ def deferring(
     return bench, job.job, blob
 
 
+def served_to(keeper: PeerId, job: JobId, blob: Digest) -> tuple[Any, Any]:
+    """Return a keeper's Keep, and the publisher's Gave that accounts for it."""
+    poll = Poll(job)
+    return poll[keeper].says(ms.Keep((blob,))), poll[PAULA].says(ms.Gave(keeper, (blob,), ()))
+
+
+def test_a_keeper_that_has_passed_on_the_model_is_challenged_on_a_shared_pack() -> None:
+    bench, job, blob = deferring()
+    poll, custody = Poll(job), bench.node.jobs[job].custody
+    custody.table.passed[BOB] = {MODEL: True}
+    arrive(bench, job, bench.tell(ev.PublisherLeaving(job, PAULA)) + bench.wait(1_100))
+    bench.hear(poll[PAULA].says(ms.Gave(ALICE, (blob,), ())))
+    custody.challenges.at = Millis(bench.now + 60_000)
+    told = bench.hear(poll[BOB].says(ms.Keep((blob,)))) + bench.wait(1_100)
+    assert [(one.peer, one.digest) for one in only(ef.Challenge, told)] == [(BOB, blob)]
+
+
 def test_no_large_pack_is_copied_until_the_publisher_says_that_it_leaves() -> None:
     for how in ({}, {"options": PLAIN}):
         bench, job, blob = deferring(**how)
@@ -392,7 +409,7 @@ def test_the_packs_of_a_small_job_are_copied_by_its_voters(voted: bool) -> None:
 def test_further_custodians_copy_from_the_first_and_from_the_publisher_if_that_fails() -> None:
     bench, job, blob = deferring(1)
     assert wanted(bench.tell(ev.PublisherLeaving(job, PAULA)) + bench.wait(10_000)) == []
-    (fetch,) = only(ef.Fetch, bench.hear(Poll(job)[BOB].says(ms.Keep((blob,)))) + bench.wait(1_100))
+    (fetch,) = only(ef.Fetch, bench.hear(*served_to(BOB, job, blob)) + bench.wait(1_100))
     assert fetch.sources == (BOB,)
     bench.tell(ev.BlobFailed(job, fetch.ref, "he does not have it"))
     assert only(ef.Fetch, bench.wait(5_000))[0].sources[:2] == (PAULA, BOB)
@@ -401,7 +418,9 @@ def test_further_custodians_copy_from_the_first_and_from_the_publisher_if_that_f
 def test_a_false_keep_does_not_make_custodians_ask_a_publisher_that_stays() -> None:
     bench, job, blob = deferring()
     bench.node.jobs[job].settlement.answered.update({one: {} for one in (ALICE, *OTHERS)})
-    told = bench.hear(Poll(job)[MALLORY].says(ms.Keep((blob,)))) + bench.wait(1_100)
+    keep, gave = served_to(MALLORY, job, blob)
+    assert wanted(bench.hear(keep) + bench.wait(1_100)) == [], "nobody has given it the pack"
+    told = bench.hear(gave) + bench.wait(1_100)
     for _ in range(2):
         (fetch,) = only(ef.Fetch, told)
         assert fetch.sources == (MALLORY,)
