@@ -498,8 +498,8 @@ def test_the_jobs_of_one_map_share_the_audits_of_one_job(
     for future in client.map(DOUBLE, items if sized else iter(items)):
         future.result()
     found = [10**6 // job.draft.manifest.trust.audit_ppm for job in computer.new_jobs]
-    assert (set(found) if sized else {found[-1]}) == {6}, "the block of one job of 2,000 items"
-    assert max(found) == 24
+    assert max(found) == found[-1] == 6, "the block of one job of 2,000 items"
+    assert found[0] == (6 if sized else 1), "the first items may be the only ones"
     jobs = list(computer.jobs)[computer.earlier :]
     assert len(jobs) >= 4
     assert [series.get("follows") for series in submitted] == [None, *jobs[:-1]]

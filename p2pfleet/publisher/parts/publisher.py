@@ -468,6 +468,15 @@ def _new_record(request: SubmitRequest, place: PartInfo) -> Record:
     return Record(request.name, place.source, version=VERSION, origin=place.origin, terms=terms)
 
 
+def _unseen(distinct: int, repeats: dict[int, int]) -> float:
+    """Estimate the least number of distinct rows that have not occurred yet (Chao's estimator).
+
+    A long table of few values would otherwise be audited as thinly as if all its rows differed.
+    """
+    once = distinct - sum(repeats.values())
+    return once * (once - 1) / (2 * repeats.get(2, 0) + 2)
+
+
 def _as_part(
     request: SubmitRequest, place: PartInfo, record: Record, series: Series, fleet_cores: float
 ) -> SubmitRequest:
@@ -480,7 +489,8 @@ def _as_part(
     earlier = [one for one in record.segments[: place.number] if one.job]
     distinct = place.rows - sum((times - 1) * count for times, count in place.repeats)
     after = max(0, place.expected.rows - place.rows) if place.expected and not place.last else 0
-    whole = 1 + after / max(1, place.rows)
+    further = min(after * distinct / max(1, place.rows), _unseen(distinct, dict(place.repeats)))
+    whole = 1 + further / max(1, distinct)
     rows = place.rows - (record.segments[place.number - 1].rows if place.number else 0)
     series = replace(
         series,

@@ -86,7 +86,7 @@ def test_without_a_word_two_have_to_agree() -> None:
     assert stop_of(request(quorum=3)) == FixedQuorum(3, 9)
     assert stop_of(request(quorum=32)) == FixedQuorum(32, 64)
     assert stop_of(request(quorum=3, replicas_max=3)) == FixedQuorum(3, 3)
-    assert [audit_ppm(request(), units) for units in (200, 20_000)] == [100_000, 14_925]
+    assert [audit_ppm(request(), units) for units in (200, 20_000)] == [1_000_000, 15_151]
 
 
 def test_a_confidence_becomes_an_accepted_error_in_billionths() -> None:
@@ -100,7 +100,7 @@ def test_a_confidence_becomes_an_accepted_error_in_billionths() -> None:
     stop = stop_of(request(confidence=0.9999999985, assume_faulty=0.05))
     assert isinstance(stop, Confidence)
     assert (stop.error_ppb, stop.faulty_ppm) == (1, 50_000), "never less sure than asked"
-    assert audit_ppm(request(confidence=0.99)) == 100_000
+    assert audit_ppm(request(confidence=0.99), 3_000) == 100_000
     assert audit_ppm(request(confidence=0.99, audit=0.0)) == 0
     assert audit_ppm(request(audit=0.25)) == 250_000
 
@@ -449,24 +449,25 @@ async def test_a_confident_job_says_all_that_it_asks_for(tmp_path: Path) -> None
     assert manifest.stop == Confidence(1_000_000, 100_000, 11)
     assert manifest.comparison == Tolerance()
     assert manifest.work == 2 * 16 * 16 + 16, "a product and a softmax, of one row"
-    assert (trust.model_class, trust.crowd, trust.audit_ppm) == ("faces", 9, 100_000)
+    assert (trust.model_class, trust.crowd, trust.audit_ppm) == ("faces", 9, 1_000_000)
     assert trust.snapshot == bytes(range(32))
     assert trust.window_ms == 1_250
     assert len(draft.ringers) == 2, "2 % of 60"
     assert trust.ringers == ringers_hash(OpenRingers(draft.ringers_secret, draft.ringers))
-    assert draft.warnings == draft.notes == ()
+    (note,) = draft.notes
+    assert (draft.warnings, "executes every unit itself" in note) == ((), True)
     terms = draft.terms()
     assert terms.pop("expires_ms") >= draft.manifest.issued_ms + 14 * 86_400_000
     assert terms.pop("sizes")["output_bytes"] == len(draft.names) * len(draft.first.outputs)
     assert terms == {
         "stop": "confidence", "confidence": 0.999, "assume_faulty": 0.1, "replicas_max": 11,
-        "comparison": "tolerance", "tolerances": {}, "audit": 0.1, "ringers": 2,
+        "comparison": "tolerance", "tolerances": {}, "audit": 1.0, "ringers": 2,
         "model_class": "faces", "snapshot": bytes(range(32)).hex(), "crowd": 9, "work": 528,
         "numeric_class": None, "max_wrong": None,
         "window_s": 1.25, "private": False, "volunteers": None, "key_delegate": None,
         "priority": "normal", "deadline_ms": None, "budget": None,
         "memory_mb": 512, "cpu_s": 60, "output_mb": 64, "lease_s": 30,
-        "batch": 1, "full_optimization": False,
+        "batch": 1, "full_optimization": True,
     }  # fmt: skip
     json.dumps(draft.terms())
 
@@ -475,7 +476,7 @@ async def test_a_confident_job_says_all_that_it_asks_for(tmp_path: Path) -> None
 async def test_a_quorum_job_has_audits_but_no_ringers(tmp_path: Path) -> None:
     draft = await prepared(tmp_path, models.matmul(16), {"x": ROWS}, crowd=0, snapshot=bytes(32))
     trust = draft.manifest.trust
-    assert (trust.ringers, trust.snapshot, trust.audit_ppm, trust.crowd) == (None, None, 100_000, 1)
+    assert (trust.ringers, trust.snapshot, trust.audit_ppm, trust.crowd) == (None, None, 10**6, 1)
     assert (draft.ringers, draft.ringers_secret) == ((), b"")
     assert draft.terms()["stop"] == "quorum"
     assert (draft.terms()["quorum"], draft.terms()["ringers"]) == (2, 0)
@@ -590,7 +591,7 @@ async def test_long_units_have_no_ringers_unless_they_are_asked_for(
     draft = await prepared(tmp_path, *job, confidence=0.9, tolerance=True)
     assert draft.ringers == ()
     assert draft.manifest.trust.ringers is None
-    assert "no ringers" in draft.notes[0]
+    assert "no ringers" in draft.notes[-1]
     draft = await prepared(tmp_path, *job, confidence=0.9, tolerance=True, ringers=2)
     assert len(draft.ringers) == 2
 
@@ -668,9 +669,10 @@ async def test_ringers_are_noted_before_the_job_is_published_and_told_to_the_cor
     assert asked[0].crowd() == 3
     assert asked[0].snapshot == bytes(31) + b"s"
     assert [(what, noted) for what, noted, _ in driver.happened] == [
-        ("publish", True), *[("submit", True)] * 4,
+        ("submit", False), ("publish", True), *[("submit", True)] * 4,
     ]  # fmt: skip
-    told = [event for _, _, event in driver.happened[1:]]
+    assert driver.happened[0][2] == ev.OwnMachinesKnown()
+    told = [event for _, _, event in driver.happened[2:]]
     assert ev.RingersKnown(job, draft.ringers_secret, draft.ringers) in told
     assert ev.RowsKnown(job, draft.layout, 0) in told
     assert packs_known(job, draft.manifest, draft.table) in told

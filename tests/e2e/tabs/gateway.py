@@ -96,8 +96,10 @@ def scripted_tabs(project, computes, addresses=None):
 
 
 def submit_digits(node, images: int = 50, **options) -> str:
-    paths = {"model": str(DIGITS / "digits.onnx"), "inputs": [str(DIGITS / "digits.npz")]}
-    return node.client.call("submit", name="digits", split=f"0:{images}", **paths, **options)["job"]
+    """Audit only a sample, so that the publisher's executions show what it had to take over."""
+    job = {"model": str(DIGITS / "digits.onnx"), "inputs": [str(DIGITS / "digits.npz")]}
+    job |= {"name": "digits", "split": f"0:{images}", "audit": 0.1}
+    return node.client.call("submit", **job | options)["job"]
 
 
 def wrong_digits(node, job: str, folder: Path) -> tuple[int, dict]:

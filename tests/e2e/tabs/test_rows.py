@@ -66,7 +66,7 @@ def spoiling(change):
 
 def test_honest_tabs_get_the_bound_of_as_many_single_items(own_birds, tmp_path):
     bound, wrong = embed(own_birds, HONEST, 1)
-    assert (wrong, bound.rows, bound.wrong, bound.wrong_share_max) == (0, 2_100, 0, 0.036)
+    assert (wrong, bound.rows, bound.wrong, bound.wrong_share_max) == (0, 2_100, 0, 0.0096)
     assert bound.executed < bound.units / 4, "the tabs computed it"
     assert "of 2,100 rows re-executed here, none wrong" in bound.sentence
 
@@ -91,7 +91,7 @@ def test_an_output_with_one_vector_is_computed_again(birds):
     assert (wrong, bound.wrong, bound.rows) == (0, 1, 2_100)
 
 
-@pytest.mark.parametrize(("terms", "most"), [({}, 0.036), ({"max_wrong": 0.05}, 0.05)])
+@pytest.mark.parametrize(("terms", "most"), [({}, 0.01), ({"max_wrong": 0.05}, 0.05)])
 def test_a_map_of_several_jobs_has_one_bound_and_one_budget(birds, monkeypatch, terms, most):
     monkeypatch.setattr("p2pfleet.api.batching.UNITS_MAX", 400)
     items = [np.full((1, 2), n, np.float32) for n in range(2_000)]
@@ -101,5 +101,5 @@ def test_a_map_of_several_jobs_has_one_bound_and_one_budget(birds, monkeypatch, 
         assert [one.result()["y"][0, 0] for one in futures] == list(range(0, 4_000, 2))
     bound = futures.error_bound()
     assert (bound.units, bound.jobs) == (2_000, 5)
-    assert 0.03 < bound.wrong_share_max <= most
-    assert bound.executed < 130, "five jobs of their own would take 200 or 430"
+    assert 0.6 * most < bound.wrong_share_max <= most
+    assert bound.executed < (130 if terms else 400), "five jobs of their own take 430 or 2,000"

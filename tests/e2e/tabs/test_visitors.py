@@ -108,9 +108,8 @@ def test_a_tab_with_other_last_digits_and_a_volunteer_endorse_each_other(
     project.network.ask(0, "resume")
     try:
         with scripted_tabs(project, [altered(lambda y: y * (1 + 2e-6))]):
-            job = node.client.call("submit", name="y", model=str(model), inputs=inputs, batch=1)[
-                "job"
-            ]
+            terms = {"model": str(model), "inputs": inputs, "batch": 1, "audit": 0.1}
+            job = node.client.call("submit", name="y", **terms)["job"]
             view = local.finished(node.client, job)
     finally:
         project.network.ask(0, "pause")

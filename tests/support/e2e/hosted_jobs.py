@@ -61,7 +61,8 @@ def job_files(folder, rows=64, width=256, units=UNITS):
 
 
 def detach(project, model, files, *options):
-    made = project.owner("submit", model, *files, "--batch", "1", "--detach", *options)
+    terms = "--batch", "1", "--audit", "0.1", "--detach"
+    made = project.owner("submit", model, *files, *terms, *options)
     return made["job"]["id"]
 
 
