@@ -49,7 +49,7 @@ class OpenedJob:
         self.id, self.manifest, self.context = job, manifest, context
         self.inputs, self.options, self.ciphers = inputs, inputs.options, ciphers
         self.private = isinstance(inputs.table, PrivateTable)
-        """Whether a unit's input may be here only while it runs, and goes to no tab."""
+        """Whether a unit's input may be here only while it runs, and stays on this machine."""
         self.confidential = ciphers is not None and not context.own
         """Whether the texts of internal errors, which may quote an input, stay out of the log."""
         checked = self.options.decoding is not None and self.options.decoding.gap_ppm > 0
