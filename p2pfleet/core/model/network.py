@@ -108,6 +108,11 @@ class NetworkFile(msgspec.Struct, frozen=True):
         return self.successor or self.parameters.owner
 
     @property
+    def has_project(self) -> bool:
+        """Whether this file alone shows that the network belongs to a project."""
+        return self.members_key is not None or bool(_PROMISE.search(self.parameters.name))
+
+    @property
     def id(self) -> NetworkId:
         return network_id(self.parameters)
 

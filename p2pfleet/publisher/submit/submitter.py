@@ -99,11 +99,11 @@ class Submitter:
         unfetched: Callable[[Sequence[JobId]], list[JobId]] = lambda jobs: [],
         rate: Callable[[], LineRate] = LineRate,
     ) -> None:
-        self._members_key = config.network.members_key
         self.prepare = prepare
         self._rate = rate
         self._unfetched = unfetched
         self._network = config.network.id
+        self._network_file = config.network
         self._testnet = config.network.parameters.testnet
         self._most = config.unit_limits
         self._data_dir = config.data_dir
@@ -327,8 +327,8 @@ class Submitter:
 
     async def _members(self) -> Callable[[], list[PeerId]] | None:
         """In a closed project, return how to list the keys that get a job's secret."""
-        node, invited = self._driver.node, self._members_key is not None
-        if not node.roster.closed or not (invited or node.consent.description):
+        node, network = self._driver.node, self._network_file
+        if not network.parameters.closed or not (network.has_project or node.consent.description):
             return None
         await check_described(self._driver, DESCRIBED_S)
         return partial(secret_holders, node, self._driver.members_key)

@@ -50,7 +50,7 @@ def test_an_early_member_and_a_newcomer_finish_a_task_while_the_laptop_sleeps(pr
     assert removed == 1
     file.write_text(text)
     ann, later = project.run(file.parent), project.join("bob", slots=1)
-    wait_until("ann is admitted", lambda: ann.client.call("status")["peers"])
+    project.owner("network", "members", "add", ann.client.call("status")["peer"])
     words = embed(tmp_path, "--output", tmp_path / "out.parquet", "--data-dir", project.laptop)
     task = project.enter_context(subprocess.Popen([*COMMAND, *words]))
     project.callback(task.kill)

@@ -653,7 +653,9 @@ async def test_ringers_are_noted_before_the_job_is_published_and_told_to_the_cor
 
     driver = FakeDriver(tmp_path / "submitted")
     config = SimpleNamespace(
-        network=SimpleNamespace(id=NetworkId(bytes(32)), parameters=SimpleNamespace(testnet=True)),
+        network=SimpleNamespace(
+            id=NetworkId(bytes(32)), parameters=SimpleNamespace(testnet=True, closed=False)
+        ),
         data_dir=tmp_path,
         unit_limits=None,
     )

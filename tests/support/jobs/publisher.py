@@ -63,7 +63,9 @@ class Publisher:
             connected_hosts=tuple,
         )  # fmt: skip
         config = SimpleNamespace(
-            network=SimpleNamespace(id=bytes(32), parameters=SimpleNamespace(testnet=True)),
+            network=SimpleNamespace(
+                id=bytes(32), parameters=SimpleNamespace(testnet=True, closed=False)
+            ),
             data_dir=self.data_dir,
             unit_limits=most,
         )

@@ -43,7 +43,9 @@ class Desk:
             crowd=lambda: 0,
         )  # fmt: skip
         config = SimpleNamespace(
-            network=SimpleNamespace(id=bytes(32), parameters=SimpleNamespace(testnet=True)),
+            network=SimpleNamespace(
+                id=bytes(32), parameters=SimpleNamespace(testnet=True, closed=False)
+            ),
             data_dir=folder,
             unit_limits=DEFAULT_NODE,
         )
