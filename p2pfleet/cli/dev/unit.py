@@ -121,7 +121,7 @@ def run(output: Output, place: DataDir, job_id: str, number: int) -> int:
     """Run unit UNIT of JOB in the local sandbox, as a volunteer would.
 
     Units are numbered from 0. The result is shown and discarded: nothing is claimed, voted on or
-    sent. Data that is not in the data folder is fetched from the network.
+    sent. A missing model is fetched from the network, but an input only for a job of your own.
 
     Exits with 0 if the unit ran and matches the certified result, if any. Exits with 1 if the model
     was refused, or the unit hit a limit, failed or gave a different result.

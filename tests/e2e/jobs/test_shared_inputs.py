@@ -27,4 +27,5 @@ def test_three_votes_cost_the_publisher_about_one_upload_also_in_a_private_job()
             before = client.status()["traffic_today"]["used_mb"]
             client.publish(Job(model, list(rows), private=private)).wait(300)
             moved = client.status()["traffic_today"]["used_mb"] - before
+            print(f"{private=}: {moved * 1e6 / rows.nbytes:.2f} times the inputs")
             assert 0.9 < moved * 1e6 / rows.nbytes < 2  # 3 if every voter asks the publisher

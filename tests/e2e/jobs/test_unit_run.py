@@ -20,6 +20,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
 
+REFUSED = "only to a volunteer that has claimed the unit"
 FEEDS = [{"x": np.full((2, 16), value, np.float32)} for value in (0.5, 2.0)]
 
 
@@ -107,6 +108,7 @@ def test_only_the_publisher_shows_the_vote_that_waits_for_a_second(
     assert (refused.returncode, "another publisher" in refused.stderr) == (2, True)
 
 
+@pytest.mark.usefixtures("job")  # by which the volunteer has the input
 def test_a_job_that_asks_for_too_much_is_run_within_the_limits_of_the_owner(
     net: SmallNetwork, model: Path
 ) -> None:
@@ -145,8 +147,8 @@ def test_the_publisher_sees_whether_it_is_the_certified_answer(
     assert "admitted and loaded" in shown.stdout
 
 
-def test_a_bystander_fetches_what_it_needs_and_can_do_without_a_node_afterwards(
-    net: SmallNetwork, model: Path, job: str, tmp_path: Path
+def test_a_bystander_gets_the_model_and_no_input_with_or_without_a_node(
+    net: SmallNetwork, job: str, tmp_path: Path
 ) -> None:
     data_dir = tmp_path / "bystander"
     network = tmp_path / "network.toml"
@@ -158,12 +160,11 @@ def test_a_bystander_fetches_what_it_needs_and_can_do_without_a_node_afterwards(
             "it has heard of the job",
             lambda: job in [one["id"] for one in bystander.client.call("jobs")],
         )
-        check_output(unit_run(data_dir, job, 0), model, 0)
+        assert REFUSED in unit_run(data_dir, job, 0, code=1)["error"]["message"]
         assert unit_run(data_dir, job, 2, code=2)["error"]["message"].startswith("The job has no")
-    check_output(unit_run(data_dir, job, 0), model, 0)
 
     shutil.rmtree(data_dir / "packs")
-    check_output(unit_run(data_dir, job, 0), model, 0)  # fetched again, by an embedded node
+    assert REFUSED in unit_run(data_dir, job, 0, code=1)["error"]["message"]  # an embedded node
     assert unit_run(tmp_path / "nowhere", job, 0, code=4)["error"]["code"] == 4
     assert unit_run(data_dir, "0" * 16, 0, code=2)["error"]["code"] == 2
 
@@ -184,16 +185,11 @@ def test_a_hostile_model_is_shown_with_what_became_of_it(
     path.write_bytes(entry.model())
     file.write_bytes(bundle_of(entry.feeds))
     found = net.submit(path, [file], cpu_s=0.5, memory_mb=256)
-    for data_dir in (net.owner.data_dir, net.volunteers[0].node.data_dir):
-        wait_until(
-            "the job is known there",
-            lambda data_dir=data_dir: p2pfleet("job", "show", found, "--data-dir", data_dir).stdout,
-        )
-        report = unit_run(data_dir, found, 0, code=1)
-        assert report["fault"]["kind"] == kind
-        assert report["model"]["admitted"] is (kind != "model")
-        assert report["volunteer"] == "fails"
-        assert report["outputs"] == []
+    report = unit_run(net.owner.data_dir, found, 0, code=1)
+    assert report["fault"]["kind"] == kind
+    assert report["model"]["admitted"] is (kind != "model")
+    assert report["volunteer"] == "fails"
+    assert report["outputs"] == []
     shown = p2pfleet("unit", "run", found, "0", "--data-dir", net.owner.data_dir)
     assert shown.returncode == 1
     assert said in shown.stdout
