@@ -17,6 +17,9 @@ from p2pfleet.core.wire.names import BLOCK_BYTES
 
 _WORTHWHILE = 0.85
 """A block is compressed if samples shrink to this share. Ordinary floats reach about 0.93."""
+_PLANES_WORTHWHILE = 0.8
+"""Quantised weights and their scales shrink further in planes; ordinary floats reach 0.83."""
+_PLANES = 4
 _SAMPLES, _SAMPLE_BYTES = 8, 512
 _ROW_BYTES_MIN, _ROW_BYTES_MAX = 16, 8192
 _RAW_DEFLATE = -zlib.MAX_WBITS
@@ -43,6 +46,14 @@ def decompress_all(data: bytes, most_bytes: int) -> bytes:
 
 def compress(data: bytes) -> Block:
     """Return one block, which holds ``data`` unchanged unless compression pays."""
+    block, values = _in_order(data), np.frombuffer(data, np.uint8)
+    if _planes_share(values) < min(len(block.data) / len(data), _PLANES_WORTHWHILE):
+        planes = _deflate(b"".join(data[at::_PLANES] for at in range(_PLANES)), zlib.Z_RLE)
+        return Block((), planes, planes=True) if len(planes) < len(block.data) else block
+    return block
+
+
+def _in_order(data: bytes) -> Block:
     step = max(_SAMPLE_BYTES, len(data) // _SAMPLES)
     sample = b"".join(data[at : at + _SAMPLE_BYTES] for at in range(0, len(data), step))
     plain = len(_deflate(sample)) / len(sample)
@@ -61,7 +72,7 @@ def compress(data: bytes) -> Block:
 def decompress(block: Block, length: int) -> bytes:
     """Return the ``length`` bytes of a block, never unpacking more. Raises :class:`Malformed`."""
     if len(block.data) >= length:
-        if block.lags or len(block.data) > length:
+        if block.lags or block.planes or len(block.data) > length:
             raise Malformed(f"a block is neither compressed nor {length} plain bytes")
         return block.data
     stream = zlib.decompressobj(_RAW_DEFLATE)
@@ -71,6 +82,7 @@ def decompress(block: Block, length: int) -> bytes:
         raise Malformed(f"a block cannot be unpacked: {error}") from error
     if len(data) != length or not stream.eof or stream.unused_data:
         raise Malformed(f"a block does not unpack to exactly {length} bytes")
+    data = _interleaved(data) if block.planes else data
     for lag in block.lags:
         rows = np.frombuffer(data + bytes(-length % lag), np.uint8).reshape(-1, lag)
         data = rows.cumsum(axis=0, dtype=np.uint8).tobytes()[:length]
@@ -80,6 +92,27 @@ def decompress(block: Block, length: int) -> bytes:
 def _deflate(data: bytes, strategy: int = zlib.Z_DEFAULT_STRATEGY) -> bytes:
     stream = zlib.compressobj(1, wbits=_RAW_DEFLATE, strategy=strategy)
     return stream.compress(data) + stream.flush()
+
+
+def _interleaved(planes: bytes) -> bytes:
+    data, start = bytearray(len(planes)), 0
+    for at in range(_PLANES):
+        end = start + len(range(at, len(planes), _PLANES))
+        data[at::_PLANES], start = planes[start:end], end
+    return bytes(data)
+
+
+def _entropy(values: Octets) -> float:
+    """Return the share of their size that Huffman codes leave, judged from a sample."""
+    counts = np.bincount(values[:: len(values) // 4096 | 1])
+    shares = counts[counts > 0] / counts.sum()
+    return float(-(shares * np.log2(shares)).sum() / 8)
+
+
+def _planes_share(values: Octets) -> float:
+    if len(values) < _PLANES * _SAMPLES * _SAMPLE_BYTES:
+        return 1.0
+    return sum(_entropy(values[at::_PLANES]) for at in range(_PLANES)) / _PLANES
 
 
 def _filtered(values: Octets, lags: tuple[int, ...]) -> Octets:
@@ -99,9 +132,7 @@ def _best_filter(values: Octets) -> tuple[float, tuple[int, ...]]:
         return 1.0, ()
 
     def rated(*lags: int) -> tuple[float, tuple[int, ...]]:
-        counts = np.bincount(_filtered(values, lags)[:: len(values) // 4096 | 1])
-        shares = counts[counts > 0] / counts.sum()
-        return float(-(shares * np.log2(shares)).sum() / 8), lags
+        return _entropy(_filtered(values, lags)), lags
 
     best = min(rated(1), rated(3), rated(1, 3))
     if best[0] > _WORTHWHILE:

@@ -350,7 +350,8 @@ BLOB_MESSAGE = tagged(
     ("have", "BlobHeader", record(found=boolean, length=SIZE)),
     ("these", "Ranges", record(ranges=many(octets(0, 16_384), 1, 256))),
     ("deflate", "CompressedRequest", record(request=tagged(*BLOB_REQUESTS))),
-    ("block", "Block", record(lags=many(whole(1, 65_535), 0, 3), data=octets(1, 262_144))),
+    ("block", "Block", record(lags=many(whole(1, 65_535), 0, 3), data=octets(1, 262_144),
+        planes=boolean)),
 )  # fmt: skip
 BULK_MESSAGE = tagged(
     ("ticket", "TicketRequest", record(network=HASH)),

@@ -11,7 +11,7 @@ def unpacked(message: bytes, length: int) -> bytes | None:
     """The ``length`` bytes of a Block; ``None`` if it is malformed."""
     block = decode(message, "blob message")
     data = bytes.fromhex(block["data"])
-    if len(data) == length and not block["lags"]:
+    if len(data) == length and not block["lags"] and not block["planes"]:
         return data
     if len(data) >= length:
         return None
@@ -22,6 +22,9 @@ def unpacked(message: bytes, length: int) -> bytes | None:
         return None
     if len(values) != length or not inflater.eof or inflater.unused_data:
         return None
+    if block["planes"]:
+        places = sorted(range(length), key=lambda at: at % 4)
+        values = bytearray(value for _, value in sorted(zip(places, values, strict=True)))
     for lag in block["lags"]:
         for at in range(lag, length):
             values[at] = (values[at] + values[at - lag]) % 256

@@ -13,11 +13,12 @@ from p2pfleet.core.wire.codec import encode
 
 # Written out, because libraries compress the same bytes differently. 40 times 00 07 fe:
 DEFLATED = bytes.fromhex("6360ffc730100800")
+UNEVEN = bytes.fromhex("6360ffc7301088910900")  # the same, and 01 02
 
 
 def compression() -> Iterable[dict[str, Any]]:
     """Each case is a block, and the length that the transfer gives it."""
-    for about, lags, data, length in (
+    for about, lags, data, length, *planes in (
         ("plain bytes", (), b"plain", 5),
         ("plain bytes that would also unpack", (), DEFLATED, len(DEFLATED)),
         ("compressed", (), DEFLATED, 120),
@@ -25,6 +26,9 @@ def compression() -> Iterable[dict[str, Any]]:
         ("a lag that does not divide the length", (7,), DEFLATED, 120),
         ("a lag beyond the length", (65_535,), DEFLATED, 120),
         ("the lags of a picture", (1, 3, 24), DEFLATED, 120),
+        ("planes", (), DEFLATED, 120, True),
+        ("unequal planes, and a lag", (3,), UNEVEN, 122, True),
+        ("plain bytes in planes", (), b"plain", 5, True),
         ("plain bytes with a lag", (1,), b"plain", 5),
         ("longer than the length", (), b"plain", 4),
         ("unpacks to a byte more", (), DEFLATED, 119),
@@ -33,7 +37,7 @@ def compression() -> Iterable[dict[str, Any]]:
         ("a stream without its end", (), bytes([DEFLATED[0] & 0xFE]) + DEFLATED[1:], 120),
         ("not DEFLATE", (), b"\xff" * 8, 120),
     ):
-        block = Block(lags, data)
+        block = Block(lags, data, *planes)
         try:
             unpacked = decompress(block, length).hex()
         except Malformed:

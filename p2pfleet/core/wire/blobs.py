@@ -73,10 +73,12 @@ class Block(_Message, frozen=True, tag="block"):
     """The next ``BLOCK_BYTES`` of an answer, or its rest.
 
     If ``data`` is shorter than that, it is DEFLATE of the differences at each of the ``lags``.
+    With ``planes``, they are ordered by their position in a word of four bytes.
     """
 
     lags: Annotated[tuple[Annotated[int, Meta(ge=1, le=65_535)], ...], Meta(max_length=3)]
     data: Annotated[bytes, Meta(min_length=1, max_length=BLOCK_BYTES)]
+    planes: bool = False
 
 
 BlobMessage = BlobRequest | BlobHeader | RangesRequest | Ranges | CompressedRequest | Block

@@ -288,7 +288,7 @@ DISCLOSURES: tuple[Disclosure, ...] = (
             "BlobRange": "cid offset length",
             "Ranges": "ranges",
             "CompressedRequest": "request",
-            "Block": "lags data",
+            "Block": "lags data planes",
             "TicketRequest": "network",
             "Ticket": "ticket certificate lifetime_ms",
             "NoTicket": "wait_ms",

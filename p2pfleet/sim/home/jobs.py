@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 from bisect import bisect_left
 from dataclasses import dataclass
 from functools import cached_property
@@ -144,7 +145,7 @@ class HomeJob:
         length = self.workload.model_bytes
         if self.workload.check_share is not None or length > ONE_FILE_BYTES:
             length = min(GRAPH_BYTES, length)
-        return Blob(_digest("graph"), "model", length, length)
+        return self._model_blob(_digest("graph"), length)
 
     @cached_property
     def weights(self) -> list[Blob]:
@@ -153,7 +154,10 @@ class HomeJob:
         lengths = (
             min(MAX_WEIGHT_BLOB_BYTES, total - at) for at in range(0, total, MAX_WEIGHT_BLOB_BYTES)
         )
-        return [Blob(_digest("weights", n), "model", one, one) for n, one in enumerate(lengths)]
+        return [self._model_blob(_digest("weights", n), one) for n, one in enumerate(lengths)]
+
+    def _model_blob(self, digest: Digest, length: int) -> Blob:
+        return Blob(digest, "model", length, math.ceil(length * self.workload.model_share))
 
     @cached_property
     def table(self) -> Blob:

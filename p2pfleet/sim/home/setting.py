@@ -34,6 +34,7 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
         first_part_rows: The rows of the first job of a series; without it, all are one job.
         input_bytes: The stored input; ``sent_bytes`` is one copy of it on the wire.
         output_bytes: The stored output; ``received_bytes`` is one copy of it on the wire.
+        model_share: The share of the model's bytes that a compressed transfer sends.
         check_share: In generation, the time to check a draft, as a share of generating it.
         start_ms: From the command to its first row: imports, storing the model, the trial.
         load_ms: The time in which a volunteer loads the model.
@@ -53,6 +54,7 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
     output_bytes: Bytes
     received_bytes: Bytes
     model_bytes: Annotated[int, Meta(ge=1, le=16 * 2**30)]
+    model_share: Annotated[float, Meta(gt=0, le=1)] = 1.0
     check_share: Annotated[float, Meta(gt=0, le=1)] | None = None
     start_ms: Millis = 3_000
     load_ms: Millis = 1_000
@@ -179,7 +181,8 @@ WORKLOADS: Final = {
         sent_bytes=830,
         output_bytes=347,
         received_bytes=347,
-        model_bytes=2_270_000_000,
+        model_bytes=2_099_000_000,
+        model_share=0.815,
         check_share=0.67,
         start_ms=90_000,
         load_ms=22_000,

@@ -610,7 +610,7 @@ class FakeDriver:
 
     def __init__(self, folder: Path) -> None:
         self.happened: list[tuple[str, bool, Any]] = []
-        self._folder = folder
+        self._folder, self.members_key = folder, PeerId(bytes(32))
         self.node = SimpleNamespace(
             me=PeerId(bytes(32)),
             clock_fault="",

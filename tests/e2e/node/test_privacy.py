@@ -119,14 +119,14 @@ class Recorded:
 def with_unpacked_blocks(stream: bytes) -> bytes:
     """Append the content of each compressed block, so that it is searched too."""
     unpacked = []
-    for found in re.finditer(rb"\x93\xa5block", stream):
+    for found in re.finditer(rb"\x94\xa5block", stream):
         at = found.start()
         length = int.from_bytes(stream[at - 4 : at])
         if at + length <= len(stream):  # else the node was stopped in the middle of it
-            _, lags, data = msgpack.unpackb(stream[at : at + length])
+            _, lags, data, planes = msgpack.unpackb(stream[at : at + length])
             with suppress(zlib.error):  # a plain block
                 size = len(zlib.decompress(data, -15))
-                unpacked.append(decompress(Block(tuple(lags), data), size))
+                unpacked.append(decompress(Block(tuple(lags), data, planes), size))
     return stream + b"".join(unpacked)
 
 

@@ -90,10 +90,19 @@ def test_every_kind_of_block_unpacks_to_its_bytes(length: int) -> None:
         assert decompress(block, length) == data
 
 
+@pytest.mark.parametrize("length", [70_001, 70_003, BLOCK_BYTES])
+def test_weights_that_were_bfloat16_shrink_further_in_planes(length: int) -> None:
+    floats = np.random.default_rng(1).normal(size=BLOCK_BYTES).astype(np.float32)
+    data = (floats.view(np.uint32) & 0xFFFF0000).tobytes()[1 : 1 + length]
+    block = compress(data)
+    assert (block.planes, decompress(block, length)) == (True, data)
+    assert len(block.data) < 0.85 * len(deflated(data))
+
+
 def test_of_floats_only_a_sample_is_compressed(monkeypatch: pytest.MonkeyPatch) -> None:
     tried: list[int] = []
     monkeypatch.setattr(
-        compression, "_deflate", lambda data, *_: tried.append(len(data)) or deflated(data)
+        "p2pfleet.compression._deflate", lambda data, *_: tried.append(len(data)) or deflated(data)
     )
     floats = np.random.default_rng(1).normal(size=BLOCK_BYTES).astype(np.float32).tobytes()
     assert len(floats) < wire_bytes(floats) < len(floats) + 100
