@@ -1,4 +1,4 @@
-"""Test that only a unit's voters and its publisher may fetch its output until it is final."""
+"""Test that only a unit's voters and its publisher may fetch its output."""
 
 from __future__ import annotations
 
@@ -59,6 +59,17 @@ def test_when_a_unit_is_certified_its_output_is_still_held_back() -> None:
     bench.hear(*Poll(job.job).closed({BOB: {0: GOOD}, CAROL: {0: GOOD}}, attempt=1))
     assert bench.state(0) == "certified"
     assert MALLORY not in may(bench)
+
+
+def test_a_vote_on_a_unit_that_was_already_decided_earns_no_output() -> None:
+    bench, job = working(units=1)
+    poll = Poll(job.job)
+    execute(bench, job, 0)
+    bench.wait(WINDOW_MS + 120)
+    bench.hear(*poll.closed({BOB: {0: GOOD}, CAROL: {0: GOOD}}, attempt=1))
+    bench.hear(*poll.closed({MALLORY: {0: BAD}}, attempt=2))
+    assert MALLORY in bench.settlement().unit(0).votes
+    assert may(bench) == {PAULA, BOB, CAROL}
 
 
 def test_when_a_unit_is_final_only_the_publisher_may_still_have_its_output() -> None:
