@@ -252,7 +252,7 @@ async def _blobs(
         raise P2pfleetError(
             f"The {what} is not stored here and cannot be fetched: {error}.",
             suggest(
-                "Try again when the publisher or a volunteer of the job is connected (`{}`).",
+                "If the job still runs, try again when its publisher is connected (`{}`).",
                 "peers",
             ),
         ) from error

@@ -70,6 +70,9 @@ def test_only_the_chosen_volunteers_can_read_a_private_job(net: SmallNetwork) ->
     # They are deleted when the job ends.
     blobs = list(written(chosen[0].node.data_dir / "packs" / "blobs"))
     assert len(blobs) >= 4, "model, table, inputs and an output"
+    curious = p2pfleet("unit", "run", job, "3", "--data-dir", outsider.node.data_dir)
+    assert curious.returncode == ExitCode.USAGE
+    assert "only its publisher can look at one" in curious.stderr
     chosen[1].client.call("resume")
     assert finished(net.owner.client, job)["state"] == "completed"
 
@@ -95,9 +98,6 @@ def test_only_the_chosen_volunteers_can_read_a_private_job(net: SmallNetwork) ->
         np.float32(seen_by_publisher["inputs"][0]["first"]).tobytes()
         == SECRETS[3].ravel()[:8].tobytes()
     )
-    curious = p2pfleet("unit", "run", job, "3", "--data-dir", outsider.node.data_dir)
-    assert curious.returncode == ExitCode.USAGE
-    assert "only its publisher can look at one" in curious.stderr
 
     for one in net.volunteers:
         one.node.stop()
