@@ -10,6 +10,7 @@ import pytest
 
 from p2pfleet.core.errors import Accept, Ignore, Reject, Verdict
 from p2pfleet.core.model.job import (
+    MembersTable,
     NeedsTable,
     OptionsTable,
     PrivateNeedsTable,
@@ -45,6 +46,7 @@ KINDS: dict[str, tuple[Any, int]] = {
     "network": (NetworkParameters, 1024),
     "table": (UnitTable, MAX_TABLE_BYTES),
     "private table": (PrivateTable, MAX_TABLE_BYTES),
+    "members table": (MembersTable, MAX_TABLE_BYTES),
     "options table": (OptionsTable | PrivateOptionsTable, MAX_TABLE_BYTES),
     "needs table": (NeedsTable | PrivateNeedsTable, MAX_TABLE_BYTES),
     "certificate": (Certificate, MAX_FRAME_BYTES),
