@@ -43,6 +43,8 @@ from tests.support.waiting import wait_until
 from tests.tasks.tiny import pair_model, picture_model, text_model
 
 PASSPHRASE = "a passphrase for tests"
+TRUSTED = "embed embedder texts.csv --column text --quorum trusted --anew --output trusted.jsonl"
+"""A task with the rule that was the default up to 0.7.0."""
 TEXTS = ("red cat", "blue dog", "", "green é dog", "cat", "dog red")
 LOOPBACK = (
     'listen = ["/ip4/127.0.0.1/tcp/{}"]\nmdns = false\nupnp = false\npage_listen = "127.0.0.1"\n'
@@ -237,6 +239,7 @@ def publishing(run: Session) -> None:
         "generate decoder texts.csv --column text --max-tokens 3 --output answers.jsonl",
         "rerank ranker pairs.csv --query query --passage text --output scores.jsonl",
         "embed embedder texts.csv --column text --dry-run",
+        TRUSTED,
         "verify vectors.jsonl",
         "job list",
         "job show {job}",

@@ -11,7 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.compat.json_fields import TRUSTED
+
 HERE = Path(__file__).parent
+OF_TRUSTED = (".weighted: boolean", ".terms.confidence: number", ".terms.assume_faulty: number")
+"""These describe the rule ``trusted``, so a task with today's default rule lacks them."""
 
 
 def compare(released: list[str], today: list[str]) -> tuple[list[str], list[str]]:
@@ -63,8 +67,13 @@ def test_no_released_field_is_missing(group: str, tmp_path: Path) -> None:
     files = {file: json.loads(file.read_text()) for file in HERE.glob("data/*/fields.json")}
     groups = {file: found[group] for file, found in files.items() if group in found}
     assert len(groups) >= {"host": 2, "tasks": 3, "project": 4}.get(group, 6)
+    if group == "quick":
+        assert sum(one.endswith(OF_TRUSTED) for one in today[TRUSTED]) == len(OF_TRUSTED)
     for file, released in sorted(groups.items()):
-        found = {line: compare(fields, today[line]) for line, fields in released.items()}
+        found = {
+            line: compare([one for one in fields if not one.endswith(OF_TRUSTED)], today[line])
+            for line, fields in released.items()
+        }
         assert {line: missing for line, (missing, _) in found.items() if missing} == {}, file
         unseen = {line: unseen for line, (_, unseen) in found.items() if unseen}
         assert sum(map(len, unseen.values())) < sum(map(len, released.values())) / 10, unseen

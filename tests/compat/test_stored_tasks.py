@@ -142,12 +142,20 @@ def test_the_archive_names_no_path_of_the_machine_that_wrote_it(
 
 
 @pytest.mark.parametrize(
-    ("case", "option"), [("local-embed", "--local"), ("project", "--own-cores 1")]
+    ("case", "option"), [("local-embed", "--local"), ("project", "--own-cores 1 --audit 0")]
 )
 def test_only_a_new_text_is_embedded(enter: Enter, case: str, option: str) -> None:
     enter(case)
     write_input(EDITED)
     assert reused_and_computed(f"{EMBED} {option}") == (len(TEXTS), 1)
+    check_vectors(column("embedding"), EDITED)
+
+
+def test_volunteers_rows_with_too_few_audits_are_computed_again(enter: Enter) -> None:
+    enter("project")
+    write_input(EDITED)
+    basis = run(f"{EMBED} --own-cores 1 {OUTPUT}")["basis"]
+    assert (basis["rows"]["own"], basis["wrong_share_max"]) == (len(EDITED), 0)
     check_vectors(column("embedding"), EDITED)
 
 
