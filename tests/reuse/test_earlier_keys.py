@@ -69,7 +69,7 @@ def copies(done):
 def test_a_project_keeps_its_volunteers_rows_through_a_replacement_and_a_recovery(
     lab, monkeypatch, capsys
 ):
-    owner, texts = lab.start(), TEXTS[:200]
+    owner, texts = lab.start(), TEXTS[:1000]
     monkeypatch.setenv("P2PFLEET_DATA_DIR", str(owner.data_dir))
     volunteer = lab.join("volunteer")
     terms = "--quorum", 1, "--own-cores", 0, "--wait-for-peers"
@@ -80,7 +80,7 @@ def test_a_project_keeps_its_volunteers_rows_through_a_replacement_and_a_recover
 
     command("project", "replace-key")
     again = embed(texts, "--quorum", 1)
-    assert (again["reused"], causes(again)) == (200, [])
+    assert (again["reused"], causes(again)) == (1000, [])
     assert again["basis"] == command("verify", "out.parquet")["basis"] == first["basis"]
 
     job, (aside,) = first["job"]["id"], owner.data_dir.glob("identity-*")
@@ -94,7 +94,7 @@ def test_a_project_keeps_its_volunteers_rows_through_a_replacement_and_a_recover
     lab.own("owner", "recover", lab.link, "--recovery-file", lab.recovery)
     with Client() as client:
         assert_right(client.embed("model", texts[::-1], quorum=1, progress=True), texts[::-1])
-    assert " 200 of 200 rows " in capsys.readouterr().err
+    assert " 1,000 of 1,000 rows " in capsys.readouterr().err
 
 
 def test_the_evidence_says_that_volunteers_computed_the_copies(net, node):
