@@ -101,10 +101,11 @@ def test_a_closed_projects_host_gets_no_row_and_no_key(tmp_path):
     with TappedProject(tmp_path, closed=True) as project:
         (host,) = project.hosts
         job, volunteers = computed(project, tmp_path)
-        collect(project, job, tmp_path / "out")
         found = {node.data_dir.name: rows_at(node) for node in (volunteers[0], host)}
         print(found)  # a volunteer has rows only in memory, and passes them to its sandbox
         assert found == {"ann": ALL | {"disk": (0, 0)}, "host-0": NOTHING}
+        collect(project, job, tmp_path / "out")  # after which the host deletes its copies
+        assert rows_at(host) == NOTHING
 
         key = load_network(volunteers[0].data_dir / "network.toml").members_key
         either = b"|".join([re.escape(key), key.hex().encode()])
