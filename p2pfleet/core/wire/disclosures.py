@@ -508,7 +508,7 @@ DISCLOSURES: tuple[Disclosure, ...] = (
         why="Volunteers run the model on it. 'p2pfleet job show' says who read how many rows.",
         off=(
             "A closed project admits only those that you invite. "
-            "With '--private', keepers cannot read it either."
+            "Its hosts cannot read it; with '--private', no keeper can."
         ),
         publishing=True,
         fields={"UnitKeys": "job units box"},
@@ -518,7 +518,7 @@ DISCLOSURES: tuple[Disclosure, ...] = (
         what="the size and hash of each unit's input and result, which can confirm a guess",
         to="everybody",
         why="Every node checks what it receives.",
-        off="With '--private', the hashes are those of encrypted data.",
+        off="In a closed project or with '--private', the hashes are those of encrypted data.",
         publishing=True,
         fields=dict.fromkeys(("Manifest", "KeptManifest"), "table table_bytes"),
     ),
@@ -545,7 +545,7 @@ DISCLOSURES: tuple[Disclosure, ...] = (
         what="the row's result",
         to="readers",
         why="Volunteers store the results until you fetch them.",
-        off="With '--private', only the volunteers that run a unit can read its result.",
+        off="A closed project's hosts cannot read it; with '--private', no keeper can.",
         publishing=True,
         fields={"Wanted": "job units"},
     ),
