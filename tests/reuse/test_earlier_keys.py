@@ -127,9 +127,9 @@ def test_the_evidence_says_that_volunteers_computed_the_copies(net, node):
 
 def test_stricter_checks_and_local_runs_refuse_the_copies_as_they_did_the_originals(node):
     embed(TEXTS[:20], "--quorum", 1, "--audit", 0)
-    embed(TEXTS[20:420], "--quorum", 2)
+    embed(TEXTS[20:1020], "--quorum", 2)
     renew(node)
-    assert embed(TEXTS[:420], "--quorum", 1, "--audit", 0)["reused"] == 420
+    assert embed(TEXTS[:1020], "--quorum", 1, "--audit", 0)["reused"] == 1020
     for texts, options, cause in (
         (TEXTS[:10], (), "quorum"),
         (TEXTS[10:20], ("--local",), "in_project"),
