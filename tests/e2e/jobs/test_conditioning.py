@@ -291,7 +291,7 @@ async def prepared(folder: Path, model: bytes, given: dict[str, Any], **terms: A
     (folder / "model.onnx").write_bytes(model)
     np.savez(folder / "first.npz", **given)
     request = SubmitRequest(
-        str(folder / "model.onnx"), (str(folder / "first.npz"),), "job", **terms
+        str(folder / "model.onnx"), (str(folder / "first.npz"),), "job", audit=0.1, **terms
     )
     async with open_sandbox(CONFIG) as sandbox:
         packs = FilePacks(folder / "packs", 2**30, 0)
