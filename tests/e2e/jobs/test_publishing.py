@@ -691,6 +691,6 @@ async def test_ringers_are_noted_before_the_job_is_published_and_told_to_the_cor
     draft = await prepared(tmp_path / "plain", models.matmul(16), {"x": ROWS[:4]})
     await node.submit(request())
     assert asked[0].snapshot is None
-    assert [what for what, _, _ in driver.happened] == ["publish", *["submit"] * 3]
-    assert isinstance(driver.happened[-1][2], ev.InputsKnown)
+    assert [what for what, _, _ in driver.happened] == ["submit", "publish", *["submit"] * 3]
+    assert isinstance(driver.happened[2][2], ev.InputsKnown)
     assert RINGERS_MAX == 128
