@@ -15,8 +15,10 @@ from p2pfleet.core.effects import Challenge, Effect
 from p2pfleet.core.model.ids import Digest, Millis, PeerId, cid_sha256
 from p2pfleet.core.state.replication.copies import LocalCopies
 from p2pfleet.core.state.replication.replicas import ABSENT_MAX, CustodyContext, ReplicaTable
+from p2pfleet.core.state.voting.settlement import Settlement
 
 CHALLENGE_MS = 60_000
+DECLARED_MAX = 64
 FIRST_CHALLENGE_MS = 5_000
 PROBES_MAX = 8
 PROBE_TIMEOUT_MS = 300_000
@@ -32,6 +34,14 @@ def _is_comparable(table: ReplicaTable, copies: LocalCopies, digest: Digest) -> 
     return digest in copies.mine and digest not in copies.unsure and table.may_challenge(digest)
 
 
+def _has_voted_for(table: ReplicaTable, settlement: Settlement, digest: Digest) -> bool:
+    numbers = table.outputs.get(digest, ())
+    # A keeper serves an output only to the voters of one unit. A host may not know the unit yet.
+    unit = settlement.units.get(numbers[0]) if len(numbers) == 1 else None
+    voted = unit is not None and table.me in unit.votes
+    return voted and table.me in table.voters(settlement, digest)
+
+
 class Challenges(msgspec.Struct):
     """The schedule of one job's challenges.
 
@@ -41,6 +51,7 @@ class Challenges(msgspec.Struct):
         at: When the next periodic challenge is due.
         draws: The counter of the random draws.
         probing: Until when a keeper gets no further probe.
+        declared: The latest blobs of each keeper, among which a probe looks for a shared output.
     """
 
     me: PeerId
@@ -50,6 +61,11 @@ class Challenges(msgspec.Struct):
     at: Millis | None = None
     draws: int = 0
     probing: dict[PeerId, Millis] = {}
+    declared: dict[PeerId, tuple[Digest, ...]] = {}
+
+    def heard(self, keeper: PeerId, digests: tuple[Digest, ...]) -> None:
+        """Note a Keep entry."""
+        self.declared[keeper] = (*self.declared.get(keeper, ()), *digests)[-DECLARED_MAX:]
 
     def start(
         self, table: ReplicaTable, copies: LocalCopies, context: CustodyContext
@@ -72,14 +88,14 @@ class Challenges(msgspec.Struct):
 
         The publisher checks every copy of an input. A volunteer checks a new keeper on an
         input that both keep, else on the model, which every keeper has fetched to open the job.
-        Packs are copied later than the model, so it checks it again once they share a pack.
+        The model proves little, so it checks it again once they share a pack or an output.
         """
         settlement = context.settlement
         peers = [
             peer
             for peer in table.custodians
             if peer != table.me and context.present(peer) and not table.discredited(peer)
-            if settlement.judge or table.packs.isdisjoint(table.passed.get(peer, ()))
+            if settlement.judge or not table.has_shown_rows(peer)
         ]
         if not peers or not table.known:
             return None
@@ -88,19 +104,26 @@ class Challenges(msgspec.Struct):
             for digest in table.inputs
             if settlement.judge or _is_comparable(table, copies, digest)
         ]
+        return {
+            peer: blobs
+            for peer in peers
+            if (blobs := self._probes_for(peer, digests, table, settlement))
+        }
+
+    def _probes_for(
+        self, peer: PeerId, inputs: list[Digest], table: ReplicaTable, settlement: Settlement
+    ) -> list[Digest]:
+        """Return the unchecked blobs that a keeper shares with this node, which has ``inputs``."""
+        outputs = [d for d in self.declared.get(peer, ()) if _has_voted_for(table, settlement, d)]
+        unchecked = [
+            digest
+            for digest in (*inputs, *outputs)
+            if peer in table.claimed.get(digest, ())
+            and not (table.checked(digest, peer) or table.caught(digest, peer))
+        ]
         model = Digest(cid_sha256(settlement.manifest.model))
-        blobs: dict[PeerId, list[Digest]] = {}
-        for peer in peers:
-            unchecked = [
-                digest
-                for digest in digests
-                if peer in table.claimed.get(digest, ())
-                and not (table.checked(digest, peer) or table.caught(digest, peer))
-            ]
-            is_new = not settlement.judge and peer not in table.passed
-            if unchecked or (is_new and model in table.inputs):
-                blobs[peer] = unchecked or [model]
-        return blobs
+        is_new = not settlement.judge and peer not in table.passed and model in table.inputs
+        return unchecked or [model] * is_new
 
     def _probe(
         self, table: ReplicaTable, blobs: Candidates, now: Millis
@@ -143,15 +166,7 @@ class Challenges(msgspec.Struct):
         if settlement.judge:
             digests = [d for d in (*table.inputs, *table.outputs) if d in table.claimed]
         else:
-            units = settlement.units  # a host lists a reveal before its unit is known
-            voted = [
-                digest
-                for digest, numbers in table.outputs.items()
-                if digest in table.claimed
-                and len(numbers) == 1  # a keeper serves it only to the voters of one unit
-                and any(n in units and self.me in units[n].votes for n in numbers)
-                and self.me in table.voters(settlement, digest)
-            ]
+            voted = [d for d in table.claimed if _has_voted_for(table, settlement, d)]
             digests = [*{*(d for d in copies.mine if _is_comparable(table, copies, d)), *voted}]
         blobs: dict[PeerId, list[Digest]] = {}
         for digest in sorted(digests):

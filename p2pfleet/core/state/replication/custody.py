@@ -98,6 +98,7 @@ class Custody(msgspec.Struct):
         table, author = self.table, frame.author
         for entry in frame.entries:  # not by patterns, see rules.admission
             if type(entry) is Keep:
+                self.challenges.heard(author, entry.digests)
                 table.claims_changed = table.custodians[author] = True
                 for digest in entry.digests:
                     table.claimed.setdefault(digest, {})[author] = True

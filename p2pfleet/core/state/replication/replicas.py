@@ -112,6 +112,10 @@ class ReplicaTable(msgspec.Struct):
                     found.append(giver)
         return False
 
+    def has_shown_rows(self, peer: PeerId) -> bool:
+        """Whether a keeper has passed a challenge on a pack or an output."""
+        return any(one in self.packs or one in self.outputs for one in self.passed.get(peer, ()))
+
     def may_challenge(self, digest: Digest) -> bool:
         """Whether other keepers know that this one may read a blob, as a challenge does."""
         is_public = digest in self.inputs and digest not in self.packs
