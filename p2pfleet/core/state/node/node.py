@@ -263,18 +263,7 @@ class Node(NodeState):
                 if not greeted:  # one of the two hellos may have been lost
                     effects.extend(self.membership.hello(peer))
             if here:
-                self.cursor += 1
-                picked = (here[self.cursor % len(here)],)
-                effects.extend(project.tell_all(self, picked))  # the first may have been lost
-                effects.extend(bans.tell(self, picked))
-                if self.roster.closed:
-                    effects.append(Send(picked, self.roster.summary()))
-                effects.append(Send(picked, self.repair.known_jobs(self.book)))
-                for job in self.jobs.values():
-                    effects.extend(shards.tell(job, picked[0], now))
-                effects.extend(self.ledger.remind(picked[0]))
-                if self.proofs:  # in rotation, since any of them may have been lost
-                    effects.append(Send(picked, self._next_proof(len(here))))
+                effects.extend(self._remind_one(here, now))
         effects.extend(directory.due(self, now))
         self.parts.look(self.jobs, self.openings.active_at, now)
         announce = self.announce_at is not None and self.announce_at <= now
@@ -305,6 +294,22 @@ class Node(NodeState):
             if job.joined and job.shards.look_at is not None and job.shards.look_at <= now:
                 effects.extend(shards.look(self, job, now))
             effects.extend(advance(self, job, now))
+        return effects
+
+    def _remind_one(self, here: tuple[PeerId, ...], now: Millis) -> list[Effect]:
+        """Repeat to the next peer in rotation what it may have missed."""
+        self.cursor += 1
+        picked = (here[self.cursor % len(here)],)
+        effects: list[Effect] = [*project.tell_all(self, picked)]  # the first may have been lost
+        effects.extend(bans.tell(self, picked))
+        if self.roster.closed:
+            effects.append(Send(picked, self.roster.summary()))
+        effects.append(Send(picked, self.repair.known_jobs(self.book)))
+        for job in self.jobs.values():
+            effects.extend(shards.tell(job, picked[0], now))
+        effects.extend(self.ledger.remind(picked[0]))
+        if self.proofs:  # in rotation, since any of them may have been lost
+            effects.append(Send(picked, self._next_proof(len(here))))
         return effects
 
     def _next_proof(self, peers: int) -> Proof:

@@ -69,13 +69,17 @@ def _restore_job(node: NodeState, event: ev.JobRestored, now: Millis) -> list[Ef
         exposed = [move.peer for move in event.moves if judge.conduct.note(move.peer, move.kind)]
         job.settlement.excluded.update(dict.fromkeys(exposed, True))
     if event.keys_given or event.delegation is not None:
-        job.private = Private()
-        job.private.restore(event.keys_given)
-        for row in event.keys_given:
-            job.readers.charge(row.peer, row.unit, now)
-        if event.delegation is not None:
-            job.private.delegation.restore(event.delegation, event.keys_given)
+        _restore_keys(job, event, now)
     return grown(node, job, 0, now) if event.state == "active" else _end(node, job, event, now)
+
+
+def _restore_keys(job: Job, event: ev.JobRestored, now: Millis) -> None:
+    job.private = Private()
+    job.private.restore(event.keys_given)
+    for row in event.keys_given:
+        job.readers.charge(row.peer, row.unit, now)
+    if event.delegation is not None:
+        job.private.delegation.restore(event.delegation, event.keys_given)
 
 
 def _end(node: NodeState, job: Job, event: ev.JobRestored, now: Millis) -> list[Effect]:
