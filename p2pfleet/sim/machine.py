@@ -489,7 +489,8 @@ class Machine:
                 break
         if any(answers):
             mine[unit] = True
-        return unit in mine or (None if None in answers else False)
+            return True
+        return None if None in answers else False
 
 
 class Behaviour:

@@ -222,11 +222,7 @@ class InputSearch:
                     return self._failed(peer, since, found)
                 self._strikes.pop(peer, None)
                 self._delivered_at[peer] = trio.current_time()
-            coming = {
-                ref: unit
-                for ref, unit in coming.items()
-                if states.get(ref, COMING) == COMING and self.cache.is_awaited(unit)
-            }
+            coming = self._still_coming(coming, states)
             waited_s = trio.current_time() - since
             if wait_s is None:
                 late = self._overdue(began, coming, self._delivered_at.get(peer, -math.inf))
@@ -239,6 +235,15 @@ class InputSearch:
             if coming and not ready:  # a peer that answers at once must not cause a busy loop
                 await trio.sleep_until(asked_at + POLL_S / 20)
         return found
+
+    def _still_coming(
+        self, asked: Mapping[BlobRef, int], states: Mapping[BlobRef, int]
+    ) -> dict[BlobRef, int]:
+        return {
+            ref: unit
+            for ref, unit in asked.items()
+            if states.get(ref, COMING) == COMING and self.cache.is_awaited(unit)
+        }
 
     async def _is_line_full(self) -> bool:
         """Ask the publisher. If so, a second download would come no sooner, and slow all others."""

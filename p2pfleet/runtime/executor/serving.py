@@ -15,7 +15,7 @@ import trio
 from p2pfleet.core.events import BlobGiven, InputsAsked
 from p2pfleet.core.model.ids import Cid, Digest, JobId, PeerId, cid_sha256
 from p2pfleet.core.model.job import BlobRef
-from p2pfleet.core.state.node.access import Right
+from p2pfleet.core.state.node.access import InputRight, Right
 from p2pfleet.core.wire.inputs import ABSENT, ALONE, COMING, IN_PACK, InputsRequest
 from p2pfleet.runtime.executor.input_cache import POLL_S, InputCache, own
 from p2pfleet.runtime.executor.input_search import InputSharing
@@ -82,12 +82,7 @@ class BlobServing:
             if states[unit] != ABSENT
             or core.downloads_for(job, peer, unit, Digest(cid_sha256(ref.cid)), request.fetch)
         ]
-        with trio.move_on_at(deadline):  # the claim is usually a moment behind the request
-            while offered and all(core.input_right(job, peer, n) == "unheard" for n in offered):
-                await self._sharing.changed()
-        if claimed := [unit for unit in offered if core.input_right(job, peer, unit) == "claimed"]:
-            await self._sharing.carry_out(InputsAsked(job, peer, tuple(claimed), request.fetch))
-        rights = {unit: core.input_right(job, peer, unit) for unit in offered}
+        rights = await self._admit(peer, request, offered, deadline)
         given = {unit: refs[unit] for unit in offered if rights[unit] == "given"}
         if cache is not None and (absent := {refs[n]: n for n in given if states[n] <= COMING}):
             first = cache.download_for_peer(absent)
@@ -99,6 +94,18 @@ class BlobServing:
             found[unit] = states[unit]
             self._issue(peer, own(ref) if states[unit] == ALONE else ref, job, unit)
         return tuple(found.get(unit, ABSENT) for unit in request.units)
+
+    async def _admit(
+        self, peer: PeerId, request: InputsRequest, units: list[int], deadline: float
+    ) -> dict[int, InputRight]:
+        """Have the core admit a peer to the units that it has claimed; return its rights."""
+        right = functools.partial(self._core.input_right, request.job, peer)
+        with trio.move_on_at(deadline):  # the claim is usually a moment behind the request
+            while set(map(right, units)) == {"unheard"}:
+                await self._sharing.changed()
+        if claimed := tuple(unit for unit in units if right(unit) == "claimed"):
+            await self._sharing.carry_out(InputsAsked(request.job, peer, claimed, request.fetch))
+        return {unit: right(unit) for unit in units}
 
     async def _states(
         self, refs: Mapping[int, BlobRef], cache: InputCache | None

@@ -11,7 +11,7 @@ from p2pfleet.core.effects import Effect, Withdraw
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.rules.claims import renewal_at
 from p2pfleet.core.state.voting.settlement import Counts, Settlement
-from p2pfleet.core.wire.messages import Claim, Entry, Release
+from p2pfleet.core.wire.messages import Claim, Entry, Read, Release
 
 YOUNG_CLAIM_MS = 1_000
 SLOW_UNIT_MS = 2_000
@@ -71,6 +71,12 @@ class OwnLeases(msgspec.Struct):
         if hold:
             self.hold(numbers, now, Millis(now + settlement.manifest.lease_ms))
         return self._entries(Claim, numbers)
+
+    def start_early(self, settlement: Settlement, numbers: list[int], now: Millis) -> list[Entry]:
+        """Hold units without a claim, and return the Read by which their inputs are served."""
+        self.unclaimed.update(dict.fromkeys(numbers, True))
+        self.hold(numbers, now, Millis(now + settlement.manifest.lease_ms))
+        return [Read(tuple(sorted(numbers)))] if numbers else []
 
     def renew(self, settlement: Settlement, now: Millis) -> list[Entry]:
         """Return a Claim for the leases that are due for renewal."""

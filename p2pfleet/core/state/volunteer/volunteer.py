@@ -26,7 +26,7 @@ from p2pfleet.core.state.volunteer.starvation import Starvation
 from p2pfleet.core.state.voting import budget
 from p2pfleet.core.state.voting.leases import GIVE_UP_TRIES
 from p2pfleet.core.state.voting.settlement import Settlement
-from p2pfleet.core.wire.messages import Commit, Entry, Failure, Read, Reveal
+from p2pfleet.core.wire.messages import Commit, Entry, Failure, Reveal
 
 OPEN_RETRY_MS = 2_000
 OPEN_RETRY_MAX_MS = 60_000
@@ -290,10 +290,8 @@ class Volunteer(msgspec.Struct):
             self.rescan_at = Millis(now + pause - now % pause)  # so that jobs share their ticks
             return [], []
         sources = context.sources()
-        self.leases.unclaimed.update(dict.fromkeys(early, True))
-        self.leases.hold(early, now, Millis(now + settlement.manifest.lease_ms))
-        entries = self.leases.claim(settlement, picked, now)
-        entries += [Read(tuple(sorted(early)))] if early else []
+        reads = self.leases.start_early(settlement, early, now)
+        entries = self.leases.claim(settlement, picked, now) + reads
         claimed = {number: rivals[number] for number in picked}
         stolen = self.assignments.steal(claimed, settlement.shard, now)
         self.leases.note_steals(settlement, claimed, stolen, now)
