@@ -37,7 +37,7 @@ from tests.e2e.small_network import small_network
 from tests.foreground import sitecustomize
 from tests.generation.classes import TOPICS
 from tests.generation.exports import tools
-from tests.support.e2e.releases import released_volunteer
+from tests.support.e2e.releases import released
 from tests.support.generation.reviews import PROMPT, SCHEMA, reviews
 
 LAPTOP = share_of(8, 16_384)
@@ -74,7 +74,8 @@ def compute(client, work, model):
 def on_volunteer(work, model, code, folder):
     """Return the figures of a volunteer that has ``code`` on its import path."""
     with small_network(folder) as net:
-        volunteer = released_volunteer(net, code, **asdict(LAPTOP))
+        with released(code):
+            volunteer = net.volunteer(**asdict(LAPTOP))
         pid, began = volunteer.process.pid, time.monotonic()
         before = sum(cpu_s(pid).values())
         with Client(data_dir=net.owner.data_dir) as client:

@@ -17,7 +17,7 @@ from tests.compat.interrupted import environment
 from tests.compat.stored_tasks import EMBED, OUTPUT, TEXTS, read_rows, run, write_embedder
 from tests.e2e.local import finished
 from tests.sandbox.quantised_models import WIDTH, forms, tensors, unoptimised
-from tests.support.e2e.releases import net, released_volunteer  # noqa: F401
+from tests.support.e2e.releases import net, released  # noqa: F401
 from tests.tasks.tiny import tokens_of, unit
 
 pytestmark = [
@@ -57,13 +57,14 @@ def error_of(client, job: str) -> float:
 
 
 def test_a_released_job_keeps_its_arithmetic_after_an_upgrade(net, old):  # noqa: F811
-    publisher = released_volunteer(net, old, roles=["publisher"])
+    with released(old):
+        publisher = net.publisher()
     client = publisher.client
-    begun = net.submit(*files("MatMul"), publisher.node, name="begun", **TERMS)
-    publisher.node.stop()
-    del publisher.node._arguments[:2]  # the release's import path
-    publisher.node.start()
-    anew = net.submit(*files("MatMul"), publisher.node, name="begun", **TERMS)
+    begun = net.submit(*files("MatMul"), publisher, name="begun", **TERMS)
+    publisher.stop()
+    del publisher._arguments[:2]  # the release's import path
+    publisher.start()
+    anew = net.submit(*files("MatMul"), publisher, name="begun", **TERMS)
     assert anew != begun
     for _ in range(2):
         net.volunteer()

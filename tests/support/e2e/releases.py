@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -35,7 +36,9 @@ def net(tmp_path: Path) -> Iterator[small.SmallNetwork]:
         yield network
 
 
-def released_volunteer(net: small.SmallNetwork, old: Path, **keys: Any) -> small.Volunteer:
+@contextmanager
+def released(old: Path) -> Iterator[None]:
+    """Let the nodes that a small network starts meanwhile run the code in ``old``."""
     current = small._node
 
     def node(*arguments: Any, **more: Any) -> Any:
@@ -46,4 +49,4 @@ def released_volunteer(net: small.SmallNetwork, old: Path, **keys: Any) -> small
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(small, "_node", node)
-        return net.volunteer(**keys)
+        yield
