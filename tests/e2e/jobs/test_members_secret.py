@@ -10,10 +10,12 @@ from pathlib import Path
 import pytest
 import trio
 
+from p2pfleet.config.network_file import load_network
 from p2pfleet.config.node_file import load_config
 from p2pfleet.node.app import open_node
+from p2pfleet.node.workers.pool import pool_for
 from tests.e2e.hosted_locally import LocalProject, executed
-from tests.e2e.local import COMMAND
+from tests.e2e.local import COMMAND, NodeProcess
 from tests.e2e.owner.rows import stored_jobs
 from tests.reuse.commands import TEXTS, assert_right, vectors
 from tests.sandbox.guarded import guarded
@@ -64,6 +66,24 @@ def test_an_early_member_and_a_newcomer_finish_a_task_while_the_laptop_sleeps(pr
     assert executed(bob) > 0
     task.send_signal(signal.SIGCONT)
     assert task.wait(PATIENCE_S) == 0
+    assert_right(vectors(tmp_path / "out.parquet"), TEXTS)
+
+
+@pytest.mark.long
+def test_a_worker_that_starts_after_the_laptop_has_left_can_open_the_task(project, tmp_path):
+    invitation, home = tmp_path / "invitation", tmp_path / "home"
+    project.owner("network", "invite", "--workers", "--output", invitation)
+    job = project.owner(*embed(tmp_path, "--detach"))["job"]["id"]
+    pool = pool_for(home, load_network(project.laptop / "network.toml"))
+    pool.mkdir(parents=True)
+    words = "join", invitation, "--agree", "--profile", "worker", "--start", "--data-dir", home
+    worker = NodeProcess(pool / "1", *words)
+    project.callback(worker.stop)
+    worker.start()
+    wait_until("the worker computes", lambda: executed(worker))
+    project.volunteer("ann")
+    wait_until("the host has all outputs", lambda: host_has_all(project, job))
+    project.owner("job", "results", job, "--output", tmp_path / "out.parquet")
     assert_right(vectors(tmp_path / "out.parquet"), TEXTS)
 
 
