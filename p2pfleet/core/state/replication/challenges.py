@@ -114,7 +114,9 @@ class Challenges(msgspec.Struct):
         self, peer: PeerId, inputs: list[Digest], table: ReplicaTable, settlement: Settlement
     ) -> list[Digest]:
         """Return the unchecked blobs that a keeper shares with this node, which has ``inputs``."""
-        outputs = [d for d in self.declared.get(peer, ()) if _has_voted_for(table, settlement, d)]
+        # A host that has archived a finished job serves its outputs only to the publisher.
+        declared = () if peer in table.hosts else self.declared.get(peer, ())
+        outputs = [one for one in declared if _has_voted_for(table, settlement, one)]
         unchecked = [
             digest
             for digest in (*inputs, *outputs)
