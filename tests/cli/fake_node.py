@@ -79,7 +79,7 @@ ACCOUNT: dict[str, Any] = {
         {"unit": 3, "state": "settled", "answers": 2, "votes": 2, "against": [OTHER],
          "by_word": False},
     ],
-    "executed": {PEER: 10, OTHER: 4},
+    "executed": {PEER: 10, OTHER: 4}, "readers": {}, "claimed": {},
     "course": {
         "published_ms": 1_700_000_000_000, "first_certified_ms": 1_700_000_001_500,
         "last_over_ms": 1_700_000_090_000, "closed_ms": None, "executions": 14, "progress": [],

@@ -48,6 +48,7 @@ def test_the_commands_are_those_that_scripts_rely_on() -> None:
         "init", "config check", "network create", "network show", "network require",
         "project require",
         "network members add", "network members remove", "network members list",
+        "network members workers",
         "network invite", "network join", "network add-bootstrap", "run",
         "network new", "service install", "service start", "service status", "service stop",
         "service uninstall", "upgrade", "uninstall",

@@ -12,6 +12,7 @@ import pytest
 from click.testing import CliRunner
 
 from p2pfleet.adapters.store import SqliteStore
+from p2pfleet.adapters.store.identity import load_or_create_identity
 from p2pfleet.adapters.store.pack_index import PackIndex
 from p2pfleet.cli.main import cli
 from p2pfleet.config.network_file import save_network
@@ -141,6 +142,7 @@ def test_the_command_works_where_no_node_runs(tmp_path: Path) -> None:
     config = 'roles = ["publisher"]\nlisten = ["/ip4/127.0.0.1/tcp/0"]\nmdns = false\n'
     (tmp_path / "node.toml").write_text(config)
     (tmp_path / "packs").mkdir()
+    load_or_create_identity(tmp_path / "identity.key")
     here = Publisher(tmp_path)
     jobs = [here.publish(number) for number in range(3)]
     here.shelf.fetched(jobs[0])

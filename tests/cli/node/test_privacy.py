@@ -74,4 +74,4 @@ def test_publishers_see_what_a_job_tells(invoke: Invoke) -> None:
         one.key for one in DISCLOSURES if one.publishing
     ]
     text = " ".join(invoke("privacy", "--publisher").stdout.split())
-    assert "every input, with the names of its arrays" in text
+    assert "the row's input, with the names of its arrays" in text

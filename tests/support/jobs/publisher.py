@@ -48,7 +48,7 @@ class Publisher:
         self.durable: list[object] = []
         self.own_class = sandbox.report.capability.numeric_class
         self.run = run
-        self.members = SimpleNamespace(volunteers=list, offers={}, here=bool)
+        self.members = SimpleNamespace(outdated=tuple, volunteers=list, offers={}, here=bool)
         self.members.tab_offers = {}
         self.members.candidates = lambda: [*self.members.offers]
         self.connect(current=2)
