@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.wire import codec
-from p2pfleet.core.wire.blobs import Block, Blocks
+from p2pfleet.core.wire.blobs import Block, CompressedInput
 from p2pfleet.core.wire.names import BLOCK_BYTES
 
 _WORTHWHILE = 0.85
@@ -28,15 +28,15 @@ Octets = NDArray[np.uint8]
 
 
 def compress_all(data: bytes, shrink: bool) -> bytes:
-    """Return data of any length as encoded :class:`Blocks`, compressed if it may ``shrink``."""
+    """Return data as an encoded :class:`CompressedInput`, compressed if it may ``shrink``."""
     pieces = (data[at : at + BLOCK_BYTES] for at in range(0, len(data), BLOCK_BYTES))
     blocks = (compress(one) if shrink else Block((), one) for one in pieces)
-    return codec.encode(Blocks(len(data), tuple(blocks)))
+    return codec.encode(CompressedInput(len(data), tuple(blocks)))
 
 
 def decompress_all(data: bytes, most_bytes: int) -> bytes:
     """Undo :func:`compress_all`. Raises :class:`Malformed`, also for over ``most_bytes``."""
-    whole: Blocks = codec.decode(data, Blocks, len(data))
+    whole: CompressedInput = codec.decode(data, CompressedInput, len(data))
     starts = range(0, whole.length, BLOCK_BYTES)
     if whole.length > most_bytes or len(starts) != len(whole.blocks):
         raise Malformed(f"its blocks do not make {whole.length} bytes, or that is too many")

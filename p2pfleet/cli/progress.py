@@ -16,6 +16,7 @@ from p2pfleet.publisher.parts.course import PAUSED
 from p2pfleet.publisher.results.throughput import Throughput
 from p2pfleet.publisher.submit.no_volunteer_timeout import (
     NO_HOST,
+    WITHHELD,
     done_units,
     is_held_up,
     is_over,
@@ -166,7 +167,7 @@ def _blocked(job: JobView) -> str:
 def _ahead(job: JobView) -> str:
     """In a project with a host, say for how long the work lasts if this machine sleeps."""
     found, custody = job.get("outlook"), job.get("custody")
-    if not (found and custody and custody.get("hosts")):
+    if not (found and custody and custody.get("hosts")) or job["reason"] == WITHHELD:
         return ""
     if later := job.get("postponed"):
         text = (

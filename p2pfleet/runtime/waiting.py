@@ -15,8 +15,9 @@ NOBODY_ADVICE = (
 )
 _ENTRY_ADVICE = {
     None: NOBODY_ADVICE,
-    True: "This node has reached the project's server, but nobody computes for the project now. "
-    "Share the project's link, which 'p2pfleet project show' prints.",
+    True: "This node has reached the project's server, but no volunteer has reached this node. "
+    "Share the project's link, which 'p2pfleet project show' prints, or invite volunteers to a "
+    "closed project with 'p2pfleet network invite'.",
     False: "Volunteers reach this node through the project's host. Check that the host runs "
     "('p2pfleet status' on it), and that this machine can reach it ('p2pfleet doctor').",
 }

@@ -91,7 +91,7 @@ Piece = Annotated[int, Meta(ge=0, lt=MAX_PIECES)]
 Pause = Annotated[int, Meta(ge=0, le=3_600_000)]
 
 
-class Blocks(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+class CompressedInput(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     """``length`` bytes in compressed blocks: a closed project's input, before its encryption."""
 
     length: Bytes

@@ -289,6 +289,7 @@ DISCLOSURES: tuple[Disclosure, ...] = (
             "Ranges": "ranges",
             "CompressedRequest": "request",
             "Block": "lags data planes",
+            "CompressedInput": "length blocks",
             "TicketRequest": "network",
             "Ticket": "ticket certificate lifetime_ms",
             "NoTicket": "wait_ms",

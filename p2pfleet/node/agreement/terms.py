@@ -26,7 +26,7 @@ UPNP_NOTE: Final = (
     "The node may ask your router to forward two ports for each open project while it runs "
     "(UPnP); 'upnp = false' in node.toml prevents that."
 )
-_ROUTER: Final = "Your router may be asked to forward ports (UPnP). "
+_ROUTER: Final = "Open projects may ask your router for ports (UPnP). "
 _NAMED: Final = "A closed project's owner sees this machine's name. "
 
 

@@ -479,6 +479,8 @@ class JobService:
 
     def _project_link(self, job: JobId) -> str | None:
         """Return the link for new volunteers. Its file is read once for each job."""
+        if self.config.network.parameters.closed:  # they need an invitation
+            return None
         if self._link is None or self._link[0] != job:
             self._link = job, name_and_link(self.config.data_dir, self.config.network)[1]
         return self._link[1]
