@@ -65,12 +65,12 @@ def with_gpu(*options):
 
 
 def test_rows_of_the_own_gpu_count_as_sampled_and_are_reused():
-    found, said = with_gpu("--local", "--own-cores", "0")
+    found, said = with_gpu("--local", "--own-cores", "0", "--audit", "0.1")
     assert found["gpu"]["work"]["units"] == len(PROMPTS)
     assert "without a sandbox" in said
     assert found["basis"]["executed"] < len(PROMPTS)
     assert found["basis"]["wrong_share_max"] > 0
-    again = document(*GENERATE, "--local", "--output", "again.jsonl")
+    again = document(*GENERATE, "--local", "--audit", "0.1", "--output", "again.jsonl")
     assert again["reused"] == len(PROMPTS), again
     assert [row["answer"] for row in lines("out.jsonl")] == on_processor()
 
