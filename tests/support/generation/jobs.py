@@ -40,15 +40,17 @@ def penalised(net, before):
 def staged(net, model, first, second, decoding=DECODING, **terms):
     """Run a job that ``first`` answers alone, before ``second`` and then the rest join."""
 
-    def votes():
-        return net.owner.client.call("job", job=job)["votes"]
+    def has_votes(count):
+        """So small a job is audited in full, which can end it before a second vote."""
+        view = net.owner.client.call("job", job=job)
+        return view["votes"] >= count or view["settled"] == len(PROMPTS)
 
     # A record is kept by class of model, so a cheat that was caught before counts again.
     terms = {"model_class": f"class-{next(CLASSES)}", "window_s": 0.2, **terms}
     with paused(*(one for one in net.volunteers if one not in (first, second))):
         with paused(second):
             job = publish(net, model, PROMPTS, decoding, **terms)
-            wait_until("the first has answered all", lambda: votes() >= len(PROMPTS))
-        wait_until("the second has answered one", lambda: votes() > len(PROMPTS))
+            wait_until("the first has answered all", lambda: has_votes(len(PROMPTS)))
+        wait_until("the second has answered one", lambda: has_votes(len(PROMPTS) + 1))
     assert finished(net.owner.client, job)["settled"] == len(PROMPTS)
     return answers(net, job, len(PROMPTS))
