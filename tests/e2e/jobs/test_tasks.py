@@ -187,6 +187,7 @@ def test_a_job_without_volunteers_says_so_once_and_ends(tmp_path: Path) -> None:
     (folder := tmp_path / "publisher").mkdir(mode=0o700)
     (folder / "node.toml").write_text('listen = ["/ip4/127.0.0.1/tcp/0"]\nmdns = false\n')
     place = "--network", "empty.toml", "--data-dir", folder
-    done = succeed(*EMBED, "--no-normalize", *place, "--own-cores", "1", "--output", "v.parquet")
+    terms = "--own-cores", "1", "--audit", "0.1"  # a full audit would ask for no volunteer
+    done = succeed(*EMBED, "--no-normalize", *place, *terms, "--output", "v.parquet")
     check_table("v.parquet")
     assert done.stderr.count("no volunteer is connected, so this machine computes the job") == 1

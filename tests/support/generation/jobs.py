@@ -41,7 +41,7 @@ def staged(net, model, first, second, decoding=DECODING, **terms):
     """Run a job that ``first`` answers alone, before ``second`` and then the rest join."""
 
     def has_votes(count):
-        """So small a job is audited in full, which can end it before a second vote."""
+        """The publisher itself seconds a volunteer on probation, which can end the job."""
         view = net.owner.client.call("job", job=job)
         return view["votes"] >= count or view["settled"] == len(PROMPTS)
 
