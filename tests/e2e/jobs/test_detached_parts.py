@@ -10,6 +10,7 @@ from p2pfleet.cli.jobs.custody import CustodyWait
 from p2pfleet.cli.progress import _ahead
 from p2pfleet.client.host_room import check_further_part
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.publisher.submit.no_volunteer_timeout import WITHHELD
 from p2pfleet.tasks.text.encoder import TextEncoder
 from tests.e2e.hosted_locally import LocalProject
 from tests.reuse.commands import TEXTS, assert_right, command, vectors
@@ -63,7 +64,8 @@ def test_all_parts_are_at_the_host_before_the_laptop_may_leave(tmp_path, monkeyp
 
 def test_progress_says_how_long_the_work_lasts_and_that_results_may_not_fit():
     found = {"work_s": 7_200, "limit": "host_disk", "lacking_bytes": 0}
-    job = {"outlook": found, "custody": {"hosts": 1, "hosted": True}}
+    job = {"outlook": found, "custody": {"hosts": 1, "hosted": True}, "reason": ""}
+    assert _ahead(job | {"reason": WITHHELD}) == "", "no host is to get such a job"
     line = _ahead(job | {"prepared": False, "preparing": True})
     assert ("work for about 2 h" in line, "no room" in line) == (True, True)
     assert _ahead(job) == "all rows are published"
