@@ -16,8 +16,8 @@ from p2pfleet.core.model.record import Record
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout
 from p2pfleet.core.wire.messages import (
     Amounts,
+    AnyManifest,
     MachineNamed,
-    Manifest,
     Message,
     NameDropped,
     RevealItem,
@@ -431,7 +431,7 @@ class OpenJob(_Effect, frozen=True, tag="OpenJob"):
     """Fetch and check the model and unit table. Answered by JobOpened or JobUnavailable."""
 
     job: JobId
-    manifest: Manifest
+    manifest: AnyManifest
     sources: tuple[PeerId, ...]
 
 

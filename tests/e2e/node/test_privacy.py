@@ -6,6 +6,7 @@ on the LAN. One node leaks data on purpose, and the test must detect that leak.
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import re
@@ -120,13 +121,11 @@ def with_unpacked_blocks(stream: bytes) -> bytes:
     """Append the content of each compressed block, so that it is searched too."""
     unpacked = []
     for found in re.finditer(rb"\x94\xa5block", stream):
-        at = found.start()
-        length = int.from_bytes(stream[at - 4 : at])
-        if at + length <= len(stream):  # else the node was stopped in the middle of it
-            _, lags, data, planes = msgpack.unpackb(stream[at : at + length])
-            with suppress(zlib.error):  # a plain block
-                size = len(zlib.decompress(data, -15))
-                unpacked.append(decompress(Block(tuple(lags), data, planes), size))
+        # The node may have been stopped in the middle of it, and a plain block is searched already.
+        with suppress(msgpack.OutOfData, zlib.error):
+            _, lags, data, planes = msgpack.Unpacker(io.BytesIO(stream[found.start() :])).unpack()
+            size = len(zlib.decompress(data, -15))
+            unpacked.append(decompress(Block(tuple(lags), data, planes), size))
     return stream + b"".join(unpacked)
 
 
