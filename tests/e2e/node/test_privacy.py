@@ -121,8 +121,8 @@ def with_unpacked_blocks(stream: bytes) -> bytes:
     """Append the content of each compressed block, so that it is searched too."""
     unpacked = []
     for found in re.finditer(rb"\x94\xa5block", stream):
-        # The node may have been stopped in the middle of it, and a plain block is searched already.
-        with suppress(msgpack.OutOfData, zlib.error):
+        # A match may be cut off or no block at all, and a plain block is searched already.
+        with suppress(msgpack.OutOfData, ValueError, zlib.error):
             _, lags, data, planes = msgpack.Unpacker(io.BytesIO(stream[found.start() :])).unpack()
             size = len(zlib.decompress(data, -15))
             unpacked.append(decompress(Block(tuple(lags), data, planes), size))
