@@ -13,6 +13,8 @@ from p2pfleet.core.model.ids import Cid
 Progress = Callable[[int], None]
 """Reports bytes of a reserved transfer that have moved, and so need no reservation any more."""
 
+ROUTE_LOOK_S = 1.0
+
 
 class OverBudget(P2pfleetError):
     """A transfer of ``length`` bytes does not fit into what is left of today's traffic limit."""
@@ -45,10 +47,12 @@ class TrafficLimit:
     async def while_online(self, work: Callable[[], Awaitable[None]]) -> None:
         """Run ``work`` anew whenever the node is online, and cancel it when it goes offline."""
         while True:
-            offline = self.offline
+            while not self.may_connect():  # at a start, no sensor has reported yet
+                with trio.move_on_after(ROUTE_LOOK_S):
+                    await self.changed()
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(trio.sleep_forever if offline else work)
-                while self.offline == offline:
+                nursery.start_soon(work)
+                while not self.offline:
                     await self.changed()
                 nursery.cancel_scope.cancel()
 

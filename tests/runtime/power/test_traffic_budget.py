@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import trio
+import trio.testing
 
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.effects import Execute, OpenJob
@@ -100,6 +101,21 @@ def test_no_connection_is_opened_on_a_mobile_route_that_the_sensor_has_yet_to_se
     assert not budget.for_node(lambda: False).may_connect()
     budget.follow(Preferences(), False, True)
     assert budget.may_connect()
+
+
+def test_nothing_is_announced_on_a_mobile_route_that_the_sensor_has_yet_to_see() -> None:
+    budget = TrafficBudget(host := Host(), host, VEHICLE, lambda: trio.current_time() < 5)
+    started = []
+
+    async def announce() -> None:
+        started.append(trio.current_time())
+
+    async def run() -> None:
+        with trio.move_on_after(60):
+            await budget.for_node(lambda: False).while_online(announce)
+
+    trio.run(run, clock=trio.testing.MockClock(autojump_threshold=0))
+    assert started == [5]
 
 
 def test_a_node_that_only_publishes_stays_online_on_a_mobile_network() -> None:
