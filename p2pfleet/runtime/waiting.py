@@ -189,9 +189,10 @@ def waiting_view(
         view["summary"] += "; this machine casts the second vote"
         view["lone"] = (
             "only one volunteer can take the task, and a row needs a second vote, so this machine "
-            "executes every row too. That saves no time, except that generated text is checked "
-            f"faster than it is written. With {option('quorum', 'trusted')}, a volunteer that has "
-            "passed your checks decides rows alone, and its errors get through up to the bound"
+            "executes every row, not only its audits. That saves no time, except that generated "
+            f"text is checked faster than it is written. With {option('quorum', 'trusted')}, a "
+            "volunteer that has passed your checks decides rows alone, and its errors get through "
+            "up to the bound"
         )
     return view
 

@@ -85,7 +85,7 @@ def _rule_text(job: JobView) -> str:
     if job.get("weighted"):
         rule = "two volunteers that agree, or a trusted one"
     elif job["confidence"] is None:
-        rule = f"{counted(job['quorum'] or 0, 'volunteer')} with one answer"
+        rule = f"{counted(job['quorum'] or 0, 'volunteer')} with the same answer"
         rule += ", or one of the publisher's own machines" * job.get("or_own", False)
     else:
         sure, faulty = 100 * job["confidence"], 100 * (job["assume_faulty"] or 0)

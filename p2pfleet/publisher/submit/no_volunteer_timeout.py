@@ -94,7 +94,7 @@ class NoVolunteerTimeout:
         self._timeout_s = timeout_s
         self._deadline = None if timeout_s is None else time.monotonic() + timeout_s
         self._sent_bytes, self._sleep = 0, SleepWatch()
-        self._joined = False
+        self._joined, self._votes = False, 0
 
     def restart(self) -> None:
         """Start the time again, unless it has ended for good."""
@@ -118,7 +118,9 @@ class NoVolunteerTimeout:
             self._deadline = None
         if self._deadline is None or job.get("own_cores"):
             return
-        if is_held_up(job) or (self._joined and not _is_skipped(job)):
+        # A volunteer that reaches only the host shows by its claims and votes.
+        is_worked_on, self._votes = job["running"] or job["votes"] > self._votes, job["votes"]
+        if is_held_up(job) or is_worked_on or (self._joined and not _is_skipped(job)):
             self.restart()
             return
         sent = upload["sent_bytes"] if (upload := job.get("upload")) else 0

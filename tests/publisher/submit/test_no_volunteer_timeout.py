@@ -116,6 +116,18 @@ def test_the_wait_goes_on_only_while_the_model_moves(monkeypatch: pytest.MonkeyP
         timeout.check(downloading(3, ""), "")
 
 
+def test_a_volunteer_that_reaches_only_the_host_ends_no_wait(monkeypatch) -> None:
+    now, job = 0, view(*publisher({}))
+    monkeypatch.setattr("time.monotonic", lambda: now)
+    timeout = NoVolunteerTimeout(30)
+    for running, votes in ((1, 0), (1, 0), (0, 1), (0, 1)):
+        now += 29
+        timeout.check({**job, "running": running, "votes": votes}, "")
+    now += 1
+    with pytest.raises(P2pfleetError, match="no volunteer answered"):
+        timeout.check({**job, "votes": 1}, "")
+
+
 @pytest.mark.parametrize("rows", [None, {"total": 9, "computed": 0, "settled": 0}])
 def test_a_download_is_shown_as_progress(rows: Any, capsys: pytest.CaptureFixture[str]) -> None:
     job = {**downloading(3), "rows": rows}
