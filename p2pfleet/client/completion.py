@@ -117,8 +117,8 @@ class Completion:
         Only now is the size of the table known.
         """
         task, whole = self.task, with_retries(view)
-        request, basis = task.request, whole["basis"]
-        if task.table_rows or request.audit is not None or request.max_wrong is not None:
+        basis = whole["basis"]
+        if task.table_rows or not task.request.has_usual_bound:
             return False
         if whole["state"] != "completed" or not (view.get("reused") and basis and basis["rows"]):
             return False
@@ -128,7 +128,7 @@ class Completion:
         if _spent_limit(task, view) or not await task.can_read_again():
             return False
         self.note(f"some reused rows are computed again: {cause_text(SPARSE)}")
-        await task.read_again(self.link, view["reused"])
+        await task.read_again(self.link, view["reused"], own=task.table_rows - view["reused"])
         return True
 
     async def _publish_long_rows(self, view: JobView) -> bool:

@@ -107,7 +107,7 @@ class Preparation:
         self.read, self.part_items, self.submitted = 0, 0, False
         self.table_rows = 0
         self._told: set[str] = set()
-        self.passes, self._state, self._reused = 0, state, 0
+        self.passes, self._state, self._reused, self._own = 0, state, 0, 0
         self._held = ExitStack()
         self.origin, self._progress = Origin(), progress
         self.model: ModelKey | None = None
@@ -141,12 +141,16 @@ class Preparation:
         """Whether a further pass over the input would give the same rows."""
         return not self.origin.once and await trio.to_thread.run_sync(self._state.is_repeatable)
 
-    async def read_again(self, link: Link, reused: int, whole: bool = False) -> SubmitReply:
+    async def read_again(
+        self, link: Link, reused: int, whole: bool = False, own: int = 0
+    ) -> SubmitReply:
         """Begin a pass that publishes the rows without a result. Call :meth:`alongside` next.
 
-        Only ``reused`` of the other rows count as those of earlier runs. If a ``whole`` pass
-        fails, the task stays as it was. The reply has the warnings that are new.
+        At most ``reused`` of the other rows count as those of earlier runs, and none of this run's
+        ``own``. If a ``whole`` pass fails, the task stays as it was. The reply has the warnings
+        that are new.
         """
+        self._own = own
         self.whole, told = whole, self._told.copy()
         self._taken, self._reused, self.submitted = threading.Semaphore(0), reused, False
         self._waiting.clear()
@@ -255,7 +259,7 @@ class Preparation:
         place = PartInfo(
             number, part.last, part.count, self.source, lock, task, part.expected, self.origin,
             str(part.keys.absolute()) if part.keys else "", part.sources, part.repeats,
-            min(part.reused, self._reused) if again else part.reused,
+            min(max(0, part.reused - self._own), self._reused) if again else part.reused,
             self.long_rows.waiting if part.last else 0, self._input, self.collect,
         )  # fmt: skip
         if self.model is not None:

@@ -331,6 +331,16 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
             return self.quorum
         return QUORUM if self.confidence is None else 1
 
+    @property
+    def has_only_own_gpu(self) -> bool:
+        """Whether it is of ``--gpu --local``, since only local commands resume completed jobs."""
+        return self.gpu and self.resume_completed
+
+    @property
+    def has_usual_bound(self) -> bool:
+        """Whether its table is to have the default bound. A local one has no stranger's rows."""
+        return self.audit is None and self.max_wrong is None and not self.resume_completed
+
     def cores_here(self, usable: int, testnet: bool) -> int:
         """Return on how many of its ``usable`` cores the publisher computes the job."""
         if self.own_cores is not None:

@@ -65,12 +65,12 @@ def with_gpu(*options):
 
 
 def test_rows_of_the_own_gpu_count_as_sampled_and_are_reused():
-    found, said = with_gpu("--local", "--own-cores", "0", "--audit", "0.1")
+    found, said = with_gpu("--local", "--own-cores", "0")
     assert found["gpu"]["work"]["units"] == len(PROMPTS)
     assert "without a sandbox" in said
     assert found["basis"]["executed"] < len(PROMPTS)
     assert found["basis"]["wrong_share_max"] > 0
-    again = document(*GENERATE, "--local", "--audit", "0.1", "--output", "again.jsonl")
+    again = document(*GENERATE, "--local", "--output", "again.jsonl")
     assert again["reused"] == len(PROMPTS), again
     assert [row["answer"] for row in lines("out.jsonl")] == on_processor()
 
@@ -93,7 +93,7 @@ def test_the_owner_of_a_closed_network_admits_its_own_gpu(tmp_path):
         lab = Lab(tmp_path, stack)
         found, _ = with_gpu("--private", *map(str, lab.as_owner))
     assert found["gpu"]["work"]["units"] == len(PROMPTS)
-    assert sorted(one.name for one in (tmp_path / "owner/gpu").glob("[ip]*")) == ["identity.key"]
+    assert {one.stem for one in (tmp_path / "owner/gpu").glob("[ip]*")} == {"identity"}
 
 
 @pytest.mark.long

@@ -73,6 +73,8 @@ def test_by_default_no_excerpt_of_a_sampled_table_has_a_wide_bound():
     few = embed(TEXTS[:100], output="few.parquet")
     assert (few["basis"]["wrong_share_max"], few.get("reused", 0)) == (0, 0)
     assert_right(vectors("few.parquet"), TEXTS[:100])
+    edited = embed([*TEXTS[900:920], "red red red green"], output="edited.parquet")
+    assert (edited["basis"]["wrong_share_max"], edited.get("reused", 0)) == (0, 0)
     assert command("verify", "few.parquet")["basis"] == few["basis"]
 
 

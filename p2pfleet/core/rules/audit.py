@@ -18,6 +18,8 @@ AUDITS_MIN = 300
 """So many clean audits bound the wrong share to 1 %."""
 AUDITS_REUSED = 200
 """A table that reuses a part of earlier jobs needs their rate to give it so many, for 1.5 %."""
+OWN_AUDITS, OWN_BLOCK_MIN, OWN_BLOCK_MAX = 84, 10, 50
+"""A job of the own GPU alone gets two lots of audits, but from 2 to 10 % of its rows."""
 LOT_BLOCKS = 56
 """37 blocks hold one attempt to 1 % of a lot; 56 also cover further attempts after a finding."""
 OPTIONAL_MIN = 16
@@ -44,6 +46,13 @@ def default_audits(units: int) -> int:
 def default_ppm(units: int) -> int:
     """Return the share of a job's units that is audited by default, in millionths."""
     return MILLION // max(1, units // default_audits(units))
+
+
+def own_gpu_ppm(units: int) -> int:
+    """Return that share for a job without strangers, where audits only look for a faulty card."""
+    large = min(units // OWN_BLOCK_MAX, default_audits(units))
+    audits = max(1, min(units // OWN_BLOCK_MIN, max(OWN_AUDITS, large)))
+    return MILLION // max(OWN_BLOCK_MIN, _ceil(units, audits))
 
 
 def is_too_sparse(block: int, covered: int, rows: int) -> bool:

@@ -186,7 +186,7 @@ class Lookup:
 
     async def _exceeds_bound(self, job: JobId) -> str:
         """Check the table's bound as if all wrong results of ``job`` were among the reused ones."""
-        if self.request.max_wrong is None and (self.request.audit is not None or not self.rows):
+        if self.request.max_wrong is None and not (self.request.has_usual_bound and self.rows):
             return ""
         part = JobPart.of(await self.outcomes.own_view(job))
         parts = [*self._bounded, part := part.in_rows() or part]

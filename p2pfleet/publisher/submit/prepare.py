@@ -502,7 +502,7 @@ async def _load(
     packs, warm = job.node.packs, job.node.warm
     storing = cleanup.enter_context(ThreadPoolExecutor(1)).submit(model.store, packs, job.pin)
     own_class = job.node.sandbox.report.capability.numeric_class
-    is_local = warm is not None or _has_only_own_gpu(request)
+    is_local = warm is not None or request.has_only_own_gpu
     short = is_local and stored is None and not job.publisher.estimates
     short = short and generation.may_be_short(request)
     try:
@@ -524,11 +524,6 @@ async def _load(
     cid, findings = storing.result(), None if earlier is None else earlier.generation
     cleanup.callback(model.free, packs)
     return _Loaded(bench, model, cid, bench.signature.needs, quantised, own_class, findings, short)
-
-
-def _has_only_own_gpu(request: SubmitRequest) -> bool:
-    """Whether the request is of ``--gpu --local``, which only local commands resume so."""
-    return request.gpu and request.resume_completed
 
 
 async def _defer(job: _Job, bench: FittingBench, model: JobModel, own_class: bytes) -> bool:
@@ -600,7 +595,7 @@ async def _plan(
     supply = Supply(crowd, audience.slots, audience.own_cores, job.publisher.upload_mbit)
     unit_ms = packed.size * packed.trial.first_us // 1000
     # Shards make room for volunteers to come, and a GPU waits 10 s in each for other members.
-    planned_ms = 0 if _has_only_own_gpu(request) else unit_ms
+    planned_ms = 0 if request.has_only_own_gpu else unit_ms
     shards, crowd, step_ms = plan_of(request, packed.table, planned_ms, supply)
     table = await trio.to_thread.run_sync(
         parted, packed.table, job.salt, shards, job.node.packs, job.keep

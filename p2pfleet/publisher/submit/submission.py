@@ -184,7 +184,7 @@ def audit_ppm(request: SubmitRequest, units: int = 1) -> int:
         # Of the rates that give this block, the highest is the share that is really executed.
         return audit.MILLION // audit.block_units(audit.ppm_for_block(block))
     if request.audit is None:
-        return audit.default_ppm(units)
+        return (audit.own_gpu_ppm if request.has_only_own_gpu else audit.default_ppm)(units)
     return _parts(Decimal(str(request.audit)), 10**6)
 
 

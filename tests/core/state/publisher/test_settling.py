@@ -387,3 +387,8 @@ def test_an_audit_that_a_crash_cut_off_is_not_forgotten() -> None:
     assert again.node.ended[job].counts == {"settled": 1}
     assert kinds(told) == {(0, ALICE): "failed audit", (0, MALLORY): "failed audit"}
     assert ReputationUpdate(0, ALICE, "failed audit") in moves(told)
+
+
+@pytest.mark.parametrize(("rows", "audits"), [(60, 6), (1_000, 84), (10_000, 200), (100_000, 316)])
+def test_the_own_gpu_alone_gets_a_smaller_sample(rows, audits):
+    assert math.ceil(rows / plan.block_units(plan.own_gpu_ppm(rows))) == audits
