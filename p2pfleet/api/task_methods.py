@@ -95,6 +95,8 @@ class TaskMethods:
         prefix: str = "",
         prompt_name: str | None = None,
         chunk: bool = False,
+        chunk_overlap: int | None = None,
+        pages: str | int | None = None,
         fast_decode: bool = False,
         pixel_range: str | tuple[float, float] | None = None,
         window: float | None = None,
@@ -118,7 +120,8 @@ class TaskMethods:
         Args:
             model: An ONNX file, a model folder, or ``"hf:org/name"``.
             texts: Strings, a DataFrame or Arrow table, or the path of a table or of a folder of
-                ``.txt`` files. Texts longer than the model's limit are truncated, with a warning.
+                ``.txt`` or PDF files, whose pages each give a row. Texts longer than the model's
+                limit are truncated, with a warning.
                 Other encoders take pictures or sound, as :meth:`classify` does.
             column: A table's column of texts. The default is the only plausible one.
             normalize: Scale each vector to unit length. The default follows the model.
@@ -127,6 +130,8 @@ class TaskMethods:
             prefix: Text to put before each text, such as ``"query: "`` for E5 models.
             prompt_name: The model's prompt to use instead.
             chunk: Embed each chunk of a long text instead of truncating it.
+            chunk_overlap: The tokens that each chunk repeats of the one before.
+            pages: The pages to read of each PDF file, as in ``"3-10"``.
             fast_decode: Decode large JPEG files at a reduced size, which changes results slightly.
             pixel_range: Black and white in pictures of over 8 bits, or ``"each"``.
             window: For sound, the seconds that the model hears at once; by default the model's.
@@ -171,6 +176,8 @@ class TaskMethods:
         multi_label: bool = False,
         pair: str | None = None,
         chunk: bool = False,
+        chunk_overlap: int | None = None,
+        pages: str | int | None = None,
         fast_decode: bool = False,
         pixel_range: str | tuple[float, float] | None = None,
         window: float | None = None,
@@ -209,6 +216,8 @@ class TaskMethods:
             multi_label: Score each of ``labels``, or each class of an adapter, independently.
             pair: A table's column of second texts, for a model that takes pairs.
             chunk: Give a result for each chunk of a long text instead of truncating it.
+            chunk_overlap: The tokens that each chunk repeats of the one before.
+            pages: The pages to read of each PDF file, as in ``"3-10"``.
             fast_decode: Decode large JPEG files at a reduced size, which changes results slightly.
             pixel_range: Black and white in pictures of over 8 bits, or ``"each"``.
             window: For sound, the seconds that the model hears at once; by default the model's.
@@ -313,6 +322,7 @@ class TaskMethods:
         *,
         query: str | None = None,
         passage: str | None = None,
+        pages: str | int | None = None,
         max_tokens: int | None = None,
         prompt_name: str | None = None,
         sheet: str | None = None,
@@ -332,8 +342,9 @@ class TaskMethods:
         Args:
             model: An ONNX file, a model folder, or ``"hf:org/name"``.
             pairs: Tuples ``(query, passage)``, a DataFrame or Arrow table, or the path of a table.
-            query: A table's column of queries.
+            query: A table's column of queries. For files and folders, the query itself.
             passage: A table's column of passages.
+            pages: The pages to read of each PDF file, as in ``"3-10"``.
             max_tokens: Truncate pairs to this many tokens instead of the model's limit.
             prompt_name: The model's prompt to put before each query.
             sheet: The sheet of an Excel workbook.
@@ -383,6 +394,7 @@ class TaskMethods:
         greys: int | None = None,
         rotate: int = 0,
         skip_blank: bool = True,
+        pages: str | int | None = None,
         precision: Precision | None = None,
         gpu: bool = False,
         sheet: str | None = None,
@@ -428,6 +440,7 @@ class TaskMethods:
             greys: Send pictures in so many shades of grey.
             rotate: Turn each picture clockwise by 90, 180 or 270 degrees.
             skip_blank: Mark blank pages, and do not show them to the model.
+            pages: The pages to read of each PDF or TIFF file, as in ``"3-10"``.
             precision: Store the weights in fewer bits; the loss is reported.
             gpu: Also compute on this machine's GPU, through PyTorch and without a sandbox. This
                 is experimental. Without a usable GPU, a :class:`JobWarning` says what is missing.

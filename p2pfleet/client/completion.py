@@ -138,13 +138,13 @@ class Completion:
             return False
         if not task.long_rows.waiting:
             return False
-        left = f"no result for {counted(task.long_rows.waiting, 'long prompt')}"
+        left = f"no result for {counted(task.long_rows.waiting, 'long row')}"
         if not await task.can_read_again():
             self.warn(f"{left}, because the input has changed. Run the task again.")
             return False
         waiting, count = task.long_rows.found, task.long_rows.next_pass()
         longest = sorted(waiting)[count - 1]
-        self.note(f"going on with {counted(count, 'long prompt')} of up to {longest:,} tokens")
+        self.note(f"going on with {counted(count, 'long row')} of up to {longest:,} tokens")
         try:
             reply = await task.read_again(
                 self.link, view.get("reused", 0), count <= FIRST_PART_ANSWERS

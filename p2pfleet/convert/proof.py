@@ -26,7 +26,7 @@ from p2pfleet.tables.inputs import Array, arrays_from_bundle
 from p2pfleet.tables.inputs.bundle_file import read_bundles
 from p2pfleet.tables.inputs.row_index import read_row_index
 from p2pfleet.tasks.task import prepare_task, task_class, task_results
-from p2pfleet.tasks.text.encoder import DEFAULT_MAX_TOKENS
+from p2pfleet.tasks.text.encoder import USUAL_TOKENS
 from p2pfleet.tasks.transcribe.graph_format import HEADER
 
 TOLERANCE = 1e-3
@@ -87,7 +87,7 @@ def write_probes(path: Path, **settings: object) -> None:
         "pictures": pictures,
     }
     probes["questioned"] = dict(islice(pictures.items(), 2))  # of a language model
-    more = {"longest": DEFAULT_MAX_TOKENS, "passage": PASSAGE, **settings}
+    more = {"longest": USUAL_TOKENS, "passage": PASSAGE, **settings}
     path.write_text(json.dumps(probes | more), "utf-8")
 
 

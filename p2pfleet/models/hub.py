@@ -157,6 +157,21 @@ def download(
     return ModelSource(onnx, repository.name, onnx.parents[chosen.count("/")], repository)
 
 
+def sentence_settings(name: str) -> Path:
+    """Fetch what a model has for sentence-transformers, and return its folder.
+
+    Raises:
+        P2pfleetError: It has no such settings, or cannot be fetched.
+    """
+    repository = open_repository(f"hf:{name}", progress=False)
+    if "modules.json" not in repository.files:
+        raise usage_error(f"{name} has no modules.json.", "Use a sentence-transformers model.")
+    for file in repository.files:
+        if _MODULE_FILE.fullmatch(file) or file == "config_sentence_transformers.json":
+            repository.fetch(file)
+    return repository.fetch("modules.json").parent
+
+
 def open_repository(spec: str, *, progress: bool) -> HubRepository:
     """List the repository that ``spec`` names. Raises :class:`P2pfleetError`."""
     reference = _parse(spec)

@@ -52,6 +52,7 @@ class ModelSource:
         label_layer: For the picture encoder of a model like CLIP: given texts, returns the matrix
             that turns a picture's unit vector into their logits, and the bias if each is scored
             by itself.
+        settings: The folder of its original, for the files that an export lacks.
     """
 
     onnx: Path
@@ -63,6 +64,7 @@ class ModelSource:
     label_layer: Callable[[Sequence[str]], tuple[Any, float | None]] | None = field(
         default=None, compare=False
     )
+    settings: Path | None = None
 
     def file(self, relative: str) -> Path | None:
         """Find a companion file beside the ONNX file, or else in the model's top folder.
@@ -75,7 +77,8 @@ class ModelSource:
         """
         if Path(relative).anchor or ".." in Path(relative).parts:
             return None
-        paths = (folder / relative for folder in (self.onnx.parent, self.root) if folder)
+        folders = filter(None, (self.onnx.parent, self.root, self.settings))
+        paths = (folder / relative for folder in folders)
         return next((path for path in paths if path.is_file()), None)
 
 

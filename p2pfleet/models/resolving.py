@@ -14,7 +14,7 @@ from p2pfleet.extras import require
 from p2pfleet.models.layout import ModelSource, NotOnnx, Repository, choose_file, refuse_gguf
 
 _HUB_PREFIX = "hf:"
-_LIKE_A_REPOSITORY = re.compile(r"\w[\w-]*/\w[\w.-]*(?<!\.onnx)")
+LIKE_A_REPOSITORY = re.compile(r"\w[\w-]*/\w[\w.-]*(?<!\.onnx)")
 _HUB_HOST = r"(?i:(?:https?://)?(?:www\.)?(?:huggingface|hf)\.co)"
 _HUB_PAGE = re.compile(
     r"((?:models/)?[^/]+(?:/[^/]+)??)(?:/(tree|blob|blame|raw|resolve|commits?)"
@@ -131,7 +131,7 @@ def _reading(text: str) -> Iterator[None]:
         yield
     except OSError as error:
         advice = "Check the path."
-        if _LIKE_A_REPOSITORY.fullmatch(text):
+        if LIKE_A_REPOSITORY.fullmatch(text):
             advice += f" For a model on the Hugging Face Hub, write {_HUB_PREFIX}{text}"
         raise usage_error(
             f"The model {text} cannot be read: {error.strerror or error}.", advice

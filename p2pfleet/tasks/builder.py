@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+import numpy as np
 
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.core.model.decoding import Decoding
@@ -21,8 +24,9 @@ from p2pfleet.models import ModelSource
 from p2pfleet.publisher.submit import legacy
 from p2pfleet.tables.inputs import Array, bundle_from_arrays
 from p2pfleet.tables.inputs.bundle_file import SUFFIX, BundleWriter
+from p2pfleet.tables.inputs.carried import expanded
 from p2pfleet.tables.inputs.row_index import Reference, RowIndexWriter
-from p2pfleet.tasks.long_rows import LongRows, Postponed
+from p2pfleet.tasks.long_rows import LongRows, Postponed, usual_tokens
 from p2pfleet.tasks.medium import TEXTS, Medium
 from p2pfleet.tasks.model_file import LinkStored, ModelFile
 from p2pfleet.tasks.row_keys import ModelKey, Reuse, RowPlaces, Unlimited, input_keys
@@ -37,6 +41,7 @@ MIN_UNITS = 8
 SMALL_UNITS_MAX = MAX_UNITS // 2
 """Further units are large ones, so that the rows of a very large job fit into ``MAX_UNITS``."""
 WINDOW_BYTES = 64 * 2**20
+TRUNCATED = "truncated"
 
 SAME_INPUT = "same-input"
 """Stands for the first word of a ``resume_mark`` that an earlier task on this input has left."""
@@ -121,17 +126,23 @@ class Cuts(NamedTuple):
     small_end: Callable[[], bool] = bool
 
 
+class Truncated(np.ndarray):
+    """The type of a row that lacks a part of its text."""
+
+
 class Encoder(Protocol):
     """Turns the values of rows into a model's inputs, as ``TextEncoder`` does.
 
     ``window`` is the number of rows that are sorted by length together, ``at_once`` the number
     that keeps all cores busy, and ``notes`` are the choices that were made for the user.
     ``first_part`` is the summed length of the rows in the first job of a long input.
+    A row beyond ``usual_length``, if that is not 0, may wait for a later pass (``long_rows``).
     """
 
     window: int
     first_part: int = 2**20
     at_once: int = 1
+    usual_length: int = 0
     notes: list[str]
 
     def encode(self, items: Sequence[object]) -> list[Array | BadItem]:
@@ -228,7 +239,7 @@ class JobBuilder:
             tried = "sample" if rows.sample else "input"
             raise usage_error(
                 f"no row of the {tried} can be used; {self._first_fault}.",
-                f"This model takes {medium.plural}: check the input.",
+                f"Check the input: this task reads {medium.plural}.",
             )
         if self._failed:
             lost = f"{self._failed:,} of {self.count:,} rows cannot be used and get no result"
@@ -333,7 +344,7 @@ class JobBuilder:
         chunks = self._input.read(
             columns, self.notes, choose=choose, names=names, warnings=self.warnings
         )
-        for chunk in self._open.enter_context(closing(chunks)):
+        for chunk in self._open.enter_context(closing(medium.load(chunks))):
             yield chunk
             if not medium.windowed:
                 self.progress(self._input.done.items + len(chunk.items))
@@ -448,6 +459,8 @@ class JobBuilder:
         hashed, order = self.look_up(hashed, sum(map(len, usable.values()))), list(usable)
         keys = dict(zip(order, hashed, strict=True))
         new = {order[at]: usable[order[at]] for at in self.places.missing(hashed)}
+        later = self._postponed(encoder, usable, keys, new)
+        new = {at: row for at, row in new.items() if keys[at] not in later}
         units = [(one, [keys[at] for at in one]) for one in _groups(new, graph, encoder, large)]
         self.places.find_units(own for _, own in units)
         for group, own in units:
@@ -457,11 +470,23 @@ class JobBuilder:
                 bundle = bundle_from_arrays(arrays, graph.signature)
                 self.places.add(own, self.add_unit(bundle, self._name(self._word, group)))
         for at, key in keys.items():
-            places[at] = self.places.use(key)
+            places[at] = later.get(key) or self.places.use(key)
         start = 0
         for chunk in chunks:
-            self.add_rows(chunk, places[start : start + chunk.columns.num_rows])
-            start += chunk.columns.num_rows
+            part = slice(start, start := start + chunk.columns.num_rows)
+            self.add_rows(_marked(chunk, rows[part]), places[part])
+
+    def _postponed(
+        self, encoder: Encoder, rows: Mapping[int, Array], keys: Mapping[int, bytes],
+        new: Collection[int],
+    ) -> dict[bytes, Postponed]:  # fmt: skip
+        """Return the keys of those ``new`` rows that wait for a later pass, with their errors."""
+        if not (encoder.usual_length and rows):
+            return {}
+        long, uses = self.long_rows, Counter(keys.values())
+        long.most = long.most or max(encoder.usual_length, usual_tokens([*map(len, rows.values())]))
+        faults = ((keys[at], long.fault(len(rows[at]), uses[keys[at]])) for at in new)
+        return {key: fault for key, fault in faults if fault}
 
     def _write_model(self, graph: Graph, encoder: Encoder, rows: Mapping[int, Array]) -> None:
         """Write the model, in the form of a release if that began the job with these ``rows``."""
@@ -484,6 +509,18 @@ class JobBuilder:
 def job_title(kind: str, model: ModelSource) -> str:
     """Return the name that a task's job has by default."""
     return "".join(filter(str.isprintable, f"{kind} {model.name}"))[:MAX_NAME_CHARS]
+
+
+def _marked(chunk: Chunk, rows: Sequence[object]) -> Chunk:
+    """Add the column ``truncated``, if one of the chunk's ``rows`` is."""
+    import pyarrow as pa
+
+    if not any(marks := [isinstance(row, Truncated) or None for row in rows]):
+        return chunk
+    name = f"text_{TRUNCATED}" if TRUNCATED in chunk.columns.schema.names else TRUNCATED
+    return replace(
+        chunk, columns=expanded(chunk.columns, range(len(rows)), {name: pa.array(marks)})
+    )
 
 
 def _encoded(encoder: Encoder, items: Sequence[object]) -> list[Array | BadItem]:

@@ -12,6 +12,7 @@ from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.extras import require
 from p2pfleet.models import ModelSource
 from p2pfleet.tables.inputs import Array
+from p2pfleet.tasks.builder import Truncated
 from p2pfleet.tasks.model_config import ADVICE, read_json
 from p2pfleet.tasks.sources import BadItem
 from p2pfleet.tasks.text.chat_template import (
@@ -108,7 +109,7 @@ class ChatPairEncoder(TextEncoder):
             else:
                 self._truncated += 1
                 cut = slice(self.limit - self._suffix, len(rows[at]) - self._suffix)
-                found[at] = np.delete(rows[at], cut, axis=0)
+                found[at] = np.delete(rows[at], cut, axis=0).view(Truncated)
         return [found[at] for at in range(len(items))]
 
     def _tokens(self, pairs: Sequence[tuple[str, str]]) -> list[Array | BadItem]:

@@ -24,6 +24,7 @@ from p2pfleet.tasks.class_scores import class_labels, class_logits, listed_label
 from p2pfleet.tasks.medium import PICTURE_ENCODER, PICTURES, SOUNDS
 from p2pfleet.tasks.model_config import read_json
 from p2pfleet.tasks.options import ClassifyOptions
+from p2pfleet.tasks.pages.media import picture_medium, text_medium
 from p2pfleet.tasks.pictures.pixel_range import parse_range
 from p2pfleet.tasks.sentence_modules import check_no_modules, pair_activation
 from p2pfleet.tasks.sound.detections import NOT_FINITE_SOUND, detections
@@ -97,7 +98,7 @@ class Classify(ClassifyOptions, Task):
 
             pictures = PictureEncoder(graph, job, self)
             self._store(job, self._match(graph, job) if own else self._extend(graph, job))
-            pictures.write(graph)
+            pictures.write(graph, picture_medium(self.pages))
             return
         if own and graph.output("text_embeds"):
             raise usage_error(
@@ -106,7 +107,8 @@ class Classify(ClassifyOptions, Task):
             )
         check_no_modules(job.model)
         second = {} if self.pair is None else {"pair": self.pair}
-        rows, has_pairs = _with_pairs(job.read({"column": self.column, **second}))
+        medium = text_medium(job.source, bool(self.column or second), self.pages)
+        rows, has_pairs = _with_pairs(job.read({"column": self.column, **second}, medium))
         if has_pairs := has_pairs or bool(second):
             self._check_pairs(own)
         texts: TextEncoder
@@ -123,7 +125,9 @@ class Classify(ClassifyOptions, Task):
             labels = self._extend(graph, job)
             _check_single_texts(job, labels)
         self._store(job, labels)
-        job.write_batches(graph, texts, split_documents(rows, texts) if self.chunk else rows)
+        if self.chunk:
+            rows = split_documents(rows, texts, self.chunk_overlap or 0)
+        job.write_batches(graph, texts, rows)
 
     def _extend(self, graph: Graph, job: JobBuilder) -> list[str]:
         labels = _extend(graph, job, names=self.labels or (), multi_label=self.multi_label)

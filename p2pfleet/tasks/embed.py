@@ -19,8 +19,9 @@ from p2pfleet.tasks.embedding_batch import read_texts, with_responses
 from p2pfleet.tasks.medium import PICTURES, SOUNDS
 from p2pfleet.tasks.model_config import ADVICE, read_json
 from p2pfleet.tasks.options import EmbedOptions
+from p2pfleet.tasks.pages.media import picture_medium
 from p2pfleet.tasks.pictures.pixel_range import parse_range
-from p2pfleet.tasks.pooling import pool, read_pooling
+from p2pfleet.tasks.pooling import pool, read_pooling, with_original_settings
 from p2pfleet.tasks.sentence_modules import (
     AFTER_POOLING,
     MODEL_CONFIG,
@@ -78,13 +79,17 @@ class Embed(EmbedOptions, Task):
 
             pictures = PictureEncoder(graph, job, self)
             _embed_pictures(graph, job, self)
-            pictures.write(graph)
+            pictures.write(graph, picture_medium(self.pages))
             return
+        if self.pooling is None and graph.output("sentence_embedding", "text_embeds") is None:
+            job.model = with_original_settings(job.model, job.notes)
         prefix = self.prefix or named_prompt(job.model, self.prompt_name, job.notes)
         texts = TextEncoder(graph, job.model, self.max_tokens, prefix)
         width = _embed_texts(graph, job, self, texts, bool(prefix))
-        rows = read_texts(job, self.column, texts, width, self.chunk)
-        job.write_batches(graph, texts, split_documents(rows, texts) if self.chunk else rows)
+        rows = read_texts(job, self, texts, width)
+        if self.chunk:
+            rows = split_documents(rows, texts, self.chunk_overlap or 0)
+        job.write_batches(graph, texts, rows)
 
     @staticmethod
     def results(about: Mapping[str, Any]) -> TaskResults:
@@ -181,7 +186,7 @@ def _embed_texts(
             job.notes.append(f"the model's output {pooled.name!r} may already be normalised")
     else:
         tokens = _poolable(graph, task, tokens, modules, folder)
-        modes = _pooling_modes(source, task, modes, assumed)
+        modes = _pooling_modes(source, task, modes)
         like, width = tokens, (_width(tokens) or 0) * len(modes) or None
         vector = pool(graph, graph.cast(tokens.name), texts.mask, modes, skip)
         if not modules and task.normalize is None:
@@ -194,7 +199,7 @@ def _embed_texts(
         vector = graph.add("Gather", vector, graph.constant(range(size), np.int64), axis=1)
         width = size
     graph.finish(normalized(graph, vector) if task.normalize else vector, OUTPUT, like, width)
-    _state_assumptions(job, task, graph.name, modules, folder, modes, texts.limit, assumed)
+    _state_assumptions(job, task, graph.name, modules, modes, texts.limit, assumed)
     return width
 
 
@@ -234,21 +239,19 @@ def _poolable(
     return tokens
 
 
-def _pooling_modes(
-    source: ModelSource, task: Embed, stated: list[str], assumed: dict[str, str]
-) -> list[str]:
-    """Return the user's pooling, or else the model's, or else one that is added to ``assumed``."""
-    if task.pooling is not None:
-        return [_mode(task.pooling)]
-    if stated:
-        return stated
-    mode = "lasttoken" if _is_causal(source) else "mean"
-    assumed["pooling"] = f"{mode.replace('lasttoken', 'last-token')} pooling"
-    return [mode]
+def _pooling_modes(source: ModelSource, task: Embed, stated: list[str]) -> list[str]:
+    """Return the user's pooling, or else the model's. A wrong one would give plausible vectors."""
+    if task.pooling is None and not stated:
+        raise usage_error(
+            f"{source.name} does not state its pooling, and names no original that can be asked.",
+            "Give the original model's hub name, which is converted automatically. Or set "
+            f"{option('pooling')} to mean, cls, max or last, as its model card says.",
+        )
+    return stated if task.pooling is None else [_mode(task.pooling)]
 
 
 def _state_assumptions(
-    job: JobBuilder, task: Embed, name: str, modules: list[Module], folder: str,
+    job: JobBuilder, task: Embed, name: str, modules: list[Module],
     modes: list[str], limit: int, assumed: dict[str, str],
 ) -> None:  # fmt: skip
     """Tell the user what was guessed because the model's files do not say it."""
@@ -262,10 +265,10 @@ def _state_assumptions(
         )
     if assumed:
         job.assumptions.append(
-            f"{name} has no {f'{folder}/config.json' if modules else 'modules.json'}, so "
-            f"this job assumes {', '.join(assumed.values())}. If it is an export of a "
-            "sentence-transformers model, give the original's hub name, which is converted "
-            f"automatically. Otherwise set {', '.join(map(option, assumed))} by its model card."
+            f"{name} has no modules.json, so this job assumes {', '.join(assumed.values())}. "
+            "If it is an export of a sentence-transformers model, give the original's hub "
+            f"name, which is converted automatically. Otherwise set "
+            f"{', '.join(map(option, assumed))} by its model card."
         )
 
 
@@ -288,11 +291,6 @@ def _unsupported(modules: list[Module]) -> str:
     """Name the first module that does not fit: Transformer, Pooling, then ``AFTER_POOLING``."""
     expected = chain([("Transformer",), ("Pooling",)], repeat(AFTER_POOLING))
     return next((m.kind for m, ok in zip(modules, expected, strict=False) if m.kind not in ok), "")
-
-
-def _is_causal(source: ModelSource) -> bool:
-    config = read_json(source, "config.json")
-    return "ForCausalLM" in str(config.get("architectures")) and bool(config.get("is_causal", True))
 
 
 def _mode(pooling: str) -> str:

@@ -25,6 +25,8 @@ from p2pfleet.tasks.openai_batch import (
     response_lines,
     texts_of,
 )
+from p2pfleet.tasks.options import EmbedOptions
+from p2pfleet.tasks.pages.media import text_medium
 from p2pfleet.tasks.sources import BadItem, Chunk, is_batch_file
 from p2pfleet.tasks.text.encoder import TextEncoder, text_of
 
@@ -33,25 +35,24 @@ _FORMATS = ("float", "base64")
 
 
 def read_texts(
-    job: JobBuilder, column: str | None, encoder: TextEncoder, width: int | None, chunked: bool
+    job: JobBuilder, task: EmbedOptions, encoder: TextEncoder, width: int | None
 ) -> Iterator[Chunk]:
     """Yield the rows of the job's source; for a batch file, one row for each text of a request.
 
     Args:
         job: The job that is being prepared.
-        column: The table's column of texts, if the user names one.
+        task: The options of the task.
         encoder: Counts the tokens of each text.
         width: The length of the model's vectors, if it is known.
-        chunked: The task cuts long texts into chunks.
 
     Raises:
         P2pfleetError: A request asks for something that is not supported.
     """
 
     def choose(table: Table) -> str | None:
-        if column is not None or not is_batch_file(table):
+        if task.column is not None or not is_batch_file(table):
             return None
-        if chunked:
+        if task.chunk:
             raise usage_error(
                 f"{table.name} is an OpenAI batch file, which gets one vector per text.",
                 f"Omit {option('chunk', True)}, or put the texts into a table.",
@@ -60,7 +61,8 @@ def read_texts(
         return table.column("body")
 
     reader, first = BatchReader([EMBEDDINGS], job.notes), 0
-    for chunk in job.read({"column": column}, choose=choose):
+    medium = text_medium(job.source, task.column is not None, task.pages)
+    for chunk in job.read({"column": task.column}, medium, choose=choose):
         if not job.about.get("batch_file"):
             yield chunk
             continue

@@ -14,6 +14,7 @@ from p2pfleet.tables.inputs.formats import is_table
 from p2pfleet.tables.inputs.formats.table import is_missing
 from p2pfleet.tasks.listing import resolved
 from p2pfleet.tasks.medium import PICTURES, TEXTS, Medium
+from p2pfleet.tasks.pages.media import text_medium
 from p2pfleet.tasks.sources import SAMPLE_ROWS, BadItem, read_source
 
 # Such a value is meant as a picture, and so must get an error instead of the vector of its letters.
@@ -52,7 +53,7 @@ def input_medium(
     try:
         items, of_pictures = read(PICTURES)
     except P2pfleetError:
-        read(TEXTS)  # reports a faulty input before the download
+        read(text_medium(start, column is not None))  # reports a faulty input before the download
         return TEXTS, source
     if not _are_pictures(items):
         return TEXTS, source

@@ -58,7 +58,7 @@ def names_tables(source: object) -> bool:
         isinstance(source, list | tuple)
         and bool(source)
         and all(
-            isinstance(one, str | Path) and _has_rows(one) and os.path.isfile(one) for one in source
+            isinstance(one, str | Path) and has_rows(one) and os.path.isfile(one) for one in source
         )
     )
 
@@ -91,7 +91,7 @@ class Listing:
             else:
                 found.append(path)
         firsts = [one if isinstance(one, Path) else one[0] / one[1][0] for one in found]
-        tables = list(filter(_has_rows, firsts))
+        tables = list(filter(has_rows, firsts))
         check_no_log(one for one in found if isinstance(one, Path))
         if not tables and (unread := list(filter(is_unread_table, firsts))):
             raise usage_error(f"these tables cannot be read: {some(unread)}.", UNREAD_REMEDY)
@@ -118,7 +118,7 @@ class Listing:
     @property
     def has_tables(self) -> bool:
         """Whether the files are tables. Otherwise each is one row."""
-        return any(_has_rows(path) for _, path in islice(self.files(), 1)) or self.is_one_table
+        return any(has_rows(path) for _, path in islice(self.files(), 1)) or self.is_one_table
 
     def files(self) -> Iterator[tuple[str, Path]]:
         """Yield each file's name for the results, and its path."""
@@ -139,7 +139,7 @@ class Listing:
             if not (one.lower().endswith(suffixes) or self.own.has(folder / one))
         ]
         if (self.by_column or not found) and (tables := self._tables(folder, rest)):
-            found, rest = tables, [one for one in (*found, *rest) if not _has_rows(one)]
+            found, rest = tables, [one for one in (*found, *rest) if not has_rows(one)]
             if unread := [folder / one for one in rest if is_unread_table(one)]:
                 self.warnings.append(
                     f"tables that cannot be read are skipped: {some(unread)}. {UNREAD_REMEDY}"
@@ -158,7 +158,7 @@ class Listing:
     def _tables(self, folder: Path, names: list[str]) -> list[str]:
         """Choose the tables of one kind among the files of a folder."""
         # Excel puts "~$name" beside a workbook while it is open.
-        paths = {folder / one: one for one in names if _has_rows(one) and "/~$" not in f"/{one}"}
+        paths = {folder / one: one for one in names if has_rows(one) and "/~$" not in f"/{one}"}
         parents = {one.parent for one in paths}
         saved = {one: _saved_shards(one) for one in parents}
         inner = {above for one in parents for above in (one, *one.parents)} - {
@@ -183,7 +183,7 @@ class Listing:
         return [paths[one] for one in chosen]
 
 
-def _has_rows(name: str | Path) -> bool:
+def has_rows(name: str | Path) -> bool:
     """Whether one of several files is a table. A text file is then one row."""
     return is_table(name) and table_suffix(Path(name)) != ".txt"
 

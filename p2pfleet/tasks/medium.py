@@ -53,6 +53,7 @@ class Medium:
         windowed: An item becomes several rows, whose reader reports the progress.
         ignores: Options of other media that are accepted and have no effect.
         split: Turns chunks into ones with an item for each page.
+        load: Replaces the pages in chunks by their texts or pixels.
     """
 
     plural: str
@@ -67,10 +68,12 @@ class Medium:
     windowed: bool = False
     ignores: tuple[str, ...] = ()
     split: Callable[[Generator[Any]], Generator[Any]] | None = None
+    load: Callable[[Generator[Any]], Generator[Any]] = lambda chunks: chunks
 
     def check_options(self, model: str, task: TaskOptions, *refused: str) -> None:
         """Raise :class:`P2pfleetError` for an option of another medium, or a ``refused`` one."""
         others = {FOR_TEXT, FOR_PICTURES, FOR_SOUND} - {self.options}
+        refused += ("pages",) if self.windowed and hasattr(task, "pages") else ()
         # On the command line, --window is a term of the job unless the model takes sound.
         ignored = self.ignores if uses_keywords() else (*self.ignores, "window")
         foreign = [name for name, one in task.declared().items() if one.group in others]

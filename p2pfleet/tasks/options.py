@@ -81,6 +81,8 @@ Column = Annotated[str | None, Option(
     INPUT, "The table's column to read, if there is a choice.", "NAME")]
 MaxTokens = Annotated[int | None, Option(
     FOR_TEXT, "Truncate texts to N tokens (default: the model's limit).", "N", check_count)]
+Pages = Annotated[str | int | None, Option(
+    INPUT, "Read only these pages of each document, as in 3-10 or 1,5-.", "PAGES")]
 PromptName = Annotated[str | None, Option(
     FOR_TEXT, "Apply one of the model's own prompts, such as 'query'.", "NAME", _string)]
 Track = Annotated[int | None, Option(
@@ -93,10 +95,14 @@ class MediaOptions(TaskOptions):
     """The options of a task whose model may take text, pictures or sound."""
 
     column: Column = None
+    pages: Pages = None
     max_tokens: MaxTokens = None
     chunk: Annotated[bool, Option(
         FOR_TEXT, "Give a row for each chunk of a long text, with its offsets, instead of "
         "truncating.")] = False
+    chunk_overlap: Annotated[int | None, Option(
+        FOR_TEXT, "Begin each chunk with the last N tokens of the one before (default: 0).", "N",
+        lambda value: None if value == 0 else check_count(value))] = None
     pixel_range: Annotated[str | tuple[float, float] | None, Option(
         FOR_PICTURES, "The values of black and white in pictures of over 8 bits, or each picture's "
         "own extremes (default: the bits that the whole input uses).", "LOW:HIGH|each")] = None
@@ -113,6 +119,14 @@ class MediaOptions(TaskOptions):
         FOR_SOUND, "The sample rate that the model was trained at, if it states none.",
         "HZ", _rate)] = None
     track: Track = None
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.chunk_overlap is not None and not self.chunk:
+            raise usage_error(
+                f"{option('chunk_overlap')} applies only to chunks.",
+                f"Add {option('chunk', True)}.",
+            )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -150,8 +164,10 @@ class ClassifyOptions(MediaOptions):
 
 @dataclass(frozen=True, kw_only=True)
 class RerankOptions(TaskOptions):
-    query: Annotated[str | None, Option(INPUT, "The table's column of queries.", "NAME")] = None
+    query: Annotated[str | None, Option(
+        INPUT, "The table's column of queries. For files, the query itself.", "NAME")] = None
     passage: Annotated[str | None, Option(INPUT, "The table's column of passages.", "NAME")] = None
+    pages: Pages = None
     max_tokens: MaxTokens = None
     prompt_name: PromptName = None
 
@@ -179,6 +195,7 @@ class TranscribeOptions(TaskOptions):
 @dataclass(frozen=True, kw_only=True)
 class GenerateOptions(TaskOptions):
     column: Column = None
+    pages: Pages = None
     prompt: Annotated[str | PathLike[str] | None, Option(
         PROMPTS, 'Make prompts from columns, as in "Rate {title}: {text}".', "TEXT")] = None
     prompt_file: Annotated[str | PathLike[str] | None, Option(
@@ -195,7 +212,8 @@ class GenerateOptions(TaskOptions):
     hint: Annotated[bool, Option(
         RESULTS, "Do not add the schema or choices to the prompts.", flag="--no-hint")] = True
     think: Annotated[bool | None, Option(
-        RESULTS, "Switch a model's thinking on, which adds a column 'reasoning', or off.")] = None
+        RESULTS, "Switch a model's thinking on, which adds a column 'reasoning', or off (default: "
+        "as its chat template has it).")] = None
     max_tokens: Annotated[int | None, Option(
         RESULTS, "The longest answer (default: a batch request's own limit, 4096 for a picture, "
         "2048 with --think, or 256; more for a schema with many fields).", "N")] = None

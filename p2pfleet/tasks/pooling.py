@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from p2pfleet.core.errors import option, usage_error
+from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.models import ModelSource
+from p2pfleet.models.resolving import LIKE_A_REPOSITORY
 from p2pfleet.tasks.model_config import check_fields, read_json
 
 if TYPE_CHECKING:
@@ -32,6 +35,20 @@ def read_pooling(source: ModelSource, name: str) -> tuple[list[str], bool]:
     stated: Any = config.get("pooling_mode") or [m for key, m in flags.items() if config.get(key)]
     modes = [str(mode) for mode in (stated if isinstance(stated, list) else [stated])]
     return modes or (["mean"] if config else []), bool(config.get("include_prompt", True))
+
+
+def with_original_settings(source: ModelSource, notes: list[str]) -> ModelSource:
+    """Give an export that has lost its settings those of the hub's model that it names."""
+    name = str(read_json(source, "config.json").get("_name_or_path"))
+    has_own = source.file("modules.json") or source.file("1_Pooling/config.json")
+    if has_own or not LIKE_A_REPOSITORY.fullmatch(name):
+        return source
+    from p2pfleet.models.hub import sentence_settings
+
+    with suppress(P2pfleetError):  # the task then refuses, and names the options
+        source = replace(source, settings=sentence_settings(name))
+        notes.append(f"using the pooling and the other settings of its original, {name}")
+    return source
 
 
 def pool(graph: Graph, tokens: str, given: Value | None, modes: list[str], skip: int = 0) -> str:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from typing import Any
 
 from p2pfleet.core.errors import usage_error
@@ -10,8 +11,11 @@ from p2pfleet.tables.inputs.row_index import TaskResults
 from p2pfleet.tasks.builder import JobBuilder
 from p2pfleet.tasks.chat_pairs import ChatPairEncoder, takes_messages
 from p2pfleet.tasks.class_scores import class_labels, class_logits
+from p2pfleet.tasks.listing import has_rows
 from p2pfleet.tasks.options import RerankOptions
+from p2pfleet.tasks.pages.media import files_of, text_medium
 from p2pfleet.tasks.sentence_modules import activate, check_no_modules, pair_activation
+from p2pfleet.tasks.sources import BadItem, Chunk
 from p2pfleet.tasks.task import Task, register
 from p2pfleet.tasks.text.config import named_prompt
 from p2pfleet.tasks.text.encoder import TextEncoder
@@ -45,7 +49,18 @@ class Rerank(RerankOptions, Task):
         if not graph.is_probability(logits.name):
             scores = activate(graph, scores, pair_activation(job.model) or "torch.nn.Sigmoid")
         graph.finish(scores, OUTPUT, logits, 1)
-        job.write_batches(graph, pairs, job.read({"query": self.query, "passage": self.passage}))
+        job.write_batches(graph, pairs, self._pairs(job))
+
+    def _pairs(self, job: JobBuilder) -> Iterator[Chunk]:
+        """Files are passages, and the option ``query`` is then the query itself."""
+        medium = text_medium(job.source, self.passage is not None, self.pages)
+        files = [] if self.passage or not self.query else files_of(job.source, medium)
+        if not files or has_rows(files[0]):
+            yield from job.read({"query": self.query, "passage": self.passage}, medium)
+            return
+        for chunk in job.read({"passage": None}, medium):
+            items = (one if isinstance(one, BadItem) else (self.query, one) for one in chunk.items)
+            yield replace(chunk, items=list(items))
 
     @staticmethod
     def results(about: Mapping[str, Any]) -> TaskResults:

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 SAMPLE_ROWS = 200
 MISSING = "the value is missing"
+MODIFIED = "the file was modified while it was being read"
 _NO_TABLE = (
     "Omit it for a list of values. A table is a DataFrame, a list of dicts, the paths of existing "
     "tables, or one split of a Dataset that neither streams nor has a transform."
@@ -153,7 +154,8 @@ def read_source(
         if len(columns) > 1:
             raise usage_error(
                 f"this task reads {len(columns)} values for each row, but a file gives one.",
-                f"Give a table, and name its columns with {' and '.join(map(option, columns))}.",
+                f"Give a table, and name its columns with {' and '.join(map(option, columns))}."
+                + f" Or give the query's text as {option('query')}." * ("query" in columns),
             )
         files = source.files()
         while some := list(islice(files, medium.chunk)):
@@ -191,7 +193,7 @@ def item_file(path: Path, limit: int) -> Iterator[Callable[[], None]]:
         status = path.stat()
     except (OSError, ValueError) as error:
         reason = getattr(error, "strerror", None) or error
-        raise BadItem(f"the file cannot be read: {reason}") from None
+        raise BadItem(f"the file cannot be read: {reason}: {printable(str(path)):.200}") from None
     if not stat.S_ISREG(status.st_mode):
         raise BadItem("not a regular file")
     if status.st_size > limit:
@@ -199,7 +201,7 @@ def item_file(path: Path, limit: int) -> Iterator[Callable[[], None]]:
 
     def check() -> None:
         if file_state(path) not in (None, (status.st_size, status.st_mtime_ns)):
-            raise BadItem("the file was modified while it was being read")
+            raise BadItem(MODIFIED)
 
     try:
         yield check
@@ -375,7 +377,9 @@ def cell_file(cell: object, folder: Path) -> object:
     if not cell.strip():
         return None
     name = cell if "\0" in cell else os.path.expanduser(cell.strip())
-    return folder / name if os.path.exists(folder / name) else Path(name)
+    spellings = dict.fromkeys((name, name.replace("\\", "/")))  # the table may be from Windows
+    places = (start / one for one in spellings for start in (folder, Path()))
+    return next(filter(os.path.exists, places), Path(name))
 
 
 def _can_hold(kind: pa.DataType, files: bool) -> bool:

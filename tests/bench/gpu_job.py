@@ -57,7 +57,8 @@ def main(given, folder):
     (folder / "in.txt").write_text("".join(prompt.format(7919 * n, n) for n in range(given.rows)))
     variables = {"P2PFLEET_GPU_PYTHON": str(python), "P2PFLEET_GPU_DEVICE": DEVICE}
     variables |= {"XDG_CACHE_HOME": str(folder / "cache"), "PYTHONPATH": str(CHECKOUT)}
-    command = [sys.executable, "-m", "p2pfleet", "generate", model, "in.txt", *WORKS[given.work]]
+    command = [sys.executable, "-m", "p2pfleet", "generate", model, "in.txt", "--anew"]
+    command += WORKS[given.work]
     command += ["--no-think", "--gpu", "--local", "--json", "--output", "out.jsonl"]
     began = time.monotonic()
     found = json.loads(subprocess.check_output(command, cwd=folder, env=os.environ | variables))

@@ -68,7 +68,7 @@ def main():
 
     from p2pfleet import Client
     from p2pfleet.convert import Converter
-    from p2pfleet.tasks.generate.pictures.pdf import PdfReader
+    from p2pfleet.tasks.pages.pdf import PdfReader
 
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("files", nargs="+", type=Path)

@@ -31,7 +31,7 @@ from tests.bench.accounting import SHARES, cpu_s
 from tests.bench.sandboxed import work_of
 
 VOLUNTEERS = 3
-TERMS: dict[str, Any] = {"quorum": "trusted", "resume": False, "own_cores": 0}
+TERMS: dict[str, Any] = {"quorum": "trusted", "own_cores": 0}
 
 Run = Callable[[Client], Any]
 Plain = Callable[[], tuple[float, Any]]
@@ -45,7 +45,7 @@ def embedding(count: int) -> tuple[Run, Plain]:
         vectors = embed(texts)
         return time.thread_time() - began, vectors
 
-    return lambda client: client.embed(model, texts, **TERMS), plain
+    return lambda client: client.embed(model, texts, resume=False, **TERMS), plain
 
 
 def generating(name: str, count: int, scratch: Path) -> tuple[Run, Plain]:
@@ -57,7 +57,9 @@ def generating(name: str, count: int, scratch: Path) -> tuple[Run, Plain]:
     work = work_of(prepare_task(Generate(), model, batch, scratch))
 
     def run(client: Client) -> Any:
-        return [one.tokens for one in client.generate(model, batch, audit=0.1, **TERMS)]
+        return [
+            one.tokens for one in client.generate(model, batch, audit=0.1, resume=False, **TERMS)
+        ]
 
     def plain() -> tuple[float, Any]:
         together = min(count, generation.PLAIN_TOGETHER)

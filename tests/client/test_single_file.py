@@ -427,13 +427,28 @@ def test_formulas_stay_text_and_numbers_stay_numbers(job: Job, form: str) -> Non
     job.units({"scores": F32([[1]] * len(cells))})
     task = {"kind": "classify", "labels": ["=cat"], "top": 1}
     places: list[Place] = [(0, row) for row in range(1, len(cells))]
-    job.rows(("a.csv", {"=A": cells}, ["=bad", *places]), task=task)
+    job.rows(("a.jsonl", {"=A": cells}, ["=bad", *places]), task=task)
 
     found = job.read(form)
 
     assert found["'=A"] == [f"'{cell}" for cell in formulas] + harmless
     assert (found["error"][0], found["label"][1]) == ("'=bad", "'=cat")
     assert job.read("jsonl")["=A"] == cells
+
+
+def test_cells_of_a_csv_input_are_guarded_only_if_they_could_call_something(job: Job) -> None:
+    calls = ["=A1", "@SUM(1)", "+cmd|' /C calc'!A0", "-2+HYPERLINK (A1)", "+[b.xls]S!A1", "\t@a"]
+    calls += ["+'b.xls'!name", "'@own apostrophe"]
+    harmless = ["@ada", "+44 20 7946 0000", "- a book", "@ada thanks! Great!"]
+    cells = calls + harmless
+    job.units({"scores": F32([[1]] * len(cells))})
+    task = {"kind": "classify", "labels": ["@cat"], "top": 1}
+    job.rows(("a.csv", {"text": cells}, [(0, row) for row in range(len(cells))]), task=task)
+
+    found = job.read("csv")
+
+    assert found["text"] == [f"'{cell}" for cell in calls] + harmless
+    assert set(found["label"]) == {"'@cat"}
 
 
 def test_file_names_are_text(job: Job) -> None:

@@ -47,6 +47,7 @@ PROMPTS = [[5, 6, 7], list(range(10, 40)), [9] * 12]
 @pytest.fixture
 def draft(publisher):  # noqa: F811
     def make(model=None, prompts=PROMPTS, decoding=DECODING, **terms):
+        terms = {"audit": 0.1, **terms}  # or each draft has a note on its full audit
         request = publisher.request(model or decoder(), decoding=decoding, **terms)
         request = replace(request, inputs=prompt_files(publisher.files, prompts))
         return publisher.run(publisher.submitter.draft, request)

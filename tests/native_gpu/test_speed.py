@@ -1,4 +1,4 @@
-"""What makes a GPU fast must not change its answers. These tests count, and time nothing."""
+"""A GPU's optimisations must not change its answers. These tests count, and time nothing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the disk has of an expired job whose results wait, and in which order that makes room."""
+"""The stored data of an expired job whose results wait, and the order in which it makes room."""
 
 import time
 from contextlib import closing, suppress

@@ -49,7 +49,7 @@ def test_the_table_is_interpreted_as_in_a_full_run(tmp_path):
     (tmp_path / "in.csv").write_text("\n".join(lines), "cp1252")
     items, notes = read(TaskInput(tmp_path / "in.csv", limit=1))
     assert items == ["café"]
-    assert "Windows-1252" in notes
+    assert "is not UTF-8" in notes
 
 
 def test_a_sample_stays_within_the_limit():

@@ -57,7 +57,9 @@ def test_the_longer_text_of_a_pair_is_truncated(tmp_path: Path) -> None:
     found = run(Rerank(), model, [("red", "cat " * 20), ("dog " * 20, "blue"), ("red", "cat " * 8)])
     kept = [("red", "cat " * 8), ("dog " * 8, "blue"), ("red", "cat " * 8)]
     close(found.rows, [sigmoid(pair_logits(*one)[:1]) for one in kept])
-    assert found.files.warnings == ("2 pairs were truncated to 12 tokens.",)
+    assert found.files.warnings == (
+        "2 pairs were truncated to 12 tokens (see the column 'truncated').",
+    )
 
 
 def test_classify_takes_pairs_from_tuples_or_two_columns(tmp_path: Path) -> None:

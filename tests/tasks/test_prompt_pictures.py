@@ -6,19 +6,22 @@ import base64
 import io
 import struct
 import zlib
+from contextlib import closing
 from pathlib import Path
 
 import numpy as np
 import pandas as pd
 import pytest
-from PIL import Image, ImageDraw
+from PIL import Image, ImageDraw, TiffImagePlugin
 
 from p2pfleet import P2pfleetError
 from p2pfleet.sandbox.inside.generation.pictures import Tile
 from p2pfleet.tables.outputs.joined import write_joined
 from p2pfleet.tasks.generate import Generate
-from p2pfleet.tasks.generate.pictures import pdf
 from p2pfleet.tasks.generate.pictures.blank import is_blank
+from p2pfleet.tasks.pages import pdf
+from p2pfleet.tasks.pages.documents import Picture
+from p2pfleet.tasks.pages.reader import PageReader
 from p2pfleet.tasks.task import prepare_task
 from tests.generation.seeing import CELL, IMAGE, SIDE, pixels, write_seeing
 from tests.generation.tiny_model import END, tokenizer, write_model
@@ -32,6 +35,7 @@ from tests.support.generation.prompts import (
     results,
     units,
 )
+from tests.support.jobs.pdf_files import pdf_file
 
 A, B, C = PICTURES = [Image.fromarray(pixels(seed)) for seed in range(3)]
 ONE = {"longest_side": SIDE}
@@ -194,8 +198,8 @@ def test_a_model_that_cannot_see_describes_no_picture_in_silence(kind):
     Path("tiny/pictures.json").unlink()
     if kind in ("paths beside a table", "names"):
         prompt = "Describe {text}" if kind == "names" else "Describe {image}"
-        (warning,) = prepare(SOURCES[kind](), prompt=prompt).warnings
-        assert "only the names of the pictures" in warning
+        with pytest.raises(P2pfleetError, match=r"cannot be shown any.*--no-pictures"):
+            prepare(SOURCES[kind](), prompt=prompt)
         assert prepare(SOURCES[kind](), prompt=prompt, pictures=False).warnings == ()
     else:
         with pytest.raises(P2pfleetError, match="cannot be shown any"):
@@ -205,13 +209,14 @@ def test_a_model_that_cannot_see_describes_no_picture_in_silence(kind):
 def test_pictures_that_no_prompt_names_are_reported():
     with pytest.raises(P2pfleetError, match="no prompt for them"):
         prepare("in")
-    assert "only the names" in prepare(table(["a.png"]), column="image").warnings[0]
+    with pytest.raises(P2pfleetError, match=r"no prompt for them.*--no-pictures"):
+        prepare(table(["a.png"]), column="image")
     beside = [{"prompt": "Describe it.", "images": "a.png"}]
     assert "does not get the pictures" in prepare(beside).warnings[0]
 
 
 def test_a_sentence_that_names_a_file_stays_a_text():
-    rows = [{"text": "Please see the attached a.png"}, {"text": "or b.png"}]
+    rows = [{"text": "Please see the attached a.png"}, {"text": "or else have a look at b.png"}]
     assert Generate(prompt="{text}").encoder(rows, None, None, None)[0] == "text encoder"
     assert shows(prepare(rows, prompt="{text}"), [], [])
 
@@ -221,21 +226,104 @@ def test_a_text_model_is_not_affected():
     assert (prepared.decoding.max_tokens, units(prepared, "tiles")) == (256, [None])
 
 
+@pytest.mark.parametrize(
+    "cell",
+    [
+        ["a.png", "b.png"],
+        [{"bytes": png(one), "path": None} for one in (A, B)],
+        '["a.png", "b.png"]',
+        "['a.png', 'b.png']",
+        [address(A), address(B)],
+    ],
+)
+def test_a_list_in_a_cell_is_several_pictures(cell):
+    assert shows(prepare(table([cell]), prompt="{image} Compare.", **ONE), [A, B])
+
+
+def test_a_list_of_pil_images_is_several_pictures():
+    assert shows(prepare([{"images": [A, B]}], prompt="{images}", **ONE), [A, B])
+
+
+@pytest.mark.parametrize(
+    "cell", ["Box 1/scan 001.png", "Screenshot 2024-01-01 at 10.00 AM.png", "https://a.example/i?7"]
+)
+def test_what_looks_like_a_picture_and_cannot_be_loaded_fails_its_row(cell):
+    found = errors(prepare(table([cell, cell, "a.png"]), prompt="{image} What is this?"))
+    assert [bool(one) for one in found] == [True, True, False]
+    assert cell in found[0] or "no address" in found[0]
+
+
+def test_a_path_from_windows_is_found():
+    Path("in/scans").mkdir()
+    B.save("in/scans/x.png")
+    assert shows(prepare(table(["scans\\x.png"]), prompt="{image}", **ONE), [B])
+
+
+@pytest.mark.parametrize("form", ["marked", "address"])
+def test_the_data_of_a_pdf_file_is_no_text(form):
+    data = save_pages(Path("one.pdf"), A).read_bytes()
+    cell = f"data:application/pdf;base64,{base64.b64encode(data).decode()}"
+    prepared = prepare(
+        table([b"\xef\xbb\xbf" + data if form == "marked" else cell]), prompt="{image}"
+    )
+    assert tiles(prepared)[0]
+
+
+@pytest.mark.parametrize(("ink", "ground"), [("white", 0), ("black", 255)])
+def test_ink_on_transparency_gets_a_ground_on_which_it_shows(ink, ground):
+    picture = Image.new("RGBA", (SIDE, SIDE))
+    picture.paste(ink, (4, 4, 8, 8))
+    ((tile,),) = tiles(prepare([picture], prompt="Read.", **ONE))
+    assert (tile[0, 0, 0], tile[5, 5, 0]) == (ground, 255 - ground)
+
+
+@pytest.mark.parametrize("page", [1, 2])
+def test_a_deep_scan_whose_zero_is_white_is_no_negative(page):
+    grey = np.asarray(A.convert("L"))
+    save_pages("in.tif", *[Image.fromarray(~(grey.astype("u2") * 257))] * 2)
+    black, white = (struct.pack("<HHIH", 262, 3, 1, value) for value in (1, 0))
+    Path("in.tif").write_bytes(Path("in.tif").read_bytes().replace(black, white))
+    assert shows(prepare([Path("in.tif")], prompt="Read.", pages=page, **ONE), [grey])
+
+
+@pytest.mark.parametrize(("orientation", "size"), [(1, (40, 20)), (6, (20, 40)), (8, (20, 40))])
+def test_a_fax_has_square_pixels_in_each_orientation(orientation, size):
+    Image.new("L", (40, 10)).save("fax.tif", dpi=(200, 100), tiffinfo={274: orientation})
+    with closing(PageReader()) as reader:
+        assert reader.pixels(Picture(Path("fax.tif"), 1), 99).size == size
+
+
 # ---- pages ----
 
 
-def pdf_file(path, content, size=(200, 100), page="", catalog="", more=()):
-    """Write one page by hand. PDFium finds the objects without a table of them."""
-    font = "<</Font<</F<</Type/Font/Subtype/Type1/BaseFont/Helvetica>>>>>>"
-    objects = [
-        f"<</Type/Catalog/Pages 2 0 R{catalog}>>", "<</Type/Pages/Kids[3 0 R]/Count 1>>",
-        f"<</Type/Page/Parent 2 0 R/MediaBox[0 0 {size[0]} {size[1]}]/Contents 4 0 R"
-        f"/Resources{font}{page}>>",
-        f"<</Length {len(content)}>>stream\n{content}\nendstream", *more,
-    ]  # fmt: skip
-    body = "".join(f"{at} 0 obj\n{one}\nendobj\n" for at, one in enumerate(objects, 1))
-    Path(path).write_text(f"%PDF-1.7\n{body}trailer<</Root 1 0 R>>\n%%EOF\n")
-    return Path(path)
+def test_each_page_of_a_tiff_file_is_sought_once(monkeypatch):
+    file, sought = save_pages(Path("book.tif"), *[A] * 30), []
+    seek = TiffImagePlugin.TiffImageFile.seek
+    with closing(PageReader()) as reader:
+        every = list(reader.pages(file))
+        monkeypatch.setattr(
+            TiffImagePlugin.TiffImageFile, "seek", lambda *given: sought.append(1) or seek(*given)
+        )
+        for page in every:
+            reader.pixels(page, 99)
+    assert len(sought) < 40
+
+
+@pytest.mark.parametrize(
+    ("written", "is_short"),
+    [("<text>The mill</text>", True), ("<text>The mill was</text><text>sold</text>", False)],
+)
+def test_a_reading_comes_without_tags_and_is_marked_if_it_is_short(written, is_short):
+    file = pdf_file("one.pdf", "BT/F 12 Tf 10 50 Td(The mill was sold in May)Tj ET")
+    prepared = prepare([file], prompt="Transcribe this page.")
+    (row,) = results(prepared, answer(written, END))
+    assert row["answer_text"] == ("The mill" if is_short else "The mill was sold")
+    assert (row["answer"], row["short_reading"]) == (written, is_short)
+    assert ("short_reading" in warnings_of(prepared, answer(written, END))) == is_short
+    assert (
+        "short_reading"
+        not in results(prepare([file], prompt="Which month?"), answer("May", END))[0]
+    )
 
 
 def save_pages(path, *pictures):

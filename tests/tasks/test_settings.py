@@ -25,6 +25,7 @@ from tests.support.jobs.task_inputs import (
     close,
     modules,
 )
+from tests.support.models.hub import hub  # noqa: F401
 from tests.tasks.tiny import (
     STEPS,
     WORDS,
@@ -168,13 +169,34 @@ def test_only_what_no_option_states_is_assumed(tmp_path: Path) -> None:
     assert not run(
         Embed(normalize=False, max_tokens=9, pooling="cls"), model, ["red"]
     ).files.assumptions
-    (assumed,) = run(Embed(), write(model, modules("Pooling")), ["red"]).files.assumptions
-    assert f"no {POOLING}, so this job assumes mean pooling." in assumed
 
 
-def test_a_language_model_is_pooled_at_its_last_token(tmp_path: Path) -> None:
-    model = write(text_model(tmp_path / "m"), {"config.json": {"architectures": ["AForCausalLM"]}})
-    close(run(Embed(), model, ["red"]).rows, [unit(tokens_of("red")[-1])])
+@pytest.mark.parametrize("files", [{}, modules("Pooling"), {"config.json": {"_name_or_path": "x"}}])
+def test_a_pooling_is_never_guessed(tmp_path: Path, files: Any) -> None:
+    (write(model := text_model(tmp_path / "m"), files) / POOLING).unlink()
+    with pytest.raises(P2pfleetError, match=r"--pooling to mean, cls, max or last"):
+        run(Embed(), model, ["red"])
+    found = run(Embed(pooling="last", normalize=True), model, ["red"])
+    close(found.rows, [unit(tokens_of("red")[-1])])
+
+
+@pytest.mark.parametrize("reachable", [True, False])
+def test_an_export_gets_the_settings_of_its_original(tmp_path, hub, reachable):  # noqa: F811
+    settings = modules("Pooling") | {
+        POOLING: {"pooling_mode_cls_token": True},
+        SENTENCE: {"max_seq_length": 3},
+    }
+    hub.files |= {name: json.dumps(one).encode() for name, one in settings.items()}
+    hub.reachable, model = reachable, text_model(tmp_path / "m")
+    (write(model, {"config.json": {"_name_or_path": "org/name"}}) / POOLING).unlink()
+    if not reachable:
+        with pytest.raises(P2pfleetError, match="does not state its pooling"):
+            run(Embed(), model, ["red"])
+        return
+    found = run(Embed(), model, ["red cat"])
+    close(found.rows, [tokens_of("red")[0]])
+    assert (found.files.assumptions, found.columns[0]["truncated"]) == ((), True)
+    assert hub.downloaded == settings.keys()
 
 
 @pytest.mark.parametrize(

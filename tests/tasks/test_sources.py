@@ -86,9 +86,9 @@ def test_python_sequences(model: Path, make: Any) -> None:
 def test_a_folder_is_read_recursively_in_natural_order(model: Path) -> None:
     folder = model.parent / "notes"
     files = {
-        "n10.txt": "é cat".encode("cp1252"), "n9.TXT": "é cat".encode("utf-16"),
+        "n10.txt": "Größe cat".encode("cp1252"), "n9.TXT": "é cat".encode("utf-16"),
         "sub/a.txt": "é cat\r\n".encode("utf-8-sig"), "sub/b.txt": b"a\0b",
-        ".hidden.txt": b"red", ".git/x.txt": b"red", "other.pdf": b"red",
+        ".hidden.txt": b"red", ".git/x.txt": b"red", "other.doc": b"red",
     }  # fmt: skip
     for name, content in files.items():
         (folder / name).parent.mkdir(parents=True, exist_ok=True)
@@ -99,9 +99,9 @@ def test_a_folder_is_read_recursively_in_natural_order(model: Path) -> None:
     names = ["n9.TXT", "n10.txt", "sub/a.txt", "sub/b.txt", "z.txt"]
     assert [row["file"] for row in found.columns] == names
     assert all(is_vector_of(row, "é cat") for row in found.rows[:3])
-    assert "not text" in found.rows[3]
+    assert "no text" in found.rows[3]
     assert found.rows[4] == "not a regular file"
-    assert "other.pdf" in " ".join(found.files.notes)
+    assert "other.doc" in " ".join(found.files.notes)
     for pattern in (folder / "n*", [folder / "n*"]):
         assert run(Embed(), model, pattern).files.count == 2
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -11,8 +12,12 @@ import pytest
 
 from p2pfleet import P2pfleetError
 from p2pfleet.tables.inputs import Array
+from p2pfleet.tables.inputs.row_index import read_row_index
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
+from p2pfleet.tasks.long_rows import LongRows
+from p2pfleet.tasks.task import prepare_task
+from p2pfleet.tasks.text import encoder
 from p2pfleet.tasks.text.encoder import MAX_CHARACTERS, TextEncoder
 from tests.support.jobs.task_inputs import TEXTS, close, modules
 from tests.tasks.tiny import (
@@ -43,7 +48,7 @@ def test_any_opset_and_fixed_shape_gives_the_same_vectors(
     found = run(Embed(), text_model(tmp_path / "m", opset=opset, shape=shape), TEXTS)
     close(found.rows, MEANS)
     (assumed,) = found.files.assumptions
-    assert all(word in assumed for word in ("mean", "unit length", "limit", "hub name"))
+    assert all(word in assumed for word in ("unit length", "limit", "hub name"))
     assert not found.files.warnings
     if opset >= 9:
         assert found.files.units == 7, "a fixed batch size does not make the units smaller"
@@ -146,8 +151,8 @@ def test_windows_are_sorted_by_length(model: Path, monkeypatch: pytest.MonkeyPat
 def test_units_stay_within_the_attention_budget(model: Path) -> None:
     write(model, {"config.json": {"max_position_embeddings": 8192}})
     found = run(Embed(), model, ["cat " * 3000] + ["dog " * 510] * 63)
-    assert {one["tokens"].shape[:2] for one in found.units} == {(1, 2048), (4, 512), (3, 512)}
-    assert "up to 8,192" in found.files.warnings[0]
+    assert {one["tokens"].shape[:2] for one in found.units} == {(1, 3002), (4, 512), (3, 512)}
+    assert not found.files.warnings
 
 
 def test_equal_arguments_give_equal_files(model: Path) -> None:
@@ -206,3 +211,43 @@ def test_other_files_are_no_text_encoders(tmp_path: Path) -> None:
     (model / "model.onnx").write_text("<html>Not found</html>")
     with pytest.raises(P2pfleetError, match="ONNX"):
         run(Embed(), model, ["red"])
+
+
+@pytest.mark.parametrize(("gib", "limit"), [(2, 2_048), (16, 6_144), (64, 8_192)])
+def test_a_text_is_read_as_far_as_model_and_memory_allow_and_is_marked_if_cut(
+    model, monkeypatch, gib, limit
+):
+    memory = SimpleNamespace(total=gib * 2**30)
+    monkeypatch.setattr("p2pfleet.tasks.text.encoder.usable_memory", lambda: memory)
+    write(model, {"config.json": {"max_position_embeddings": 8192}})
+    found = run(Embed(), model, ["cat " * (limit - 2), "dog " * (limit - 1)])
+    assert [one["tokens"].shape[1] for one in found.units] == [limit] * 2
+    assert [one["truncated"] for one in found.columns] == [None, True]
+
+
+def test_a_column_of_the_input_keeps_the_name_truncated(model):
+    found = run(Embed(column="text"), model, [{"text": "cat " * 20, "truncated": False}])
+    assert found.columns[0] | {"text": ""} == {
+        "text": "",
+        "truncated": False,
+        "text_truncated": True,
+    }
+
+
+def test_unusually_long_texts_wait_for_a_later_pass(model, tmp_path):
+    write(model, {"config.json": {"max_position_embeddings": 8192}})
+    long, texts = LongRows(postpones=True), ["red", "cat " * 2040, "dog " * 2047, "blue"]
+    prepared = prepare_task(Embed(max_tokens=8192), model, texts, tmp_path, long_rows=long)
+    (rows,) = read_row_index(prepared.rows)
+    assert [bool(one) for one in rows.errors.to_pylist()] == [False, False, True, False]
+    assert (long.found, prepared.failed) == ([2049], 0)
+
+
+def test_the_tokenizer_never_holds_many_long_texts(model, monkeypatch):
+    sizes, real = [], encoder.tokenised
+    monkeypatch.setattr(encoder, "TOKENISED_CHARACTERS", 1_000)
+    monkeypatch.setattr(
+        encoder, "tokenised", lambda one, texts: sizes.append(len(texts)) or real(one, texts)
+    )
+    assert run(Embed(), model, [f"{'cat ' * 100}{n}" for n in range(20)]).files.count == 20
+    assert max(sizes) == 3

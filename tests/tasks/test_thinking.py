@@ -42,14 +42,14 @@ def texts(prepared):
 @pytest.mark.parametrize(
     ("source", "options", "ending", "limit", "warned"),
     [
-        (CLOSES, {}, "", 256, "makes the model think"),
+        (CLOSES, {}, "", 2048, ""),
         (CLOSES, {"think": False}, "<think></think>", 256, ""),
         (CLOSES, {"think": True}, "", 2048, ""),
         (CLOSES, {"schema": {"type": "boolean"}}, "<think></think>", 6, ""),
         (CLOSES, {"schema": {"type": "boolean"}, "think": True}, "<think>\n", 2048, ""),
         (OPENS, {}, "</think>", 256, ""),
         (OPENS, {"think": True}, "<think>", 2048, ""),
-        (FORCED, {}, "<think>\n", 256, "makes the model think"),
+        (FORCED, {}, "<think>\n", 2048, ""),
         (FORCED, {"think": True, "max_tokens": 9}, "<think>\n", 9, ""),
         (FORCED, {"choices": "a,b"}, "<think>\n", 2048, "cannot stop"),
         (HEAD, {"think": False}, "", 256, "no switch"),
@@ -132,10 +132,10 @@ def test_reasoning_without_an_end_is_kept_and_is_no_answer():
     assert "without an answer" in ended["error"]
 
 
-def test_without_an_option_the_answer_keeps_its_reasoning():
+def test_without_an_option_the_reasoning_has_its_own_column():
     template(CLOSES)
     (row,) = results(prepare(["a"]), answer("<think>Hm.</think>Yes", END))
-    assert (row["answer"], "reasoning" in row) == ("<think>Hm.</think>Yes", False)
+    assert (row["answer"], row["reasoning"]) == ("Yes", "Hm.")
 
 
 def test_each_request_has_its_own_variables_unless_an_option_replaces_the_switch():

@@ -86,7 +86,8 @@ def text_model(
         },
     }  # fmt: skip
     config = {"max_position_embeddings": 12, "id2label": dict(enumerate("abcd"))}
-    return write(folder, {"tokenizer.json": tokenizer, "config.json": config})
+    pooling = {} if pooled else {"1_Pooling/config.json": {"pooling_mode": "mean"}}
+    return write(folder, {"tokenizer.json": tokenizer, "config.json": config, **pooling})
 
 
 def pair_model(folder: Path, labels: list[str], batch: int | str = "batch", **config: Any) -> Path:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import codecs
 import re
 import textwrap
 from pathlib import Path
@@ -14,6 +13,7 @@ from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.labels import LINES
 from p2pfleet.core.wire.messages import ABOUT_MAX
+from p2pfleet.encoding.text import encoding_of
 from p2pfleet.node.project.description.document import Project, key_change_text
 
 _FILE_BYTES_MAX = 16 * ABOUT_MAX
@@ -50,14 +50,8 @@ def read_about(output: Output, file: Path) -> str:
             f"{str(file)[:120]!r} cannot be read: {error.strerror or error}.",
             "--about takes a text file that tells volunteers what the project is for.",
         ) from error
-    guessed = False
-    if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        text = data.decode("utf-16", "replace")
-    else:
-        try:
-            text = data.decode("utf-8-sig")
-        except UnicodeDecodeError:
-            text, guessed = data.removeprefix(codecs.BOM_UTF8).decode("cp1252", "replace"), True
+    encoding = encoding_of(data)
+    text = data.decode(encoding, "replace") if encoding else "\0"
     lines = _BIDI.sub("", text).rstrip("\x1a").expandtabs(4).splitlines()
     text = re.sub(r"\n{3,}", "\n\n", "\n".join(line.rstrip() for line in lines)).strip()
     if not re.match(LINES, text) or text.startswith(("{\\rtf", "%PDF-")):
@@ -70,10 +64,10 @@ def read_about(output: Output, file: Path) -> str:
         )
     if not text:
         raise usage_error(f"{file} is empty.", "Tell volunteers in it what the project is for.")
-    if guessed:
+    if encoding and not encoding.startswith("utf"):
         sample = next((word for word in text.split() if not word.isascii()), "")
         output.note(
-            f"{file} is not UTF-8, and was read as Windows-1252. If {sample[:40]!r} is wrong, save "
+            f"{file} is not UTF-8, and was read as {encoding}. If {sample[:40]!r} is wrong, save "
             "it as UTF-8 and give it to 'p2pfleet project update --about'."
         )
     return text

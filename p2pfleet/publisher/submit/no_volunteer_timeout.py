@@ -101,6 +101,11 @@ class NoVolunteerTimeout:
         if self._deadline is not None:
             self._deadline = time.monotonic() + (self._timeout_s or 0)
 
+    def _has_volunteers(self, job: JobView) -> bool:
+        """A volunteer that reaches only the host shows by its claims and votes."""
+        has_voted, self._votes = job["votes"] > self._votes, job["votes"]
+        return has_voted or bool(job["running"]) or (self._joined and not _is_skipped(job))
+
     def check(self, job: JobView, advice: str) -> None:
         """Check the view of an active job.
 
@@ -118,9 +123,7 @@ class NoVolunteerTimeout:
             self._deadline = None
         if self._deadline is None or job.get("own_cores"):
             return
-        # A volunteer that reaches only the host shows by its claims and votes.
-        is_worked_on, self._votes = job["running"] or job["votes"] > self._votes, job["votes"]
-        if is_held_up(job) or is_worked_on or (self._joined and not _is_skipped(job)):
+        if is_held_up(job) or self._has_volunteers(job):
             self.restart()
             return
         sent = upload["sent_bytes"] if (upload := job.get("upload")) else 0

@@ -74,7 +74,7 @@ class UnitCipher:
     def encrypt(self, purpose: Purpose, data: bytes, shrink: bool = True) -> bytes:
         """Encrypt ``data`` deterministically. Blocks are compressed if they may ``shrink``."""
         if purpose == "input" and self._blocks:
-            from p2pfleet.compression import compress_all  # imports numpy, which is slow
+            from p2pfleet.encoding.compression import compress_all  # imports numpy, which is slow
 
             data = compress_all(data, shrink)
         return _encrypt(self._key(purpose), self._context, data)
@@ -89,7 +89,7 @@ class UnitCipher:
         """
         data = _decrypt(self._key(purpose), self._context, ciphertext)
         if purpose == "input" and self._blocks:
-            from p2pfleet.compression import decompress_all
+            from p2pfleet.encoding.compression import decompress_all
 
             return decompress_all(data, most_bytes)
         return data

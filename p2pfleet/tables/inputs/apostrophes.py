@@ -11,11 +11,19 @@ import pyarrow.compute as pc
 _FORMULA = r"^'*(?:[\t\r]|\s*[=+\-@])"
 # Also with a decimal comma, and the single dash that stands for a missing number.
 _NUMBER = r"^'* *(?:-|[+-](?:\d[\d.,]*|[.,]\d+)(?:[eE][+-]?\d+)?%?) *$"
+# A formula proper, a function, a program (DDE), or a reference to another workbook.
+_CALL = r"^[\t\r']|^\s*=|[(|\[\x{FF08}\x{FF5C}]|![\pL$_\\]"
 
 
-def guarded(texts: pa.Array) -> pa.Array:
-    """Put an apostrophe before each text that needs one."""
-    return pc.if_else(_is_formula(texts), pc.binary_join_element_wise("'", texts, ""), texts)
+def guarded(texts: pa.Array, copied: bool = False) -> pa.Array:
+    """Put an apostrophe before each text that needs one.
+
+    Cells that are ``copied`` from a CSV file need none unless they could call something.
+    """
+    needs = _is_formula(texts)
+    if copied:
+        needs = pc.and_(needs, pc.match_substring_regex(texts, _CALL))
+    return pc.if_else(needs, pc.binary_join_element_wise("'", texts, ""), texts)
 
 
 def unguarded(texts: pa.Array) -> pa.Array:

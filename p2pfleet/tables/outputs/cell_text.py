@@ -82,10 +82,11 @@ def json_objects(names: list[str], columns: list[pa.Array]) -> pa.Array:
     return pc.binary_join_element_wise(*parts, "}", "")
 
 
-def spreadsheet_text(array: pa.Array) -> pa.Array:
+def spreadsheet_text(array: pa.Array, copied: bool = False) -> pa.Array:
     """Return :func:`plain_text`, with an apostrophe before text that would run as a formula."""
     text = plain_text(array)
-    return text if _is_number(array.type) or pa.types.is_nested(array.type) else guarded(text)
+    is_safe = _is_number(array.type) or pa.types.is_nested(array.type)
+    return text if is_safe else guarded(text, copied)
 
 
 def _decoded(array: pa.Array) -> pa.Array:

@@ -7,6 +7,7 @@ Files and messages call an item a unit, as the commands do.
 
 from __future__ import annotations
 
+import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -178,6 +179,7 @@ class Join(ABC):
         results: The columns of results.
         whole: The outputs that are stored whole in the first row of their item.
         by_input_row: Each row of an input table is exactly one row of the results.
+        of_csv: All input tables are CSV or TSV files.
         named: Rows need the name of their file to be told apart.
         sent: The number of input rows of each item.
         gaps: Some cell of ``results`` is empty.
@@ -217,6 +219,7 @@ class Join(ABC):
         self._loose = np.flatnonzero(self._input_rows[:NONE] == 0)
         self.whole: set[str] = set()
         self.by_input_row = bool(self._sources)
+        self.of_csv = all(re.search(r"(?i)\.[ct]sv(\.\w+)?$", one) for one in self._sources)
         self.named = len(self._sources) > 1 or OF_SEVERAL in self.metadata
         self.count = int(self.sent.sum()) + self._unsent
         self.gaps = bool(self._unsent or not self.done[:NONE][wanted].all())

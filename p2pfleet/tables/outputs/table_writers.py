@@ -35,6 +35,7 @@ class _Table:
         self._file = names.own(FILE) if join.named else None
         self._error = names.own(ERROR)
         self._inputs = names.of_inputs(join.inputs)
+        self.copied = set(self._inputs.values() if join.of_csv else ())
         unit = {} if self._unit is None else {self._unit: pa.int64()}
         file = {} if self._file is None else {self._file: pa.string()}
         rows, _ = join.row_counts() or (0, 0)
@@ -136,8 +137,10 @@ def write_delimited(stream: IO[bytes], join: Join, delimiter: str) -> None:
 
 
 def _delimited(table: _Table, delimiter: str) -> Iterator[str]:
+    copied = [name in table.copied for name in table.schema.names]
+
     def lines(columns: list[pa.Array]) -> str:
-        cells = (spreadsheet_text(column).to_pylist() for column in columns)
+        cells = (one.to_pylist() for one in map(spreadsheet_text, columns, copied, strict=True))
         text = io.StringIO()
         csv.writer(text, delimiter=delimiter).writerows(zip(*cells, strict=True))
         return text.getvalue()

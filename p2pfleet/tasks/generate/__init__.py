@@ -9,6 +9,7 @@ adds those. ``units`` writes the job. ``answers`` decodes the results, for ``fie
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
@@ -35,8 +36,12 @@ from p2pfleet.tasks.generate.answers import (
 )
 from p2pfleet.tasks.generate.fields import ANSWER, fields_of
 from p2pfleet.tasks.generate.formats import AnswerFormat, option_format
-from p2pfleet.tasks.generate.pictures.cells import PictureCells, is_picture
-from p2pfleet.tasks.generate.pictures.pages import PICTURE_FILES, SHORT_CHUNKS, WITH_PAGES
+from p2pfleet.tasks.generate.pictures.cells import (
+    PICTURE_FILES,
+    SHORT_CHUNKS,
+    PictureCells,
+    is_picture,
+)
 from p2pfleet.tasks.generate.prompt_template import PromptTemplate
 from p2pfleet.tasks.generate.requests import (
     RANGES,
@@ -64,6 +69,8 @@ from p2pfleet.tasks.openai_batch import (
     response_lines,
 )
 from p2pfleet.tasks.options import GenerateOptions
+from p2pfleet.tasks.pages.media import text_medium
+from p2pfleet.tasks.pages.split import with_pages, without_pages
 from p2pfleet.tasks.sources import BadItem, names_a_column, read_source
 from p2pfleet.tasks.task import Task, register
 from p2pfleet.tasks.text.encoder import read_text_file
@@ -74,8 +81,15 @@ if TYPE_CHECKING:
 __all__ = ["DEFAULT_ANSWER_TOKENS", "Generate"]
 
 BYTES_A_TOKEN = 4
+_ASKS_FOR_READING = re.compile(
+    r"(?i)transcri|\bocr\b|\bconvert\b|\b(read|extract) (all|the text|this page|the page)"
+)
 CHECKED_REQUESTS = 50_000
 """So much of a batch file is checked before any work. It is the most that OpenAI takes."""
+
+
+def _asks_for_reading(prompt: str, encoder: PromptEncoder) -> bool:
+    return bool(_ASKS_FOR_READING.search(prompt)) or encoder.has_token("<doctag>")
 
 
 @register
@@ -151,12 +165,14 @@ class Generate(GenerateOptions, Task):
     ) -> tuple[Generator[Request], RequestReader]:
         """Return the first requests, and their reader."""
         reader = self._reader((), [], PictureCells("", self.pictures, []))
-        medium = self._picture_files(source, reader) or TEXTS
+        medium = self._of_files(source, reader) or TEXTS
         how: dict[str, Any] = {"choose": reader.column, "sheet": sheet, "header": header}
 
         def read() -> Generator[Request]:
             columns = {"column": self.column}
             chunks = read_source(source, columns, [], medium=medium, names=reader.names, **how)
+            if medium.split and medium.suffixes != PICTURE_FILES.suffixes:
+                chunks = medium.load(medium.split(chunks))
             with closing(chunks):
                 for chunk in islice(chunks, CHECKED_REQUESTS // CHUNK_TEXTS + 1):
                     yield from reader.read(chunk)
@@ -170,14 +186,15 @@ class Generate(GenerateOptions, Task):
 
         return read(), reader
 
-    def _picture_files(self, source: object, reader: RequestReader) -> Medium | None:
-        """Return that medium if the input is files of pictures, and the prompt names no text.
+    def _of_files(self, source: object, reader: RequestReader) -> Medium | None:
+        """Return the medium of files with pages: their texts if the prompt asks, or else pictures.
 
         Without a prompt, a folder's texts or tables come first.
         """
         by_column = names_a_column({"column": self.column}, reader.names)
         if matching("text", reader.names):
-            return None
+            is_paged = text_medium(source, by_column).split is not None
+            return text_medium(source, by_column, self.pages) if is_paged else None
         if self._prompt is None:
             with suppress(P2pfleetError):
                 if isinstance(found := resolved(source, TEXTS, by_column), Listing):
@@ -185,7 +202,8 @@ class Generate(GenerateOptions, Task):
                 return None
         with suppress(P2pfleetError):
             if isinstance(found := resolved(source, PICTURE_FILES, by_column), Listing):
-                return PICTURE_FILES if is_picture(next(found.files())[1]) else None
+                is_first = is_picture(next(found.files())[1])
+                return with_pages(PICTURE_FILES, self.pages) if is_first else None
         return None
 
     def _lengths(self, request: Request) -> Iterator[int]:
@@ -222,8 +240,8 @@ class Generate(GenerateOptions, Task):
         settings = ModelSettings(job.model)
         pictures = PictureCells("" if sight else job.model.name, self.pictures, job.warnings)
         reader, writer = self._reader(settings.stop, job.notes, pictures), None
-        usual = TEXTS if sight is None else SHORT_CHUNKS if self.pictures is False else WITH_PAGES
-        medium, columns = self._picture_files(job.source, reader) or usual, {"column": self.column}
+        medium = self._of_files(job.source, reader) or self._of_cells(sight is not None)
+        columns = {"column": self.column}
         for chunk in job.read(columns, medium, choose=reader.column, names=reader.names):
             requests = list(reader.read(chunk))
             for form in filter(None, dict.fromkeys(one.format for one in requests)):
@@ -235,6 +253,11 @@ class Generate(GenerateOptions, Task):
         if writer is not None:
             writer.finish()
             job.notes += reader.template.notes() if reader.template else ()
+
+    def _of_cells(self, sees: bool) -> Medium:
+        if sees and self.pictures is not False:
+            return with_pages(SHORT_CHUNKS, self.pages)
+        return without_pages(SHORT_CHUNKS if sees else TEXTS, self.pages)
 
     def _remark(
         self, job: JobBuilder, reader: RequestReader, settings: ModelSettings, sampled: bool
@@ -275,8 +298,7 @@ class Generate(GenerateOptions, Task):
         thinking = Thinking(job.model.name, encoder.template, self.think, job.assumptions, known)
         taken = ["error", PROMPT_TOKENS, FINISH_REASON, COMPLETION_TOKENS]
         taken += [ANSWER, CUSTOM_ID, CHOICE] if batch else ([CHOICE] if reader.usual.n > 1 else [])
-        requests_may = batch and self.think is None and (thinking.switch or thinking.forced)
-        if self.think or requests_may or (self._format and thinking.forced):
+        if thinking.may_reason(self._format is not None, bool(batch)):
             job.about["tags"] = thinking.tags
             taken += [REASONING, REASONING_TOKENS]
         if self._format.plan.can_cut if self._format else batch:  # any later request may
@@ -293,6 +315,8 @@ class Generate(GenerateOptions, Task):
                 for one in fields
                 if one.key not in (None, one.column)
             )
+        elif sight and _asks_for_reading(told, encoder):
+            job.about["reads"] = True
         remark = partial(self._remark, job, reader, settings)
         return UnitWriter(
             job, encoder, thinking, self.max_tokens, self.seed, self.hint, remark, sight

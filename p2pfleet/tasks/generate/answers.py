@@ -57,7 +57,13 @@ _OF_PICTURES = {
     "length": f"the token limit cut the answer to a picture (see {FINISH_REASON}). If the answer "
     "is right so far, raise the limit.",
 }
-DOUBTS = {_UNLIKELY: 0.1, _CUT: 0.0, **dict.fromkeys(_OF_PICTURES.values(), 0.0)}
+ANSWER_TEXT, SHORT_READING = "answer_text", "short_reading"
+_SHORT = (
+    f"the reading has under half of the letters of the page's own text (see {SHORT_READING}). "
+    "Use that text instead: embed and classify take PDF files, and so does a prompt with {text}."
+)
+_TAGS = re.compile(r"(?:</?[A-Za-z_|][^<>\n]{0,80}>)+")
+DOUBTS = {_UNLIKELY: 0.1, _CUT: 0.0, _SHORT: 0.0, **dict.fromkeys(_OF_PICTURES.values(), 0.0)}
 OPENED, ASKED = "opened", "asked"
 """A row's ``thinking``: its prompt ends within the reasoning, or the model may open one."""
 CONTEXT, REQUEST = "context", "request"
@@ -69,7 +75,7 @@ USUAL: dict[str, Any] = {
     "thinking": "",
     "limit": "",
 }
-USUAL |= {"sees": False, "blank": False, "page": 0}
+USUAL |= {"sees": False, "blank": False, "page": 0, "letters": 0}
 """What decoding a row needs, unless the row's data or else the task's description has it."""
 
 
@@ -91,6 +97,7 @@ class Answer(NamedTuple):
     cut_fields: tuple[str, ...] = ()
     sees: bool = False
     page: int = 0
+    is_short: bool = False
 
     @property
     def doubt(self) -> str | None:
@@ -99,7 +106,7 @@ class Answer(NamedTuple):
             return _UNLIKELY
         if self.sees and self.finish_reason in _OF_PICTURES and not self.error:
             return _OF_PICTURES[self.finish_reason]
-        return _CUT if self.cut_fields else None
+        return _SHORT if self.is_short else _CUT if self.cut_fields else None
 
 
 class Detokenizer:
@@ -187,7 +194,7 @@ class AnswerDecoder:
         self._fields = [Field(*one) for one in about.get("fields", ())]
         self._choices = (about.get("format") or ("", ()))[1]
         self._version = about.get("masks", 1)
-        self._can_cut = about.get("can_cut", False)
+        self._can_cut, self._reads = about.get("can_cut", False), about.get("reads", False)
         self._has_text = not self._fields or bool(about["batch_file"])
         self._text, self._tagged = (Detokenizer(self._tokenizer, one) for one in (False, True))
 
@@ -214,14 +221,10 @@ class AnswerDecoder:
         found: ResultColumns = {}
         if self._has_text:
             found[ANSWER] = [one.text for one in answers]
+        found |= _reading_columns(answers) if self._reads else {}
         for field in self._fields:
             found[field.column] = field.cells([one.value for one in answers])
-        for choice in self._choices:
-            shares = [(one.probabilities or {}).get(choice, np.nan) for one in answers]
-            found[f"probability_{choice}"] = np.ma.masked_invalid(np.array(shares, np.float32))
-        if self._choices and self._version > 1:
-            held = np.array([one.choices_share for one in answers], np.float32)
-            found[CHOICES_SHARE] = np.ma.masked_invalid(held)
+        found |= self._choice_columns(answers)
         if self._can_cut:
             found[CUT_FIELDS] = [", ".join(one.cut_fields) or None for one in answers]
         if self._tags:
@@ -234,6 +237,16 @@ class AnswerDecoder:
             ROW_DOUBT: [one.doubt for one in answers],
             ROW_VALUE: np.fromiter(answers, object, len(answers)),
         }
+
+    def _choice_columns(self, answers: Sequence[Answer]) -> ResultColumns:
+        found: ResultColumns = {}
+        for choice in self._choices:
+            shares = [(one.probabilities or {}).get(choice, np.nan) for one in answers]
+            found[f"probability_{choice}"] = np.ma.masked_invalid(np.array(shares, np.float32))
+        if self._choices and self._version > 1:
+            held = np.array([one.choices_share for one in answers], np.float32)
+            found[CHOICES_SHARE] = np.ma.masked_invalid(held)
+        return found
 
     def answer(self, row: OutputRow) -> Answer:
         """Decode one row's output, and check it against its schema or choices."""
@@ -268,6 +281,7 @@ class AnswerDecoder:
                 answer = _scored(answer, form.choices, shares, self._version > 1)
         except BadItem as fault:
             return answer._replace(error=printable(str(fault)))
+        answer = answer._replace(is_short=_is_short(text, own["letters"]))
         return answer._replace(text=text, value=parsed, cut_fields=full if self._can_cut else ())
 
     def _reasoning(
@@ -293,6 +307,21 @@ class AnswerDecoder:
         if count:
             text, _, rest = self._text.decode(tokens[:count], False, True).rpartition(closing)
         return text.lstrip().removeprefix(opening).strip(), count or len(tokens), rest
+
+
+def _reading_columns(answers: Sequence[Answer]) -> ResultColumns:
+    return {
+        ANSWER_TEXT: [one.text and _without_tags(one.text) for one in answers],
+        SHORT_READING: np.array([one.is_short for one in answers], bool),
+    }
+
+
+def _is_short(reading: str, own_letters: int) -> bool:
+    return bool(own_letters) and own_letters > 2 * sum(map(str.isalnum, _without_tags(reading)))
+
+
+def _without_tags(text: str) -> str:
+    return re.sub(r" *\n *", "\n", _TAGS.sub(" ", text)).strip()
 
 
 def _without_repeats(tokens: list[int], period: int) -> list[int]:

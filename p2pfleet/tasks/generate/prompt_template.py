@@ -10,7 +10,8 @@ from typing import Any
 
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.tables.inputs.formats.table import Table, listed, matching
-from p2pfleet.tasks.generate.pictures.cells import BadPage, Illustrated, Picture, PictureCells
+from p2pfleet.tasks.generate.pictures.cells import Cell, Illustrated, PictureCells
+from p2pfleet.tasks.pages.documents import BadPage, Picture
 from p2pfleet.tasks.sources import BadItem, Chunk
 from p2pfleet.tasks.text.encoder import text_of
 
@@ -118,7 +119,7 @@ class PromptTemplate:
             for name, cell in cells
         ]
 
-    def _of_picture(self, picture: Picture | BadItem) -> list[Picture | BadItem]:
+    def _of_picture(self, picture: Cell) -> list[Cell]:
         if not self._names:
             names = [_IMAGE, "text"]
             if not any(matching(one, names) for one in self.mentions):
@@ -126,15 +127,16 @@ class PromptTemplate:
             self._parse(names, "a picture")
         return [picture] * len(self._names)
 
-    def _joined(self, values: Sequence[str | Picture]) -> str | BadItem:
-        filled = [isinstance(value, Picture) or bool(value.strip()) for value in values]
+    def _joined(self, values: Sequence[Any]) -> str | BadItem:
+        filled = [not isinstance(value, str) or bool(value.strip()) for value in values]
         if not any(filled):
             return BadItem(f"there is no value in {listed(list(dict.fromkeys(self._names)))}")
         self._gaps += not all(filled)
         parts: list[Any] = [self._texts[0]]
         for value, text in zip(values, self._texts[1:], strict=True):
-            space = " " * isinstance(value, Picture)  # that only sets its name apart
-            parts[-1:] = parts[-1].rstrip(space), value, text.lstrip(space)
+            space = "" if isinstance(value, str) else " "  # that only sets a picture's name apart
+            several = value if isinstance(value, tuple) else [value]
+            parts[-1:] = parts[-1].rstrip(space), *several, text.lstrip(space)
         if not self._first:
             whole = "".join("[picture]" if isinstance(one, Picture) else one for one in parts)
             half = _SHOWN_CHARACTERS // 2
@@ -142,9 +144,7 @@ class PromptTemplate:
                 whole if len(whole) <= 2 * half else f"{whole[:half]} ... {whole[-half:]}"
             )
         return (
-            Illustrated(parts)
-            if any(isinstance(one, Picture) for one in values)
-            else "".join(parts)
+            Illustrated(parts) if any(isinstance(one, Picture) for one in parts) else "".join(parts)
         )
 
     def _parse(self, columns: Sequence[str], source: str) -> None:

@@ -14,7 +14,7 @@ from p2pfleet.core.errors import option, usage_error
 from p2pfleet.core.model.decoding import TEMPERATURE_MAX, TOKENS_MAX
 from p2pfleet.tables.inputs.formats.table import Table, add_note
 from p2pfleet.tasks.generate.formats import AnswerFormat, response_format
-from p2pfleet.tasks.generate.pictures.cells import Illustrated, Picture, PictureCells, pictures_in
+from p2pfleet.tasks.generate.pictures.cells import Illustrated, PictureCells, pictures_in
 from p2pfleet.tasks.generate.prompt_template import PromptTemplate
 from p2pfleet.tasks.generate.thinking import SWITCHES, switched
 from p2pfleet.tasks.openai_batch import (
@@ -27,6 +27,7 @@ from p2pfleet.tasks.openai_batch import (
     parsed,
     texts_of,
 )
+from p2pfleet.tasks.pages.documents import Picture
 from p2pfleet.tasks.sources import BadItem, Chunk, is_batch_file
 from p2pfleet.tasks.text.chat_template import Messages
 from p2pfleet.tasks.text.encoder import MAX_CHARACTERS, text_of

@@ -64,6 +64,12 @@ class Thinking:
         """Whether the model is thinking at the end of ``prompt``."""
         return prompt.rstrip().endswith(self.tags[0])
 
+    def may_reason(self, constrained: bool, by_request: bool) -> bool:
+        """Whether answers may have reasoning. With ``by_request``, each prompt can ask for it."""
+        if self._think is not None:
+            return self._think
+        return self.forced or (by_request and self.switch) or (self._by_default and not constrained)
+
     def decide(self, values: Mapping[str, Any], constrained: bool) -> bool | None:
         """Return whether a prompt asks for reasoning; ``None`` leaves it to the template.
 
@@ -91,11 +97,7 @@ class Thinking:
             self._warn("cannot stop the model from thinking; see the column 'reasoning'")
             return True
         if think is None and self._by_default and not constrained:
-            remedy = "" if self.forced else f", or {option('think', False)} for the answer alone"
-            self._warn(
-                "makes the model think. The reasoning is part of the answer, and often fills its "
-                f"token limit. Give {option('think', True)} for a column of its own{remedy}"
-            )
+            return True
         return False if think is None and constrained else think
 
     def _warn(self, text: str) -> None:

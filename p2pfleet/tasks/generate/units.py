@@ -275,9 +275,11 @@ class UnitWriter:
                 f"in the model's context of {encoder.context:,}"
             )
         self._continued += begun
+        is_reading = "reads" in self._job.about
         return shown, {
             "blank": False,
             "sees": bool(pictures),
+            "letters": self._sight.own_length(pictures) if self._sight and is_reading else 0,
             "stop": request.stop,
             "continues": begun or encoder.template is None,
             "n": request.n,

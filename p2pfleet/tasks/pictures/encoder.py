@@ -19,7 +19,7 @@ from p2pfleet.system import usable_cores
 from p2pfleet.tables.inputs import Array
 from p2pfleet.tasks.builder import Encoder, JobBuilder
 from p2pfleet.tasks.graph import Graph, Value
-from p2pfleet.tasks.medium import PICTURES
+from p2pfleet.tasks.medium import Medium
 from p2pfleet.tasks.options import MediaOptions
 from p2pfleet.tasks.pictures.config import PictureConfig, read_picture_config
 from p2pfleet.tasks.pictures.pixel_range import (
@@ -30,7 +30,7 @@ from p2pfleet.tasks.pictures.pixel_range import (
     to_8_bits,
     usual_white,
 )
-from p2pfleet.tasks.pictures.reader import Admit, Pixels, load
+from p2pfleet.tasks.pictures.reader import Admit, Pixels, load, opaque
 from p2pfleet.tasks.sources import BadItem
 
 INPUT = "pictures"
@@ -121,9 +121,9 @@ class PictureEncoder(Encoder):
         new = Value(self._input, np.dtype(np.uint8), shape)
         graph.feed(old, new, graph.cast(values, old.dtype))
 
-    def write(self, graph: Graph) -> None:
+    def write(self, graph: Graph, medium: Medium) -> None:
         """Write the finished ``graph`` and the job's pictures."""
-        self._job.write_batches(graph, self, self._job.read(self._columns, PICTURES))
+        self._job.write_batches(graph, self, self._job.read(self._columns, medium))
 
     def encode(self, items: Sequence[object]) -> list[Array | BadItem]:
         """Return each item as uint8 [height, width, channels], or its fault."""
@@ -250,15 +250,11 @@ def fit(image: Image.Image, config: PictureConfig) -> Image.Image:
 
 
 def flattened(pixels: Pixels, mode: str = "RGB", shown: Range | float | None = None) -> Image.Image:
-    """Convert to 8 bits in ``mode``, with white behind transparent parts.
+    """Convert to 8 bits in ``mode``, without transparency.
 
     ``shown`` is as for ``to_8_bits``; by default, white is what a viewer takes.
     """
     if isinstance(pixels, np.ndarray):
         shown = shown or usual_white(pixels.dtype.name, brightest(pixels))
         pixels = Image.fromarray(to_8_bits(pixels, shown))
-    if pixels.has_transparency_data:
-        front = pixels.convert("RGBA")
-        pixels = Image.new("RGB", pixels.size, "white")
-        pixels.paste(front, mask=front)
-    return pixels.convert(mode)
+    return opaque(pixels).convert(mode)

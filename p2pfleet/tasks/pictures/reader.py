@@ -17,10 +17,13 @@ from PIL import Image, ImageOps, UnidentifiedImageError
 
 from p2pfleet.tables.inputs import Array
 from p2pfleet.tasks.medium import RAW_SUFFIXES
+from p2pfleet.tasks.pictures.pixel_range import brightest, usual_white
 from p2pfleet.tasks.sources import BadItem, item_file
 
 MAX_PIXELS = 120_000_000
 MAX_FILE_BYTES = 256 * 2**20
+_INK_SHARE, _NEARLY_WHITE = 0.5, 224
+"""What covers more of a picture than this share is paper, and not ink."""
 # Not every format that Pillow knows: for EPS it would run Ghostscript on the file.
 FORMATS = ("JPEG", "PNG", "WEBP", "AVIF", "TIFF", "GIF", "BMP", "PPM", "JPEG2000")
 
@@ -36,6 +39,7 @@ _HEIF = re.compile(rb"....ftyp(?:he[iv][cxms]|m[is]f1)", re.DOTALL)
 _JPEG_XL = re.compile(rb"\xff\x0a|\x00\x00\x00\x0cJXL ")
 _TIFF = re.compile(rb"II[*+]\x00|MM\x00[*+]")
 _COLOUR_16 = re.compile(r"(RGB[AX]?;16)([BLN])")
+_PHOTOMETRIC = 262
 _BITS, _PLANAR, _SUB_IMAGES, _SUBFILE_TYPE, _DNG_VERSION = 258, 284, 330, 254, 50706
 
 
@@ -61,7 +65,7 @@ def load(
             return _from_array(item)
         if isinstance(item, Image.Image):
             check(*item.size, _is_deep(item))
-            return _from_image(ImageOps.exif_transpose(item))
+            return _from_image(ImageOps.exif_transpose(item), getattr(item, "tag_v2", {}))
         if isinstance(item, str | os.PathLike):
             with item_file(Path(item), MAX_FILE_BYTES):
                 return _from_file(Path(item), least_side, check)
@@ -99,14 +103,36 @@ def _is_deep(image: Image.Image) -> bool:
     return image.mode == "F" or image.mode.startswith("I")
 
 
-def _from_image(image: Image.Image) -> Pixels:
-    return np.asarray(image) if _is_deep(image) else image
+def _from_image(image: Image.Image, tags: Any) -> Pixels:
+    """Up to 8 bits, Pillow itself inverts a TIFF file whose zero is white."""
+    if not _is_deep(image):
+        return image
+    return _inverted(np.asarray(image)) if tags.get(_PHOTOMETRIC) == 0 else np.asarray(image)
+
+
+def _inverted(grey: Array) -> Array:
+    white = np.array(usual_white(grey.dtype.name, brightest(grey)), grey.dtype)
+    return np.asarray(white - grey, grey.dtype)
 
 
 def _from_array(array: Array) -> Pixels:
     if array.shape[2:] == (1,):
         array = array[:, :, 0]
     return Image.fromarray(array) if array.dtype == np.uint8 else array
+
+
+def opaque(picture: Image.Image) -> Image.Image:
+    """Put white behind the transparent parts, or black if what shows would vanish on white."""
+    if not picture.has_transparency_data:
+        return picture
+    front = picture.convert("RGBA")
+    alpha = front.getchannel("A")
+    shown = front.convert("L").histogram(alpha)
+    is_ink = _INK_SHARE * front.width * front.height > sum(shown)
+    is_light = is_ink and sum(shown[_NEARLY_WHITE:]) > sum(shown[:_NEARLY_WHITE])
+    found = Image.new("RGB", front.size, "black" if is_light else "white")
+    found.paste(front, mask=alpha)
+    return found
 
 
 def _stream(file: _File) -> io.BufferedIOBase:
@@ -153,7 +179,7 @@ def _from_file(file: _File, least_side: int | None, check: _Check) -> Pixels:
         ImageOps.exif_transpose(image, in_place=True)
         if not low_tiles:
             image.load()
-            return _from_image(image)
+            return _from_image(image, tags)
         with _open(file) as low:
             low.tile = low_tiles
             ImageOps.exif_transpose(low, in_place=True)
@@ -215,12 +241,13 @@ def _tiff(file: _File, check: _Check) -> Pixels:
         page = tiff.pages.first
         if _DNG_VERSION in page.tags:
             return _raw(file, check)
-        if (page.photometric, page.samplesperpixel) not in ((1, 1), (2, 3), (2, 4)):
+        if (page.photometric, page.samplesperpixel) not in ((0, 1), (1, 1), (2, 3), (2, 4)):
             raise BadItem("the TIFF file is neither grey nor RGB; save it as one of them")
         planes = page.axes == "SYX"
         _check_shape((*page.shape[1:], page.shape[0]) if planes else page.shape)
         check(page.imagewidth, page.imagelength, True)
-        return _from_array(np.moveaxis(page.asarray(), 0, 2) if planes else page.asarray())
+        array = np.moveaxis(page.asarray(), 0, 2) if planes else page.asarray()
+        return _from_array(array if page.photometric else _inverted(array))
 
 
 def _jpeg_xl(file: _File, check: _Check) -> Pixels:

@@ -15,8 +15,10 @@ from p2pfleet.tasks.text.encoder import TextEncoder, text_of
 DOCUMENT, START, END, TEXT = "document", "chunk_start", "chunk_end", "chunk"
 
 
-def split_documents(batches: Iterable[Chunk], encoder: TextEncoder) -> Iterator[Chunk]:
-    """Replace each row by one row per chunk.
+def split_documents(
+    batches: Iterable[Chunk], encoder: TextEncoder, overlap: int
+) -> Iterator[Chunk]:
+    """Replace each row by one row per chunk. Each repeats up to ``overlap`` tokens of the last.
 
     The chunk's text takes the place of the document's column: repeated in every row, a document
     would take space in proportion to the square of its length.
@@ -32,6 +34,11 @@ def split_documents(batches: Iterable[Chunk], encoder: TextEncoder) -> Iterator[
             f"the prefix leaves no room for text within {encoder.limit} tokens.",
             f"Shorten it, or raise {option('max_tokens')}.",
         )
+    if 2 * overlap > room:
+        raise usage_error(
+            f"{option('chunk_overlap')} is {overlap}, but a chunk has only {room} tokens.",
+            f"Give {room // 2} or less.",
+        )
     first = 0
     for batch in batches:
         rows: list[tuple[int, int | None, int | None, str | BadItem]] = []
@@ -40,7 +47,8 @@ def split_documents(batches: Iterable[Chunk], encoder: TextEncoder) -> Iterator[
                 if isinstance(item, BadItem):
                     raise item
                 text = text_of(item, strip=False)
-                rows += [(at, *span, text[slice(*span)]) for span in _spans(text, encoder, room)]
+                spans = _spans(text, encoder, room, overlap)
+                rows += [(at, *span, text[slice(*span)]) for span in spans]
             except BadItem as fault:
                 rows.append((at, None, None, fault))
         for offset in range(0, len(rows), CHUNK_TEXTS):
@@ -57,7 +65,7 @@ def split_documents(batches: Iterable[Chunk], encoder: TextEncoder) -> Iterator[
         first += len(batch.items)
 
 
-def _spans(text: str, encoder: TextEncoder, room: int) -> list[tuple[int, int]]:
+def _spans(text: str, encoder: TextEncoder, room: int, overlap: int) -> list[tuple[int, int]]:
     """Cover ``text``, except for white space between chunks, with spans that fit the limit."""
     try:
         tokens = encoder.tokenizer.encode(text, add_special_tokens=False)
@@ -81,10 +89,19 @@ def _spans(text: str, encoder: TextEncoder, room: int) -> list[tuple[int, int]]:
                 raise BadItem(f"the text at offset {start:,} does not fit {encoder.limit} tokens")
             count = max(0, count - excess)
         spans.append((start, end))
+        if overlap and end < last:
+            middle, after = (token + bisect_left(starts, end)) // 2, bisect_left(starts, end)
+            back = starts[max(middle, after - overlap)] if token < middle < after else end
+            end = max(start + 1, _word_start(text, back, end))
         start = end
         while start < last and text[start].isspace():
             start += 1
     return spans
+
+
+def _word_start(text: str, start: int, end: int) -> int:
+    """Move ``start`` on to the beginning of a word, if there is one before ``end``."""
+    return next((at for at in range(start, end) if text[at - 1].isspace()), start)
 
 
 def _word_end(text: str, start: int, end: int) -> int:

@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
-import codecs
 import json
 import os
 import re
 from collections.abc import Sequence
+from math import isqrt
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
 from p2pfleet.core.errors import option, usage_error
+from p2pfleet.encoding.text import encoding_of
 from p2pfleet.extras import require
 from p2pfleet.models import ModelSource
 from p2pfleet.models.cache import cached
+from p2pfleet.system import usable_memory
 from p2pfleet.tables.inputs import Array
-from p2pfleet.tasks.builder import Encoder
+from p2pfleet.tasks.builder import TRUNCATED, Encoder, Truncated
 from p2pfleet.tasks.model_config import ADVICE, interpreting, read_json
+from p2pfleet.tasks.pages.documents import PDF, document_format
 from p2pfleet.tasks.sources import BadItem, item_file
 from p2pfleet.tasks.text.config import GENERIC_TOKENIZERS, tokenizer_spec, transformer_config
 from p2pfleet.tasks.text.token_codes import TokenCodes
@@ -29,8 +32,12 @@ if TYPE_CHECKING:
 MAX_CHARACTERS = 1_000_000
 DEFAULT_TOKENS = 512
 """The limit of a model that states none."""
-DEFAULT_MAX_TOKENS = 2048
-"""Attention's memory grows with the square of the length: longer texts need ``--max-tokens``."""
+USUAL_TOKENS = 2048
+"""Attention's memory grows with the square of the length. Any volunteer has enough for so many."""
+ATTENTION_SHARE, USUAL_HEADS = 1 / 4, 12
+"""By default, two copies of a text's attention scores may take this share of the memory."""
+TOKENISED_CHARACTERS = 2**19
+"""The tokenizer holds all tokens of a batch, also those that it cuts off."""
 UNIT_MULTIPLICATIONS = 5 * 10**9
 """Light models get more than ``UNIT_TOKENS_MIN`` tokens, so that a call outweighs its overhead."""
 LARGE_UNIT_MULTIPLICATIONS = 5 * 10**10
@@ -68,6 +75,7 @@ class TextEncoder(Encoder):
     """
 
     window = 4096
+    usual_length = USUAL_TOKENS
     chat = False
 
     def __init__(
@@ -168,7 +176,10 @@ class TextEncoder(Encoder):
         if not stated and not most:
             self.notes.append(f"the model states no length limit; using {DEFAULT_TOKENS} tokens")
             return DEFAULT_TOKENS, None
-        return min(one for one in (stated, most, DEFAULT_MAX_TOKENS) if one), most
+        heads = stated_limit(config.get("num_attention_heads") or config.get("n_head"))
+        scores = int(ATTENTION_SHARE * usable_memory().total) // (2 * 4 * (heads or USUAL_HEADS))
+        fitting = max(1, isqrt(scores) // USUAL_TOKENS) * USUAL_TOKENS
+        return min(one for one in (stated, most, fitting) if one), most
 
     def length(self, text: str) -> int:
         """Count the tokens that the model would get for ``text`` if it were not truncated."""
@@ -182,23 +193,28 @@ class TextEncoder(Encoder):
     def encode(self, items: Sequence[object]) -> list[Array | BadItem]:
         """Return each item's token ids and type ids as an array [tokens, 2], or its fault."""
         found: dict[int, Array | BadItem] = {}
-        texts: dict[int, str | tuple[str, str]] = {}
+        texts: dict[int, object] = {}
+        size = 0
         for at, item in enumerate(items):
             try:
-                if not self._pairs:
-                    texts[at] = self._prefix + text_of(item)
-                else:
-                    first, second = pair_of(item)
-                    texts[at] = self._prefix + first, second
+                first, *second = pair_of(item) if self._pairs else [text_of(item)]
+                texts[at] = (self._prefix + first, *second) if second else self._prefix + first
+                size += sum(map(len, (first, *second)))
             except BadItem as fault:
                 found[at] = fault
-        for at, tokens in zip(texts, tokenised(self._probe, list(texts.values())), strict=True):
-            if not isinstance(tokens, BadItem) and len(tokens) > self.limit:
-                self._truncated += 1
-                found[at] = tokenised(self._exact, [texts[at]])[0]
-            else:
-                found[at] = tokens
+            if size >= TOKENISED_CHARACTERS or at == len(items) - 1:
+                probes = tokenised(self._probe, list(texts.values()))
+                for (place, text), probe in zip(texts.items(), probes, strict=True):
+                    found[place] = self._fitted(text, probe)
+                texts, size = {}, 0
         return [found[at] for at in range(len(items))]
+
+    def _fitted(self, text: object, tokens: Array | BadItem) -> Array | BadItem:
+        if isinstance(tokens, BadItem) or len(tokens) <= self.limit:
+            return tokens
+        self._truncated += 1
+        (cut,) = tokenised(self._exact, [text])
+        return cut if isinstance(cut, BadItem) else cut.view(Truncated)
 
     def rows_per_unit(self, longest: Array, large: bool) -> int:
         """Return how many rows a unit may have if ``longest`` is its longest."""
@@ -244,7 +260,7 @@ class TextEncoder(Encoder):
             return []
         noun = "pair" if self._pairs == "LongestFirst" else "text"
         texts = f"1 {noun} was" if self._truncated == 1 else f"{self._truncated:,} {noun}s were"
-        text = f"{texts} truncated to {self.limit:,} tokens."
+        text = f"{texts} truncated to {self.limit:,} tokens (see the column {TRUNCATED!r})."
         if self._most is not None and self._most > self.limit:
             text += f" The model takes up to {self._most:,}: see {option('max_tokens')}."
         elif self._length == self.limit != self._positions:
@@ -352,17 +368,14 @@ def _read(path: Path) -> str:
     try:
         with item_file(path, 4 * MAX_CHARACTERS):
             data = path.read_bytes()
-        if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-            text = data.decode("utf-16")
-        else:
-            try:
-                text = data.decode("utf-8-sig")
-            except UnicodeDecodeError:
-                text = data.decode("cp1252")
     except OSError as error:
         raise BadItem(f"the file cannot be read: {error.strerror or error}") from None
+    if document_format(data) == PDF:
+        raise BadItem("a PDF file is read only by its suffix .pdf, in a folder or a list of paths")
+    try:
+        text = data.decode(encoding) if (encoding := encoding_of(data)) else "\0"
     except UnicodeDecodeError:
         text = "\0"
     if "\0" in text:
-        raise BadItem("the file is not text in UTF-8, UTF-16 or Windows-1252")
+        raise BadItem("the file is no text, or has a broken character; save it as UTF-8")
     return text.replace("\r\n", "\n")

@@ -10,6 +10,7 @@ import numpy as np
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.models import ModelSource
 from p2pfleet.tables.inputs import Array
+from p2pfleet.tasks.builder import Truncated
 from p2pfleet.tasks.class_scores import class_labels, class_logits
 from p2pfleet.tasks.model_config import interpreting, read_json
 from p2pfleet.tasks.sources import BadItem
@@ -79,7 +80,7 @@ class HypothesisEncoder(TextEncoder):
         row = np.full((max(map(len, pairs)), 2, len(pairs)), _ABSENT, np.int32)
         for at, pair in enumerate(pairs):
             row[: len(pair), :, at] = pair
-        return row
+        return row.view(Truncated) if self._truncated > before else row
 
     def rows_per_unit(self, longest: Array, large: bool) -> int:
         """Return how many texts a unit may have. All pairs of a text are in one unit."""

@@ -1,4 +1,4 @@
-"""What a machine shows on a mobile connection and on a foreign LAN, read off its network device."""
+"""A machine's packets on a mobile connection and on a foreign LAN, read off its network device."""
 
 from __future__ import annotations
 

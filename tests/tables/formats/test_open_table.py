@@ -6,6 +6,7 @@ import csv
 import gzip
 import io
 import json
+import os
 from pathlib import Path
 
 import numpy as np
@@ -14,9 +15,11 @@ import pyarrow as pa
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from pyarrow import parquet
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.tables.inputs.formats import is_table, json_rows, open_table, text, write_table_input
+from p2pfleet.tables.inputs.formats.table import BATCH_BYTES
 from tests.support.jobs.tables import read, refusal
 
 CLEAN = 'id,title,score\n007,"Café, revisited",0.5\n008,"Two\nlines",12\n009,"A ""word""",3\n'
@@ -130,17 +133,74 @@ def test_a_late_windows_1252_byte_is_read_with_a_note(tmp_path: Path) -> None:
     found, errors, notes = read(save(tmp_path, content.encode("cp1252")))
 
     assert (len(found["text"]), found["text"][-1], errors) == (9_001, "“Größe” 5 €", {})
-    assert notes == "t.csv is not UTF-8 and was read as Windows-1252"
+    assert notes.startswith("t.csv is not UTF-8 and was read as cp125")
 
 
-@pytest.mark.parametrize(
-    ("word", "encoding"), [("Привет", "cp1251"), ("数据分析", "gbk"), ("café", "mac_roman")]
-)
-def test_another_legacy_encoding_is_refused(tmp_path: Path, word: str, encoding: str) -> None:
-    told = refusal(save(tmp_path, f"id,text\n1,{word}\n".encode(encoding)))
+SENTENCES = {
+    "cp1252": "Die Größe der Brücke überrascht „alle“ für 5 €",
+    "mac_roman": "Le café est très bon, et le garçon a été aimable",
+    "cp850": "Die Größe der Brücke überrascht die Gäste täglich",
+    "cp1250": "Obsługa była miła i wszystko dotarło na czas",
+    "iso8859-2": "Bardzo dobra książka, którą świetnie się czyta",
+    "cp1254": "Bugün güneşli bir gün değil, ama ılık",
+    "cp1251": "Доставка была быстрой, товар хороший",
+    "koi8-r": "Доставка была быстрой, товар хороший",
+    "cp932": "商品の表示が分かりやすく、とても満足です",
+    "euc-jp": "商品の表示が分かりやすく、とても満足です",
+    "gbk": "数据分析的结果非常好，我们很满意",
+}
 
-    assert "unknown encoding: line 2" in told
-    assert "UTF-8" in told
+
+@pytest.mark.parametrize("name", ["t.csv", "t.jsonl", "t.json"])
+@pytest.mark.parametrize("encoding", SENTENCES)
+def test_a_code_page_gives_the_rows_of_a_clean_file(tmp_path: Path, encoding, name) -> None:
+    rows = [{"id": str(n), "text": SENTENCES[encoding]} for n in range(8)]
+    content = {
+        "t.csv": "id;text\r\n" + "".join(f"{one['id']};{one['text']}\r\n" for one in rows),
+        "t.jsonl": "\n".join(json.dumps(one, ensure_ascii=False) for one in rows),
+        "t.json": json.dumps(rows, ensure_ascii=False),
+    }[name]
+    (tmp_path / name).write_bytes(content.encode(encoding))
+    found, errors, _ = read(tmp_path / name)
+    assert (found["text"], errors) == ([SENTENCES[encoding]] * 8, {})
+
+
+@pytest.mark.parametrize("word", ["£5", "20 °C", "José Muñoz", "5 µm", "Café"])
+def test_one_symbol_in_an_english_table_is_read_as_windows_has_it(tmp_path: Path, word) -> None:
+    content = f"id,text\n1,The parcel arrived on time\n2,It says {word} on the box\n"
+    assert word in read(save(tmp_path, content.encode("cp1252")))[0]["text"][1]
+
+
+@pytest.mark.parametrize("searched", [2**25, 2**16])
+def test_utf_8_stays_exact_if_its_first_accent_comes_late(tmp_path, monkeypatch, searched) -> None:
+    monkeypatch.setattr(text, "_SEARCHED_BYTES", searched)
+    content = "id,text\n" + "1,plain\n" * 50_000 + "2,Größe\n3,café\n"
+    found, _, notes = read(save(tmp_path, content.encode() + b"4,caf\xc3\n"))
+    assert found["text"][-3:] == ["Größe", "café", "caf\ufffd"]
+    assert "not UTF-8" not in notes
+
+
+def test_the_scan_of_json_lines_holds_few_long_ones(tmp_path: Path, monkeypatch) -> None:
+    sizes, some = [], json_rows._some
+    monkeypatch.setattr(
+        json_rows, "_some", lambda lines: sizes.append(len(found := [*some(lines)])) or found
+    )
+    (tmp_path / "t.jsonl").write_text(f'{{"text": "{"a" * 2**17}"}}\n' * 20)
+    assert (len(read(tmp_path / "t.jsonl")[0]["text"]), max(sizes)) == (20, 2)
+
+
+def test_a_small_first_row_does_not_size_the_batches_of_a_parquet_file(
+    tmp_path, monkeypatch
+) -> None:
+    photos = [None, *(os.urandom(2**20) for _ in range(40))]
+    parquet.write_table(pa.table({"photo": photos}), tmp_path / "t.parquet")
+    sizes, real = [], parquet.ParquetFile.iter_batches
+    monkeypatch.setattr(
+        parquet.ParquetFile, "iter_batches",
+        lambda file, size, **how: sizes.append(size) or real(file, size, **how),
+    )  # fmt: skip
+    assert read(tmp_path / "t.parquet")[0]["photo"] == photos
+    assert max(sizes) * 2**20 <= 2 * BATCH_BYTES
 
 
 @pytest.mark.parametrize(

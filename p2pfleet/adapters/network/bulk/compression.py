@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from p2pfleet.adapters.network.streams import PREFIX_BYTES, frame
-from p2pfleet.compression import compress, decompress
 from p2pfleet.core.wire import codec
 from p2pfleet.core.wire.blobs import Block
 from p2pfleet.core.wire.names import BLOCK_BYTES
+from p2pfleet.encoding.compression import compress, decompress
 
 _BLOCK_HEAD_BYTES = 32
 

@@ -1,4 +1,4 @@
-"""What the decoding loop needs of a row of logits, so that a device need not send the whole row.
+"""The decoding loop's queries to a row of logits, so that a device need not send the whole row.
 
 A row is a numpy array, on which a query runs itself, or a handle of logits that stay on a device.
 A device answers all queries that were announced together, when the first of them is asked.

@@ -46,11 +46,14 @@ def open_parquet(path: InputFile) -> Table:
     def read() -> Iterator[pa.RecordBatch]:
         with path.open() as stream:
             file = parquet.ParquetFile(stream, buffer_size=_BUFFER_BYTES, pre_buffer=False)
-            # The first row gives the size: damaged statistics of a column can abort the process.
+            # Damaged statistics of a column can abort the process, so they do not give the size.
             first = next(file.iter_batches(1, use_threads=False), None)
             if first is None:
                 return
-            yield from file.iter_batches(batch_rows(first), use_threads=False)
+            groups = map(file.metadata.row_group, range(file.num_row_groups))
+            widest = max(one.total_byte_size // max(1, one.num_rows) for one in groups)
+            rows = min(batch_rows(first), max(1, BATCH_BYTES // max(1, widest)))
+            yield from file.iter_batches(rows, use_threads=False)
 
     with path.open() as stream, damage_reported(str(path)):
         opened = parquet.ParquetFile(stream)

@@ -31,7 +31,7 @@ from p2pfleet.tables.inputs.formats.table import (
 )
 
 _CHUNK_CHARS = 2**16
-_SCANNED_ROWS = 64
+_SCANNED_ROWS, _SCANNED_CHARS = 64, 2**18
 _CACHED_BYTES = 2**20
 """A smaller file is scanned again: that is quick, and it can change within a clock tick."""
 _BETWEEN_ROWS = re.compile(r"[\s,]*")
@@ -110,7 +110,7 @@ def _distinct_cells(path: InputFile) -> Iterator[_Row]:
     decode = msgspec.json.Decoder(dict).decode
     with text.open_text_file(path, []) as file:
         lines = filterfalse(str.isspace, file.lines())
-        while rows := [*map(decode, islice(lines, _SCANNED_ROWS))]:
+        while rows := [*map(decode, _some(lines))]:
             for key in dict.fromkeys(chain.from_iterable(rows)):
                 cells = [row[key] for row in rows if key in row]
                 by_type = dict(zip(map(type, cells), cells, strict=True))
@@ -119,6 +119,14 @@ def _distinct_cells(path: InputFile) -> Iterator[_Row]:
                 elif by_type.keys().isdisjoint((int, list)):
                     cells = [*by_type.values()]
                 yield from ((file.line, 0, {key: cell}) for cell in cells)
+
+
+def _some(lines: Iterator[str]) -> Iterator[str]:
+    size = 0
+    for line in islice(lines, _SCANNED_ROWS):
+        yield line
+        if (size := size + len(line)) > _SCANNED_CHARS:
+            return
 
 
 def _check_is_table(
@@ -205,7 +213,7 @@ def _values(
         if fault:
             raise _broken(path, line, fault)
         content = buffer[position:end]
-        yield line, len(content), _parsed(file.repaired(content, line))
+        yield line, len(content), _parsed(content)
         line, position = line + content.count("\n"), end
 
 

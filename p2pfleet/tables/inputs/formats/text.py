@@ -1,21 +1,18 @@
-"""Decode a text file of unknown encoding, in pieces of bounded size.
-
-A byte order mark decides the encoding. Without one the file is UTF-8, and bytes that are not valid
-there are Windows-1252. The fallback is per byte, so it does not matter where the first one occurs.
-"""
+"""Read a text file of unknown encoding, in pieces of bounded size."""
 
 from __future__ import annotations
 
-import codecs
 import gzip
 import io
 import re
 import zlib
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import lru_cache
 from typing import IO, Any
 
 from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.encoding.text import encoding_of, is_wide
 from p2pfleet.tables.inputs.file_state import InputFile
 from p2pfleet.tables.inputs.formats.table import add_note
 
@@ -28,25 +25,9 @@ _GZIP_MAGIC = b"\x1f\x8b"
 _ZSTD_MAGIC = re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")
 """A frame, or a skippable one, with which pzstd begins."""
 _SNIFF_BYTES = 4_096
-_MARKS = (
-    (codecs.BOM_UTF32_LE, "utf-32"),
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
-# The handler "surrogateescape" decodes an invalid byte B as the character U+DC00 + B.
-_INVALID = re.compile("[\udc80-\udcff]")
-_WINDOWS_1252 = {
-    0xDC00 + byte: bytes([byte]).decode("cp1252", "replace") for byte in range(0x80, 0x100)
-}
-# Signs of another legacy encoding: bytes that Windows-1252 leaves undefined, whole words of
-# non-ASCII letters (Cyrillic, Greek, CJK), and Mac Roman's vowels, which would be capitals.
-_OTHER_ENCODING = re.compile(
-    "[\udc81\udc8d\udc8f\udc90\udc9d]"
-    "|([\udca1-\udcff])(?!\\1{2})[^\x00-\x7f]{3}"
-    "|[a-z][\udc8a\udc8c\udc8e\udc9f]"
-)
-_BINARY = re.compile(b"[\x01-\x08\x0e-\x1a]")
+_SAMPLE_BYTES, _SEARCHED_BYTES = 2**16, 2**25
+"""The encoding is found from so many bytes of the lines that are not ASCII, among the first so many
+of the file. A later byte that does not fit it is a broken character."""
 _SAVE_AS_UTF8 = 'Save it as UTF-8 ("CSV UTF-8" in a spreadsheet).'
 
 
@@ -57,13 +38,10 @@ class TextFile:
         line: The number of the last line that :meth:`lines` returned.
     """
 
-    def __init__(self, path: InputFile, stream: io.TextIOWrapper, notes: list[str]) -> None:
+    def __init__(self, path: InputFile, stream: io.TextIOWrapper) -> None:
         self.line = 0
         self._path = path
         self._stream = stream
-        self._notes = notes
-        self._seen_utf8 = False
-        self._is_bytewise = stream.errors == "surrogateescape"
 
     def lines(self) -> Iterator[str]:
         """Yield the lines with their ends. A broken character is a lone surrogate."""
@@ -71,28 +49,12 @@ class TextFile:
             self.line += 1
             if len(line) > MAX_ROW_CHARS:
                 raise too_long(self._path, self.line)
-            yield line if line.isascii() else self.repaired(line, self.line)
+            # Concatenated files have a byte order mark at the start of each part.
+            yield line.removeprefix("\ufeff")
 
     def read(self, count: int) -> str:
-        """Return up to ``count`` characters, not yet :meth:`repaired`."""
+        """Return up to ``count`` characters."""
         return self._stream.read(count)
-
-    def repaired(self, text: str, line: int) -> str:
-        """Read the bytes of ``text`` that are not UTF-8 as Windows-1252, if that is plausible."""
-        if not self._is_bytewise or not _INVALID.search(text):
-            self._seen_utf8 = self._seen_utf8 or not text.isascii()
-            # Concatenated files have a byte order mark at the start of each part.
-            return text.removeprefix("\ufeff")
-        if not _OTHER_ENCODING.search(text):
-            add_note(self._notes, f"{self._path.name} is not UTF-8 and was read as Windows-1252")
-            return text.translate(_WINDOWS_1252)
-        if self._seen_utf8:
-            return text
-        raise usage_error(
-            f"{self._path} has an unknown encoding: line {line} is not UTF-8, UTF-16 or "
-            "Windows-1252.",
-            _SAVE_AS_UTF8,
-        )
 
 
 def too_long(path: InputFile, line: int) -> P2pfleetError:
@@ -115,13 +77,15 @@ def check_width(path: InputFile, columns: int) -> None:
 @contextmanager
 def open_text_file(path: InputFile, notes: list[str]) -> Iterator[TextFile]:
     """Open a text file, which may be compressed. Raises :class:`P2pfleetError`."""
+    encoding = (_encoding if path.size > _SAMPLE_BYTES else _encoding.__wrapped__)(path)
+    if not encoding.startswith("utf"):
+        add_note(notes, f"{path.name} is not UTF-8 and was read as {encoding}")
+    errors = "surrogatepass" if encoding.startswith(("utf-16", "utf-32")) else "surrogateescape"
     with path.open() as file:
         try:
             raw = io.BufferedReader(_uncompressed(file), 2**16)
-            encoding = _encoding(path, raw.peek(_SNIFF_BYTES)[:_SNIFF_BYTES])
-            errors = "surrogateescape" if encoding == "utf-8-sig" else "surrogatepass"
             with io.TextIOWrapper(raw, encoding, errors, newline="") as stream:
-                yield TextFile(path, stream, notes)
+                yield TextFile(path, stream)
         except (OSError, EOFError, zlib.error, UnicodeDecodeError) as error:
             raise P2pfleetError(
                 f"{path} is damaged: {str(error)[:200]}.", "Save or download it again."
@@ -147,13 +111,20 @@ def _uncompressed(file: IO[bytes]) -> Any:
     return file
 
 
-def _encoding(path: InputFile, start: bytes) -> str:
-    for mark, encoding in _MARKS:
-        if start.startswith(mark):
-            return encoding
-    even, odd = start[::2].count(0), start[1::2].count(0)
-    if max(even, odd) > len(start) / 8 + 4 * min(even, odd):
-        return "utf-16-be" if even > odd else "utf-16-le"
-    if len(_BINARY.findall(start)) > 2 + len(start) / 32 or even + odd > len(start) / 2:
+@lru_cache(1)
+def _encoding(path: InputFile) -> str:
+    """A small file is not cached, since it can change within a clock tick."""
+    sample = b""
+    with path.open() as file, suppress(OSError, EOFError, zlib.error):  # reading reports damage
+        raw = io.BufferedReader(_uncompressed(file), 2**16)
+        sample = raw.read(_SNIFF_BYTES)
+        sample += raw.readline(_SAMPLE_BYTES)
+        for _ in range(0 if is_wide(sample) else _SEARCHED_BYTES // _SAMPLE_BYTES):
+            block = raw.read(_SAMPLE_BYTES) + raw.readline(_SAMPLE_BYTES)
+            if not block or len(sample) >= _SAMPLE_BYTES:
+                break
+            if not block.isascii():
+                sample += b"".join(one for one in block.splitlines(True) if not one.isascii())
+    if (found := encoding_of(sample)) is None:
         raise usage_error(f"{path} is not a text file.", _SAVE_AS_UTF8)
-    return "utf-8-sig"
+    return found

@@ -2,53 +2,56 @@
 
 from __future__ import annotations
 
+import ast
+import json
 import os
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from p2pfleet.core.errors import option, usage_error
+from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.core.wire.generation import PackedTile
 from p2pfleet.tables.inputs.formats.table import add_note, is_missing
 from p2pfleet.tasks.medium import (
     EITHER_ENCODER,
     PICTURE_ENCODER,
     PICTURE_SUFFIXES,
+    PICTURES,
     SEEING_MODELS,
     TEXT_ENCODER,
+    TEXTS,
 )
+from p2pfleet.tasks.pages.documents import BadPage, Picture, document_format
 from p2pfleet.tasks.sources import BadItem, cell_file
 
 SUFFIXES = (*PICTURE_SUFFIXES, ".pdf")
-INLINE = re.compile(r"data:image/[\w.+-]+;base64,|(?=iVBORw0KGgo|/9j/4|/9j/2)")
-"""What precedes a picture in base64: the head of an address, or nothing before PNG and JPEG."""
+INLINE = re.compile(
+    r"data:(?:image/[\w.+-]+|application/pdf);base64,"
+    r"|(?=iVBORw0KGgo|/9j/[42]|R0lGOD[ld]h|UklGR.{6}XRUJQ|SUkqA|TU0AK|JVBERi0)"
+)
+"""What precedes a picture in base64: the head of an address, or nothing before the data."""
 _ADDRESS = re.compile(r"https?://\S+$")
+_IN_TEXT = re.compile(rf"(?i)({'|'.join(map(re.escape, SUFFIXES))})['\"]|['\"]data:(image|app)")
+_NAMED_LIKE_PICTURES = re.compile(r"(?i)(image|img|picture|photo|scan|thumbnail)s?([_ ]?urls?)?")
+_NAME_WORDS = 3
+"""A name without a folder has at most so many plain words. More are a sentence."""
 _MAGIC = re.compile(
-    rb"\x89PNG|\xff\xd8\xff|GIF8|%PDF|II[*+]\x00|MM\x00[*+]|RIFF....WEBP|BM....\x00\x00\x00\x00"
+    rb"\x89PNG|\xff\xd8\xff|GIF8|RIFF....WEBP|BM....\x00\x00\x00\x00"
     rb"|....ftyp(avi|he[iv]|m[is]f1)|\x00\x00\x00\x0c(jP|JXL)|\xff\x0a|\xff\x4f\xff\x51|P[4-6]\s",
     re.DOTALL,
 )
 
 
-@dataclass(frozen=True, eq=False)
-class Picture:
-    """A picture that is not loaded yet.
+Cell = Picture | BadItem | tuple[Picture, ...]
 
-    Attributes:
-        source: A path, a file's bytes, those in base64, a PIL image or an array.
-        page: Its number in a PDF or TIFF file, from 1; 0 if the file was not split.
-    """
-
-    source: object
-    page: int = 0
-
-
-class BadPage(BadItem):
-    """A document cannot be read from this ``page`` on."""
-
-    page = 0
+SHORT_CHUNKS = replace(TEXTS, plural="texts and pictures", chunk=4, sample=(8, 2))
+"""Rows whose cells may be pictures. The units of a chunk are in memory together, and a colour page
+has up to 13 MB."""
+PICTURE_FILES = replace(SHORT_CHUNKS, plural="pictures", suffixes=SUFFIXES, select=PICTURES.select)
+"""The same, where a folder's files are the pictures."""
 
 
 class Shown(NamedTuple):
@@ -103,7 +106,7 @@ def is_picture(value: Any) -> bool:
         inner = value.get("bytes") or Path(str(value.get("path")))
         return value.keys() == {"bytes", "path"} and is_picture(inner)
     if isinstance(value, bytes):
-        return _MAGIC.match(value) is not None
+        return bool(_MAGIC.match(value) or document_format(value))
     if isinstance(value, os.PathLike):
         return os.fsdecode(value).lower().endswith(SUFFIXES)
     is_array = getattr(value, "ndim", 0) in (2, 3) and str(value.dtype) in ("uint8", "uint16")
@@ -116,7 +119,19 @@ def _is_name(value: object, folder: Path) -> bool:
         return False
     if not name.partition("?")[0].lower().endswith(SUFFIXES):
         return False
-    return len(name.split()) == 1 or os.path.isfile(str(cell_file(name, folder)))
+    words = sum(map(str.isalpha, name.split()))
+    is_path = words <= _NAME_WORDS or ("\n" not in name and bool({*"/\\"} & {*name}))
+    return is_path or os.path.isfile(str(cell_file(name, folder)))
+
+
+def _members(value: Any) -> list[Any]:
+    """Return the values of a cell that is a list, also if a text file has made a text of it."""
+    if isinstance(value, str) and value.startswith(("[", "{")) and _IN_TEXT.search(value):
+        for parse in (json.loads, ast.literal_eval):
+            with suppress(ValueError, TypeError, SyntaxError, RecursionError, MemoryError):
+                return _members(parse(value)) if value[0] == "[" else [parse(value)]
+    is_list = isinstance(value, list | tuple) or getattr(value, "dtype", None) == "O"
+    return list(value) if is_list else [value]
 
 
 class PictureCells:
@@ -140,24 +155,35 @@ class PictureCells:
         """Return each value's picture or fault; ``None`` for a value that is to be a text.
 
         Raises:
-            P2pfleetError: The values are pictures, and the model cannot see.
+            P2pfleetError: The values are pictures or their names, and the model cannot see.
         """
         present = [one for one in values if not _is_empty(one)]
+        present = [one for value in present for one in _members(value)]
         if has_data := any(map(is_picture, present)):
             self.encoder = PICTURE_ENCODER
             self._refuse_if_blind()
         if present and name not in self._of_names:
-            has_names = self._takes_names and self._are_names(present, folder)
-            self._of_names[name] = has_data or (has_names and not self._blind)
+            has_names = self._takes_names and self._are_names(name, present, folder)
+            self._of_names[name] = has_data or has_names
             if has_names and self.encoder == TEXT_ENCODER:
                 self.encoder = EITHER_ENCODER
             if has_names and self._blind:
-                self._warn(name, f"{self._blind} cannot be shown any. Use {SEEING_MODELS}")
+                raise _only_names(name, f"{self._blind} cannot be shown any", SEEING_MODELS)
         every = self._of_names.get(name)
-        return [self._picture(one, folder) if every or is_picture(one) else None for one in values]
+        return [
+            self._cell(members, folder) if every or any(map(is_picture, members)) else None
+            for members in map(_members, values)
+        ]
+
+    def _cell(self, members: Sequence[object], folder: Path) -> Cell:
+        found = [self._picture(one, folder) for one in members or [None]]
+        pictures = tuple(one for one in found if isinstance(one, Picture))
+        if len(pictures) < len(found):
+            return next(one for one in found if isinstance(one, BadItem))
+        return pictures if pictures[1:] else pictures[0]
 
     def unused(self, name: str, values: Sequence[object], folder: Path) -> None:
-        """Refuse or report pictures that are taken as whole prompts, which ask for nothing."""
+        """Refuse pictures that are taken as whole prompts, which ask for nothing."""
         present = [one for one in values if not _is_empty(one)]
         if any(map(is_picture, present)):
             raise usage_error(
@@ -166,8 +192,8 @@ class PictureCells:
             )
         if present and name not in self._of_names:
             self._of_names[name] = False
-            if self._takes_names and self._are_names(present, folder):
-                self._warn(name, f"only {option('prompt')} shows them to a model")
+            if self._takes_names and self._are_names(name, present, folder):
+                raise _only_names(name, "there is no prompt for them", option("prompt"))
 
     def left_out(self, name: str) -> None:
         """Report a column that is named like pictures, beside that of the prompts."""
@@ -194,23 +220,21 @@ class PictureCells:
         return Picture(cell_file(value, Path()) if isinstance(value, Mapping) else value)
 
     @staticmethod
-    def _are_names(values: Sequence[object], folder: Path) -> bool:
-        return 2 * sum(_is_name(one, folder) for one in values) >= len(values)
+    def _are_names(column: str, values: Sequence[object], folder: Path) -> bool:
+        addresses = _NAMED_LIKE_PICTURES.fullmatch(column) is not None
+        names = (
+            _is_name(one, folder) or (addresses and _ADDRESS.match(str(one))) for one in values
+        )
+        return 2 * sum(map(bool, names)) >= len(values)
 
     def _refuse_if_blind(self) -> None:
         if self._blind:
             raise usage_error(
                 f"the input has pictures, but {self._blind} cannot be shown any.",
                 f"Use {SEEING_MODELS}. If it is one, name the original model and give "
-                f"{option('pictures', True)}, or convert it with --pictures.",
+                f"{option('pictures', True)}, or convert it with --pictures. For the text of PDF "
+                "files, name them as the input, and put {text} into the prompt.",
             )
-
-    def _warn(self, name: str, reason: str) -> None:
-        add_note(
-            self._warnings,
-            f"the model reads only the names of the pictures in {name!r:.80}, because {reason}. "
-            f"If you mean the names, give {option('pictures', False)}.",
-        )
 
     @staticmethod
     def _picture(value: object, folder: Path) -> Picture | BadItem:
@@ -222,6 +246,13 @@ class PictureCells:
             return BadItem("no address is ever fetched; download the picture and give its path")
         is_inline = isinstance(value, str) and is_picture(value)
         return Picture(value if is_inline else cell_file(value, folder))
+
+
+def _only_names(column: str, reason: str, remedy: str) -> P2pfleetError:
+    return usage_error(
+        f"the values of {column!r:.80} name pictures or PDF files, but {reason}.",
+        f"Use {remedy}. If the model is to read only the names, give {option('pictures', False)}.",
+    )
 
 
 def _is_empty(value: object) -> bool:

@@ -7,6 +7,7 @@ import binascii
 import hashlib
 import warnings
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from itertools import islice
 
 import msgspec
@@ -17,14 +18,14 @@ from p2pfleet.core.wire.generation import PackedTile
 from p2pfleet.models import ModelSource
 from p2pfleet.sandbox.inside.generation.pictures import pack
 from p2pfleet.tasks.generate.pictures.blank import is_blank
-from p2pfleet.tasks.generate.pictures.cells import INLINE, Picture, Shown
-from p2pfleet.tasks.generate.pictures.pages import document_format, load_page, pages_of
-from p2pfleet.tasks.generate.pictures.pdf import PdfReader
+from p2pfleet.tasks.generate.pictures.cells import INLINE, Shown
 from p2pfleet.tasks.generate.pictures.tiling import Idefics3, Qwen
 from p2pfleet.tasks.model_config import interpreting, read_json
 from p2pfleet.tasks.options import GenerateOptions
+from p2pfleet.tasks.pages.documents import PDF, Picture, document_format
+from p2pfleet.tasks.pages.reader import PageReader
 from p2pfleet.tasks.pictures.pixel_range import brightest, fitted_white, to_8_bits
-from p2pfleet.tasks.pictures.reader import Pixels, load
+from p2pfleet.tasks.pictures.reader import Pixels, load, opaque
 from p2pfleet.tasks.sources import BadItem
 
 
@@ -36,11 +37,19 @@ class Sight:
         with interpreting(model, "pictures.json"):
             kind: type[Qwen | Idefics3] = Qwen if "area" in settings else Idefics3
             self._tiling = msgspec.convert(settings, kind)
-        self._options, self._pdf = options, PdfReader()
+        self._options, self._pages = options, PageReader()
 
     def close(self) -> None:
-        """End the reader of PDF files."""
-        self._pdf.close()
+        """Close the last document."""
+        self._pages.close()
+
+    def own_length(self, pictures: Sequence[Picture]) -> int:
+        """Return how many letters and digits the text of the pages among ``pictures`` has."""
+        length = 0
+        for page in (one for one in pictures if one.page and document_format(one.source) == PDF):
+            with suppress(BadItem):
+                length += sum(map(str.isalnum, self._pages.text(page)))
+        return length
 
     def show(
         self,
@@ -79,16 +88,13 @@ class Sight:
         return None if are_blank else Shown(found, tiles, digest.hexdigest())
 
     def _load(self, picture: Picture) -> Image.Image:
-        """Return an upright picture in grey or RGB, on white paper where it is transparent."""
+        """Return an upright picture in grey or RGB, without transparency."""
         with warnings.catch_warnings(action="ignore"):  # Pillow's, of sizes that load() checks
             found = self._read(picture)
         if isinstance(found, np.ndarray):
             white = fitted_white(found.dtype.name, brightest(found))
             found = Image.fromarray(to_8_bits(found, white))
-        if found.has_transparency_data:
-            found = Image.alpha_composite(
-                Image.new("RGBA", found.size, "white"), found.convert("RGBA")
-            )
+        found = opaque(found)
         if found.mode not in ("1", "L") and not self._options.greys:
             found = found.convert("RGB")
         if found.mode != "RGB" or self._options.greys or _is_grey(found):
@@ -105,13 +111,14 @@ class Sight:
         if not document_format(source):
             return load(source)
         if not page:
-            first, *others = islice(pages_of(source, self._pdf), 2)
+            first, *others = islice(self._pages.pages(source), 2)
             if isinstance(first, BadItem):
                 raise first
             if others:
                 raise BadItem("a file of several pages must be the only document in a table's row")
+            picture = first
         longest = min(self._tiling.longest, self._options.longest_side or self._tiling.longest)
-        return load_page(source, page or 1, longest, self._pdf)
+        return self._pages.pixels(picture, longest)
 
     def _pixels(self, tile: Image.Image) -> np.ndarray[tuple[int, ...], np.dtype[np.uint8]]:
         if shades := self._options.greys:

@@ -102,7 +102,8 @@ def test_weights_that_were_bfloat16_shrink_further_in_planes(length: int) -> Non
 def test_of_floats_only_a_sample_is_compressed(monkeypatch: pytest.MonkeyPatch) -> None:
     tried: list[int] = []
     monkeypatch.setattr(
-        "p2pfleet.compression._deflate", lambda data, *_: tried.append(len(data)) or deflated(data)
+        "p2pfleet.encoding.compression._deflate",
+        lambda data, *_: tried.append(len(data)) or deflated(data),
     )
     floats = np.random.default_rng(1).normal(size=BLOCK_BYTES).astype(np.float32).tobytes()
     assert len(floats) < wire_bytes(floats) < len(floats) + 100

@@ -1,4 +1,4 @@
-"""Who may read a row: the inputs of single units, and packs."""
+"""The right to read a row: the inputs of single units, and packs."""
 
 from __future__ import annotations
 

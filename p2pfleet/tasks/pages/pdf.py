@@ -11,6 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import psutil
+
 from p2pfleet.extras import require
 from p2pfleet.tasks.sources import BadItem, item_file
 
@@ -21,6 +23,9 @@ PAGE_S = 60
 """The time limit for opening a file or rendering a page."""
 FILE_BYTES = 2**40
 """No limit in effect: the child reads only the parts that a page needs."""
+KEPT_BYTES = 192 * 2**20
+"""PDFium keeps what it has read of each page. A child that has grown to this size is replaced."""
+TEXT_BYTES = 2**24
 
 
 class PdfReader:
@@ -32,7 +37,11 @@ class PdfReader:
 
     def count(self, document: Path | bytes) -> int:
         """Return the number of pages."""
-        return int(self._ask(document, 0, 0)[0])
+        return int(self._ask(document, 0, 0)[0][0])
+
+    def text(self, document: Path | bytes, page: int) -> str:
+        """Return the text of a page, from 1."""
+        return self._ask(document, page, 0)[1].decode()
 
     def render(self, document: Path | bytes, page: int, longest: int) -> Image.Image:
         """Return a page, from 1, whose longer side has ``longest`` pixels."""
@@ -67,22 +76,25 @@ class PdfReader:
         try:
             child.stdin.write(f"{request}\n".encode() + data)
             child.stdin.flush()
-            reply = json.loads(child.stdout.readline(4096))
-            size = 3 * reply[0] * reply[1] if isinstance(reply, list) else 0
-            if not 0 <= size <= 3 * longest**2 or len(pixels := child.stdout.read(size)) != size:
+            is_open, reply = json.loads(child.stdout.readline(4096))
+            size = reply[0] if isinstance(reply, list) else 0
+            most = 3 * longest**2 or TEXT_BYTES
+            if not 0 <= size <= most or len(data := child.stdout.read(size)) != size:
                 raise ValueError
-        except OSError, ValueError:
+            held = psutil.Process(child.pid).memory_info().rss
+        except OSError, ValueError, psutil.Error:
             self.close()
             raise BadItem(
                 f"the PDF file crashes its reader, or needs over {PAGE_S} s or 2 GiB for a page"
             ) from None
         finally:
             timer.cancel()
-        self._open = None if isinstance(reply, str) else document
+        self._open = document if is_open else None
+        if held > KEPT_BYTES + (len(document) if isinstance(document, bytes) else 0):
+            self.close()
         if isinstance(reply, str):
-            reason = "it needs a password" if "password" in reply else reply.rstrip(".")
-            raise BadItem(f"the PDF file cannot be read: {reason}")
-        return reply, pixels
+            raise BadItem(reply)
+        return reply[1:], data
 
     def _started(self) -> subprocess.Popen[bytes]:
         if self._child is None:
