@@ -21,8 +21,7 @@ import trio
 from p2pfleet.sandbox.arena import memory_file
 from p2pfleet.sandbox.config import SandboxConfig
 from p2pfleet.sandbox.grading import ProbeReport
-from p2pfleet.sandbox.inside.shortage import is_shortage, was_cut_short
-from p2pfleet.sandbox.inside.terms import ChildLimits
+from p2pfleet.sandbox.inside.terms import ChildLimits, is_shortage, was_cut_short
 from p2pfleet.sandbox.interpreter import command, environment, last_words
 from p2pfleet.system.descriptors import has_ended, pid_of, send_signal
 

@@ -66,7 +66,8 @@ class Chunk:
     def name(self, at: int, row: int) -> str:
         """Name the item ``at``, which is number ``row`` of the input from 0, for a message."""
         if self.of_files:
-            return str(self.columns[0][at].as_py())
+            page = self.columns["page"][at].as_py() if "page" in self.columns.schema.names else 0
+            return str(self.columns[0][at].as_py()) + (f", page {page}" if page else "")
         row = self.numbers[at] if self.numbers else row
         return f"row {row + 1}" if self.source else f"item {row}"
 

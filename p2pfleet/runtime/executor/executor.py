@@ -47,11 +47,13 @@ from p2pfleet.runtime.crypto.signing import Signer
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.executor.batcher import Batcher, Failed, Work
 from p2pfleet.runtime.executor.batches import WITHHELD
+from p2pfleet.runtime.executor.blobs.hosting import HostView, Opening, Openings
+from p2pfleet.runtime.executor.blobs.serving import BlobServing
+from p2pfleet.runtime.executor.blobs.storage_challenges import UNASKED, StorageChallenges
 from p2pfleet.runtime.executor.cached_weights import fetch_model, fetch_weights
 from p2pfleet.runtime.executor.downloads import Downloads
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.gpus.runner import GpuRunner
-from p2pfleet.runtime.executor.hosting import HostView, Opening, Openings
 from p2pfleet.runtime.executor.input_cache import POLL_S
 from p2pfleet.runtime.executor.input_search import InputSharing
 from p2pfleet.runtime.executor.inputs import Inputs, input_ref, packs_known
@@ -62,8 +64,6 @@ from p2pfleet.runtime.executor.pipeline import JobPipeline
 from p2pfleet.runtime.executor.pipeline.job import OpenedJob, PipelineContext
 from p2pfleet.runtime.executor.pipeline.queue import GONE
 from p2pfleet.runtime.executor.pipeline.workload import ONE_THREAD, Workload, workload_of
-from p2pfleet.runtime.executor.serving import BlobServing
-from p2pfleet.runtime.executor.storage_challenges import UNASKED, StorageChallenges
 from p2pfleet.runtime.executor.tabs.tab_runner import Outdated, TabRunner
 from p2pfleet.runtime.executor.tabs.visitors import VisitorRuns
 from p2pfleet.runtime.executor.unit_keys import (

@@ -20,7 +20,7 @@ from typing import NoReturn
 
 from .kernel import PR_SET_NO_NEW_PRIVS, PR_SET_PDEATHSIG, call, detach, mount, prctl, unshare
 from .kernel import drop_capabilities as _drop_capabilities
-from .shortage import EXIT_SHORTAGE, is_shortage, was_cut_short
+from .terms import EXIT_SHORTAGE, is_shortage, was_cut_short
 
 _NEW = {
     "cgroup": 0x02000000,

@@ -23,8 +23,7 @@ from .child import CHANNEL, Origin, keep_only
 from .escapes import ATTEMPTS, SECOND_LOCK, Attempt
 from .lockdown import LockDownFailed, lock_down
 from .numeric import numeric_class
-from .shortage import EXIT_SHORTAGE, is_shortage, was_cut_short
-from .terms import EXIT_UNLOCKED, ChildLimits
+from .terms import EXIT_SHORTAGE, EXIT_UNLOCKED, ChildLimits, is_shortage, was_cut_short
 
 _TERMS = ChildLimits(
     memory_bytes=256 * 2**20,

@@ -44,8 +44,14 @@ from .lockdown import (
     offered,
 )
 from .self_test import SelfTest
-from .shortage import EXIT_SHORTAGE, is_shortage
-from .terms import EXIT_MEMORY, EXIT_UNLOCKED, MAX_WEIGHT_FILES, ChildLimits
+from .terms import (
+    EXIT_MEMORY,
+    EXIT_SHORTAGE,
+    EXIT_UNLOCKED,
+    MAX_WEIGHT_FILES,
+    ChildLimits,
+    is_shortage,
+)
 from .warm import warm_up
 
 _MAX_ORDER_BYTES = 4096

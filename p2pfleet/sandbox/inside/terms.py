@@ -1,7 +1,8 @@
-"""The limits and settings that the node fixes for a child before it is forked."""
+"""The limits and settings that the node fixes for a child before it is forked, and its exits."""
 
 from __future__ import annotations
 
+import errno
 from typing import NamedTuple
 
 INLINE_BYTES = 64 * 1024
@@ -106,3 +107,22 @@ class ChildLimits(NamedTuple):
 
     threads: int = 1
     """The threads that compute. Their CPU time counts together."""
+
+
+EXIT_SHORTAGE = 88
+"""A process of the self-test lacked time, memory, processes or descriptors, so it showed nothing
+about the machine. Its parent tries again or ends in the same way."""
+_ERRORS = (errno.EAGAIN, errno.EINTR, errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
+_FROM_OUTSIDE = (1, 2, 9, 15)  # SIGHUP, SIGINT, SIGKILL (also for lack of memory) and SIGTERM
+
+
+def is_shortage(error: BaseException | None) -> bool:
+    """Whether ``error``, or one that caused it, may pass by itself."""
+    if isinstance(error, OSError):
+        return isinstance(error, TimeoutError) or error.errno in _ERRORS
+    return error is not None and (isinstance(error, MemoryError) or is_shortage(error.__cause__))
+
+
+def was_cut_short(code: int) -> bool:
+    """Whether a process with this exit code, negative for a signal, ended without a verdict."""
+    return code == EXIT_SHORTAGE or -code in _FROM_OUTSIDE

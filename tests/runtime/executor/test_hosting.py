@@ -12,7 +12,7 @@ from p2pfleet.core.model.ids import cid_sha256
 from p2pfleet.core.model.job import BlobRef
 from p2pfleet.core.wire.inputs import ABSENT, COMING
 from p2pfleet.ports.bulk import BlobNotFound, WrongBlob
-from p2pfleet.runtime.executor.hosting import UNHEARD_S, Opening, Openings
+from p2pfleet.runtime.executor.blobs.hosting import UNHEARD_S, Opening, Openings
 from tests.core.samples import PAULA, SAMPLE, peer
 
 HOST = peer("host")

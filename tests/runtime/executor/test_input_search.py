@@ -21,11 +21,11 @@ from p2pfleet.core.state.node.input_routes import Route
 from p2pfleet.core.wire.inputs import ABSENT, ALONE, COMING, IN_PACK, InputsRequest
 from p2pfleet.ports.bulk import AnswerInputs, BlobNotFound, PartialBlob
 from p2pfleet.publisher.submit.packing import pack
+from p2pfleet.runtime.executor.blobs.serving import BlobServing
 from p2pfleet.runtime.executor.input_cache import INPUT_IN_MEMORY_BYTES
 from p2pfleet.runtime.executor.input_cache import InputStore as Store
 from p2pfleet.runtime.executor.input_search import InputSharing
 from p2pfleet.runtime.executor.inputs import Inputs, input_ref
-from p2pfleet.runtime.executor.serving import BlobServing
 from tests.core.samples import ALICE, BOB, CAROL, MALLORY, PAULA, manifest, peer
 
 JOB = JobId(b"\7" * 32)

@@ -36,7 +36,6 @@ from p2pfleet.core.state.node.handlers import (
     closed,
     consent,
     directory,
-    expiry,
     figures,
     frames,
     halts,
@@ -53,7 +52,7 @@ from p2pfleet.core.state.node.handlers import (
     visitors,
 )
 from p2pfleet.core.state.node.handlers.advance import advance
-from p2pfleet.core.state.node.handlers.stored import reload, restart
+from p2pfleet.core.state.node.handlers.stored import expiry, reload, restart
 from p2pfleet.core.state.node.job_registry import JobRegistry, worked_for
 from p2pfleet.core.state.node.repair import Repair
 from p2pfleet.core.state.node.rounds import counts, custody_context

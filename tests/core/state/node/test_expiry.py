@@ -12,7 +12,7 @@ from p2pfleet.core.model.choice import Choice
 from p2pfleet.core.model.ids import cid_from_sha256
 from p2pfleet.core.model.job import Trust
 from p2pfleet.core.state.node import collecting, job_registry
-from p2pfleet.core.state.node.handlers import expiry
+from p2pfleet.core.state.node.handlers.stored import expiry
 from p2pfleet.core.wire import messages as ms
 from tests.core.bench import Bench, execute, executed_units, frames, only, restarted
 from tests.core.judge_bench import attend

@@ -1,1 +1,1 @@
-"""The handlers that bring jobs back from the store: after a restart, or from their archive."""
+"""The handlers of stored jobs: after a restart, from their archive, and past their expiry."""
