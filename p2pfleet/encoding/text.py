@@ -8,8 +8,10 @@ import json
 UTF_8 = "utf-8-sig"
 _USUAL = (
     "utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be", "cp874", "cp932", "cp949", "big5",
-    "euc-jp", "gb18030", "iso8859-2", "koi8-r", "mac-roman", *(f"cp125{n}" for n in range(9)),
+    "euc-jp", "iso2022_jp_2", "gb18030", "iso8859-2", "koi8-r", "mac-roman",
+    *(f"cp125{n}" for n in range(9)),
 )  # fmt: skip
+_KANJI = b"\x1b$B"  # in ISO-2022-JP, which has only bytes of ASCII
 _TELLING_BYTES = 24
 """With fewer bytes beyond ASCII, a rare code page often fits by chance, and "£5" becomes "μ5"."""
 
@@ -28,7 +30,7 @@ def encoding_of(sample: bytes) -> str | None:
         return json.detect_encoding(sample)
     plain = len(sample.decode("ascii", "ignore"))
     valid = len(sample.decode("utf-8", "ignore").encode())
-    if not is_wide(sample) and valid - plain >= len(sample) - valid:
+    if not is_wide(sample) and valid - plain >= len(sample) - valid and _KANJI not in sample:
         return UTF_8
     import chardet
 

@@ -113,11 +113,11 @@ def test_a_folder_of_tables_stays_one_beside_its_documentation(model):
     assert run(Embed(), model, "papers").files.count == 5
 
 
-def test_a_text_that_was_extracted_already_takes_the_place_of_its_pdf_file(model):
+def test_a_text_beside_pdf_files_is_one_more_file_of_one_page(model):
     Path("papers/a.txt").write_text("red")
-    found = run(Embed(), model, "papers")
-    assert places(found) == [("a.txt", 1), ("b.PDF", 1), ("b.PDF", 2)]
-    assert any("a.pdf" in one for one in found.files.notes)
+    first, second = (places(run(Embed(pages=one), model, "papers")) for one in (1, 2))
+    assert first == [("a.pdf", 1), ("a.txt", 1), ("b.PDF", 1)]
+    assert second == [("a.pdf", 2), ("b.PDF", 2)]
 
 
 def test_the_source_code_of_a_pdf_file_is_never_a_text(model):
@@ -129,6 +129,12 @@ def test_the_source_code_of_a_pdf_file_is_never_a_text(model):
 
 SCAN = "q 200 0 0 100 0 0 cm/I Do Q "
 IMAGE = "/Subtype/Image/Width 2/Height 2/ColorSpace/DeviceGray/BitsPerComponent 8"
+
+
+def test_the_names_that_glob_gives_are_not_taken_for_the_texts(model):
+    with pytest.raises(P2pfleetError, match=r"Give pathlib\.Path objects"):
+        run(Embed(), model, ["papers/a.pdf", "papers/b.PDF"])
+    assert len(run(Embed(), model, ["no such.pdf"]).rows) == 1
 
 
 def test_a_scan_with_a_stamp_has_no_usable_text(reader):
@@ -153,6 +159,25 @@ def test_a_merged_form_keeps_its_values_in_pixels_and_in_text(reader):
     page = Picture(merged("merged.pdf", pdf_file("form.pdf", "", more=[field, look], **how)), 1)
     assert np.asarray(reader.pixels(page, 400)).min() < 50
     assert reader.text(page) == "Anna Berg"
+
+
+def test_ticks_choices_and_typed_words_are_part_of_the_text(reader):
+    box = "<</Subtype/Widget/FT/Btn/T({})/V/{}/AS/{}/Rect[0 0 9 9]/F 4/AP<</N<</Yes 9 0 R>>>>>>"
+    more = [
+        box.format("married", "Yes", "Yes"), box.format("smoker", "Off", "Off"),
+        "<</Subtype/Widget/FT/Ch/T(fruit)/V(Pear)/Opt[(Fig)(Pear)]/Rect[20 0 90 40]/F 4>>",
+        "<</Subtype/FreeText/Contents(Typed answer)/Rect[100 0 190 40]>>",
+        stream("0 0 9 9 re f", "/Subtype/Form/BBox[0 0 9 9]"),
+    ]  # fmt: skip
+    how = {"page": "/Annots[5 0 R 6 0 R 7 0 R 8 0 R]", "catalog": "/AcroForm<</Fields[5 0 R]>>"}
+    text = reader.text(Picture(pdf_file("form.pdf", line("Form"), more=more, **how), 1))
+    assert text.splitlines()[-3:] == ["married: Yes", "fruit: Pear", "Typed answer"]
+    assert "smoker" not in text
+
+
+def test_a_hyphen_at_the_end_of_a_line_stays_unless_it_splits_a_word(reader):
+    content = "BT/F 12 Tf 14 TL 10 80 Td(Mrs Smith-)Tj(Jones is care-)'(ful)' ET"
+    assert reader.text(Picture(pdf_file("a.pdf", content), 1)) == "Mrs Smith-Jones is careful"
 
 
 def test_letters_whose_font_is_not_embedded_are_drawn_or_an_error(reader):

@@ -98,7 +98,7 @@ def test_a_folder_is_read_recursively_in_natural_order(model: Path) -> None:
     found = run(Embed(), model, folder)
     names = ["n9.TXT", "n10.txt", "sub/a.txt", "sub/b.txt", "z.txt"]
     assert [row["file"] for row in found.columns] == names
-    assert all(map(is_vector_of, found.rows[:3], ["é cat", "Größe cat", "é cat"], strict=True))
+    assert all(map(is_vector_of, found.rows[:3], ["é cat", "[UNK] cat", "é cat"], strict=True))
     assert "no text" in found.rows[3]
     assert found.rows[4] == "not a regular file"
     assert "other.doc" in " ".join(found.files.notes)

@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.tasks.listing import Listing, has_rows, resolved
 from p2pfleet.tasks.medium import PICTURES, TEXTS, Medium
 from p2pfleet.tasks.pages.documents import PDF, document_format
@@ -33,6 +33,12 @@ def text_medium(source: object, by_column: bool = False, pages: object = None) -
 
     A folder with at least as many tables as PDF files is one of tables, with their documentation.
     """
+    first = source[0] if isinstance(source, list | tuple) and source else None
+    if isinstance(first, str) and first.lower().endswith(".pdf") and os.path.isfile(first):
+        raise usage_error(
+            f"the list has names of PDF files, such as {first}, but a string is read as a text.",
+            "Give pathlib.Path objects to read the files, or a table's column to read the names.",
+        )
     count = sum(document_format(one) == PDF for one in files_of(source, _PDF_FILES, by_column))
     if not count or count <= sum(map(has_rows, files_of(source, TEXTS, by_column))):
         return without_pages(TEXTS, pages)
@@ -47,18 +53,7 @@ def files_of(source: object, medium: Medium, by_column: bool = False) -> list[Pa
     return []
 
 
-def _without_extracted(found: list[str], notes: list[str]) -> list[str]:
-    parts = {name: os.path.splitext(name.lower()) for name in found}
-    texts = {stem for stem, suffix in parts.values() if suffix == ".txt"}
-    twins = {name for name, (stem, suffix) in parts.items() if suffix == ".pdf" and stem in texts}
-    if twins:
-        notes.append(
-            f"skipped PDF files beside a text of their name: {len(twins):,} ({min(twins)})"
-        )
-    return [name for name in found if name not in twins]
-
-
 _PDF_FILES = replace(
-    TEXTS, suffixes=(".txt", ".pdf"), select=_without_extracted, chunk=64, sample=(32, 8),
+    TEXTS, suffixes=(".txt", ".pdf"), chunk=64, sample=(32, 8),
     load=partial(loaded, PageReader.text),
 )  # fmt: skip

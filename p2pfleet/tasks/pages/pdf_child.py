@@ -14,6 +14,7 @@ import ctypes
 import json
 import re
 import sys
+from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
 
@@ -30,8 +31,9 @@ STAMP_CHARACTERS, SCAN_SHARE = 150, 0.7
 PROBED_CHARACTERS, UNMAPPED_SHARE = 24, 0.3
 USE_GENERATE = "read it with generate and a model that sees (p2pfleet manual scans)"
 _BEYOND_LATIN = re.compile(r"[^\s\x00-\u024f\u2000-\u2bff\ue000-\uf8ff\ufb00-\ufb06\ufe00-\uffff]")
+_END_HYPHEN = re.compile(r"(?<=(.))\ufffe(?=(.?))")  # PDFium's mark for one at the end of a line
 _PRIVATE_USE = range(0xE000, 0xF900)
-_WITH_TEXT = (raw.FPDF_ANNOT_WIDGET, raw.FPDF_ANNOT_FREETEXT, raw.FPDF_ANNOT_STAMP)
+_LIST = raw.FPDF_FORMFIELD_LISTBOX
 
 Reply = tuple[list[int], bytes]
 
@@ -101,15 +103,16 @@ def _check_fonts(texts: Any) -> None:
 
 def _text(document: Any, number: int) -> Reply:
     page = document[number - 1]
-    if any(_has_text(page, at) for at in range(raw.FPDFPage_GetAnnotCount(page))):
+    if entries := list(_entries(document, page)):
         raw.FPDFPage_Flatten(page, raw.FLAT_NORMALDISPLAY)
         page.close()
         page = document[number - 1]
     with closing(page):
         texts = page.get_textpage()
-        # U+FFFE stands for a hyphen at the end of a line.
-        text = texts.get_text_range().replace("\ufffe", "").replace("\r\n", "\n").strip()
-        if not text:
+        text = _END_HYPHEN.sub(_hyphen, texts.get_text_range()).replace("\r\n", "\n")
+        drawn = "".join(text.split()) if entries else ""
+        lines = [text, *(one for one in entries if "".join(one.split()) not in drawn)]
+        if not (text := "\n".join(lines).strip()):
             raise LookupError("the page has no text")
         if len(text) < STAMP_CHARACTERS and _is_scan(page):
             raise LookupError("the page is a picture with only a few words of text")
@@ -118,11 +121,31 @@ def _text(document: Any, number: int) -> Reply:
     return [], text.encode(errors="replace")
 
 
-def _has_text(page: Any, at: int) -> bool:
-    annotation = raw.FPDFPage_GetAnnot(page, at)
-    kind = raw.FPDFAnnot_GetSubtype(annotation)
-    raw.FPDFPage_CloseAnnot(annotation)
-    return kind in _WITH_TEXT
+def _hyphen(found: re.Match[str]) -> str:
+    """Keep that of "COVID-19" or "Smith-Jones"."""
+    return "" if found[1].islower() and found[2].islower() else "-"
+
+
+def _entries(document: Any, page: Any) -> Iterator[str]:
+    """For each annotation with text, yield what its drawing may lack: a choice, or typed words."""
+    for at in range(raw.FPDFPage_GetAnnotCount(page)):
+        one, form = raw.FPDFPage_GetAnnot(page, at), document.formenv
+        if (kind := raw.FPDFAnnot_GetSubtype(one)) == raw.FPDF_ANNOT_FREETEXT:
+            yield _string(raw.FPDFAnnot_GetStringValue, one, b"Contents")
+        elif (
+            raw.FPDFAnnot_IsChecked(form, one) or raw.FPDFAnnot_GetFormFieldType(form, one) == _LIST
+        ):
+            name = _string(raw.FPDFAnnot_GetFormFieldName, form, one)
+            yield f"{name}: {_string(raw.FPDFAnnot_GetFormFieldValue, form, one)}"
+        elif kind in (raw.FPDF_ANNOT_WIDGET, raw.FPDF_ANNOT_STAMP):
+            yield ""
+        raw.FPDFPage_CloseAnnot(one)
+
+
+def _string(get: Any, *of: object) -> str:
+    letters = (raw.FPDF_WCHAR * (get(*of, None, 0) // 2))()
+    get(*of, letters, ctypes.sizeof(letters))
+    return bytes(letters)[:-2].decode("utf-16-le", "replace")
 
 
 def _is_scan(page: Any) -> bool:
@@ -171,6 +194,7 @@ def main() -> None:
         except Exception as error:  # the library raises several types for damaged files
             reason = str(error)[:200].rstrip(".") or type(error).__name__
             reason = "it needs a password" if "password" in reason else reason
+            reason = "it is damaged or of another kind" if "Data format" in reason else reason
             reply, data = f"the PDF file cannot be read: {reason}", b""
         sys.stdout.buffer.write(json.dumps([document is not None, reply]).encode() + b"\n" + data)
         sys.stdout.buffer.flush()

@@ -80,7 +80,8 @@ def _rows_of(
     cells = item if isinstance(item, tuple) else (item,)
     files = {at: one for at, cell in enumerate(cells) if (one := _document(cell, chunk.folder))}
     if len(files) != 1:  # with several, only files of one page are accepted, when they are loaded
-        yield item, 1 if chunk.of_files else None
+        if not chunk.of_files or any(1 in one for one in wanted):
+            yield item, 1 if chunk.of_files else None
         return
     ((at, source),) = files.items()
     for number, page in enumerate(reader.pages(source), 1):
