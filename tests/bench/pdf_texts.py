@@ -1,7 +1,7 @@
 """Compare the reading of PDF texts with pypdfium2: ``python -m tests.bench.pdf_texts FILE...``.
 
-The files' pages are repeated in one file of 1,000 pages, and in one of ten times as many. Each side
-runs in a process of its own. Its processor time and memory include its children and its start.
+The files' pages are repeated in one file of 1,000 pages, and in one of ten times as many. The sides
+run at the same time on one core. Time and memory include a side's start and its children.
 """
 
 from __future__ import annotations
@@ -43,23 +43,23 @@ for chunk in medium.load(medium.split(files)):
 """
 
 
-def measure(program, file):
-    """Return the processor's seconds, and the MB of the largest process."""
-    child = subprocess.Popen([sys.executable, "-c", program, file])
-    _, status, used = os.wait4(child.pid, 0)
-    child.returncode = status
-    assert status == 0
-    return used.ru_utime + used.ru_stime, used.ru_maxrss / 1024
+def measure(file):
+    """Return each side's processor seconds, and the MB of its largest process."""
+    for child in [subprocess.Popen([sys.executable, "-c", one, file]) for one in (PLAIN, OURS)]:
+        _, child.returncode, used = os.wait4(child.pid, 0)
+        assert child.returncode == 0
+        yield used.ru_utime + used.ru_stime, used.ru_maxrss / 1024
 
 
 def main():
+    os.sched_setaffinity(0, [min(os.sched_getaffinity(0))])
     with tempfile.TemporaryDirectory() as folder:
         for pages in (1_000, 10_000):
             file = Path(folder, f"{pages}.pdf")  # a child would inherit this process's peak
             subprocess.run(
                 [sys.executable, "-c", WRITE, file, str(pages), *sys.argv[1:]], check=True
             )
-            (plain, plain_mb), (ours, our_mb) = measure(PLAIN, file), measure(OURS, file)
+            (plain, plain_mb), (ours, our_mb) = measure(file)
             print(f"{pages:,} pages: {ours:.1f} s, {ours / plain:.2f} times pypdfium2's", end="; ")
             print(f"{our_mb:.0f} MB against {plain_mb:.0f} MB")
 

@@ -23,8 +23,8 @@ PAGE_S = 60
 """The time limit for opening a file or rendering a page."""
 FILE_BYTES = 2**40
 """No limit in effect: the child reads only the parts that a page needs."""
-KEPT_BYTES = 192 * 2**20
-"""PDFium keeps what it has read of each page. A child that has grown to this size is replaced."""
+KEPT_BYTES = 64 * 2**20
+"""PDFium keeps what it has read of each page. A child that has grown by so much is replaced."""
 TEXT_BYTES = 2**24
 
 
@@ -34,6 +34,7 @@ class PdfReader:
     def __init__(self) -> None:
         self._child: subprocess.Popen[bytes] | None = None
         self._open: Path | bytes | None = None
+        self._first_held = 0
 
     def count(self, document: Path | bytes) -> int:
         """Return the number of pages."""
@@ -53,7 +54,7 @@ class PdfReader:
     def close(self) -> None:
         """End the child."""
         if (child := self._child) is not None:
-            self._child = self._open = None
+            self._child, self._open, self._first_held = None, None, 0
             child.kill()
             with suppress(OSError), child:  # closes its pipes
                 pass
@@ -90,7 +91,8 @@ class PdfReader:
         finally:
             timer.cancel()
         self._open = document if is_open else None
-        if held > KEPT_BYTES + (len(document) if isinstance(document, bytes) else 0):
+        self._first_held = self._first_held or held
+        if held - self._first_held >= KEPT_BYTES + len(document if type(document) is bytes else ""):
             self.close()
         if isinstance(reply, str):
             raise BadItem(reply)
