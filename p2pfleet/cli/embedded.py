@@ -14,6 +14,7 @@ from types import FrameType
 
 import trio
 
+from p2pfleet.core.errors import P2pfleetError, first_error
 from p2pfleet.system.console import without_quick_edit
 from p2pfleet.system.signals import ALARM, STOP, set_alarm
 
@@ -144,7 +145,9 @@ def supervise[Resource, Result](
             wrecks.append(error)
             ended.torn = True
         elif ended.error is None:
-            raise
+            if not isinstance(refusal := first_error(error), P2pfleetError):
+                raise
+            ended.error = refusal  # of the context, such as a folder in use
     if ended.error is not None:
         raise ended.error  # without the nurseries' exception groups, so callers can catch it
     ended.interrupted = stopper.interrupted

@@ -186,7 +186,7 @@ class Converter:
         limit_s: float = float("inf"),
     ) -> str:
         """Run ``command`` with its output in ``log``. Return why it failed, or an empty string."""
-        start = time.monotonic()
+        waited_s = 0.0  # no clock, which would go on after Ctrl-Z
         with (
             log.open("wb") as file,
             subprocess.Popen(
@@ -195,10 +195,11 @@ class Converter:
         ):
             try:
                 while child.poll() is None:
-                    if time.monotonic() - start > limit_s:
+                    if waited_s > limit_s:
                         return f"it does not finish in {limit_s / 60:.0f} minutes"
                     self.status(step)
                     time.sleep(POLL_S)
+                    waited_s += POLL_S
             finally:
                 child.kill()
         if child.returncode < 0:

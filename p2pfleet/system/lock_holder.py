@@ -34,6 +34,21 @@ def holder_of(folder: Path) -> Holder:
     return Holder(int(pid) if pid.isdecimal() else 0, machine)
 
 
+def may_be_held(folder: Path) -> bool:
+    """Whether its lock is taken, or cannot tell. A Mac's host name changes with the network.
+
+    This can make a starting node fail, so ask only if the holder seems to be elsewhere.
+    """
+    from p2pfleet.system.files import try_lock
+    from p2pfleet.system.shared_folders import is_shared
+
+    with suppress(OSError), (folder / "lock").open("r+b") as file:
+        if not is_shared(folder):
+            try_lock(file.fileno())
+            return False
+    return True
+
+
 def live_holder(folder: Path) -> int:
     """Return the id of the process on this machine that holds ``folder``, or 0.
 

@@ -47,7 +47,7 @@ def client_context(ca_file: str | None = None) -> ssl.SSLContext:
     import certifi
 
     if ca_file:
-        return ssl.create_default_context(cafile=ca_file)
+        return _openssl_context(ca_file)
     named = os.environ.get("SSL_CERT_FILE") or os.environ.get("SSL_CERT_DIR")
     context: ssl.SSLContext
     if sys.platform in ("win32", "darwin") and not named:
@@ -57,12 +57,19 @@ def client_context(ca_file: str | None = None) -> ssl.SSLContext:
         context.set_default_verify_paths()
     else:
         # Not truststore, which on Linux loads the roots again for every connection.
-        context = ssl.create_default_context()
+        context = _openssl_context()
         loaded = os.path.realpath(ssl.get_default_verify_paths().cafile or os.devnull)
         bundles = {os.path.realpath(one) for one in BUNDLES if os.path.isfile(one)}
         for bundle in () if named else sorted(bundles - {loaded}):
             context.load_verify_locations(bundle)
     context.load_verify_locations(certifi.where())
+    return context
+
+
+def _openssl_context(ca_file: str | None = None) -> ssl.SSLContext:
+    """Like pip and paho, accept private authorities that omit the key usage, as many do."""
+    context = ssl.create_default_context(cafile=ca_file)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context
 
 

@@ -66,7 +66,7 @@ class Setting:
         converter = Converter(agreed=agreed, note=self.notes.append, record=fields.__setitem__)
         self.found = find_model(spec, Embed(), converter)
         self.verdict = fields.get("model_check")
-        return run(Embed(), self.found.onnx, ["red cat"]).rows[0]
+        return run(Embed(pooling="mean"), self.found.onnx, ["red cat"]).rows[0]
 
     def runs(self):
         return (self.here / "runs").read_text().split()

@@ -38,8 +38,8 @@ class Absent(http.server.BaseHTTPRequestHandler):
 
 
 @contextmanager
-def serving(folder: Path, age_h: int = 0) -> Iterator[int]:
-    certificates.make(folder, age_h=age_h)
+def serving(folder: Path, age_h: int = 0, issuer: str = "") -> Iterator[int]:
+    certificates.make(folder, age_h=age_h, issuer=issuer)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(folder / f"{HOST}.pem", folder / f"{HOST}.key")
     with http.server.HTTPServer((HOST, 0), Absent) as server:
@@ -67,6 +67,21 @@ def refusal(port: int, ca_file: str | None = None, name: str = HOST) -> tls.Dist
     except OSError as error:
         return tls.distrust(error, "its owner") or pytest.fail("no explanation")
     return None
+
+
+@pytest.mark.usefixtures("authority")
+@pytest.mark.parametrize("by_variable", [False, True])
+def test_a_private_authority_needs_no_key_usage(tmp_path, monkeypatch, by_variable) -> None:
+    certificates.make(tmp_path, "home")
+    file = str(tmp_path / "home.pem")
+    if by_variable:
+        monkeypatch.setenv("SSL_CERT_FILE", file)
+        file = None
+    with serving(tmp_path, issuer="home") as port:
+        assert refusal(port, file) is None
+        assert "another name" in refusal(port, file, "other.example").reason
+    with serving(tmp_path, age_h=5, issuer="home") as port:
+        assert "expired" in refusal(port, file).reason
 
 
 def test_an_authority_counts_if_certifi_or_a_variable_or_a_setting_names_it(
@@ -176,11 +191,11 @@ def test_each_client_uses_those_roots_and_explains_a_refusal(
         with pytest.raises(P2pfleetError, match="not trusted on this machine") as raised:
             ask(f"https://{HOST}:{port}", tmp_path, monkeypatch)
         assert "SSL_CERT_FILE" in raised.value.advice
-        # Only client_context() calls this without an argument.
+        # Only client_context() calls this without a file.
         usual = ssl.create_default_context
         monkeypatch.setenv("SSL_CERT_FILE", certifi.where())
         monkeypatch.setattr(
-            ssl, "create_default_context", lambda cafile=authority: usual(cafile=cafile)
+            ssl, "create_default_context", lambda cafile=None: usual(cafile=cafile or authority)
         )
         with pytest.raises(P2pfleetError, match="404"):
             ask(f"https://{HOST}:{port}", tmp_path, monkeypatch)

@@ -22,7 +22,7 @@ from p2pfleet.installation.build import described
 from p2pfleet.system import channel
 from p2pfleet.system.clocks import awake_s
 from p2pfleet.system.console import quote
-from p2pfleet.system.lock_holder import holder_of, live_holder
+from p2pfleet.system.lock_holder import holder_of, live_holder, may_be_held
 
 CALL_S = 600.0
 SILENCE_S = 2.0
@@ -129,7 +129,7 @@ class ControlClient:
                     self._check_release(self._exchange(connection, "ping", {}))
                 return self._exchange(connection, method, params)
         except (FileNotFoundError, NotADirectoryError, ConnectionRefusedError) as error:
-            if (holder := holder_of(self._data_dir)).elsewhere:
+            if (holder := holder_of(self._data_dir)).elsewhere and may_be_held(self._data_dir):
                 raise P2pfleetError(
                     f"The node in {self._data_dir} was started on another machine "
                     f"({holder.machine}), and cannot be reached from here.",

@@ -6,6 +6,7 @@ fixed topic that tells no place, so a search cannot receive a location.
 
 from __future__ import annotations
 
+import itertools
 import re
 from typing import Final, NamedTuple
 
@@ -15,6 +16,7 @@ from p2pfleet.adapters.telemetry import payloads
 from p2pfleet.adapters.telemetry.broker import Search
 
 NAME_CHARS: Final = 40
+_AS_PATTERN: Final = str.maketrans({"{": "(", "}": ")", "+": "[^/]+", "*": "[^/]*"})
 
 
 class Product(NamedTuple):
@@ -23,7 +25,7 @@ class Product(NamedTuple):
     Attributes:
         car_is: What identifies a car, as a phrase for people.
         bases: The filters for the base topic, the default first.
-        car: The filter for a car below the base.
+        cars: The filters for a car below the base. The level ``*`` may be empty.
         signs: Topics below the car that show that it exists.
         named_by: The one of those that holds the owner's name for the car.
         is_charger: It reports on the charger, so it can be used beside a source for the car itself.
@@ -32,7 +34,7 @@ class Product(NamedTuple):
     name: str
     car_is: str
     bases: tuple[str, ...]
-    car: str
+    cars: tuple[str, ...]
     signs: tuple[str, ...]
     named_by: str = ""
     is_charger: bool = False
@@ -41,22 +43,23 @@ class Product(NamedTuple):
 PRODUCTS: Final = {
     "teslamate": Product(
         "TeslaMate", "the car's number in TeslaMate, such as 1", ("teslamate", "teslamate/+"),
-        "cars/{+}", ("/state", "/healthy", "/display_name"), "/display_name",
+        ("cars/{+}",), ("/state", "/healthy", "/display_name"), "/display_name",
     ),
     "fleet-telemetry": Product(
-        "Tesla Fleet Telemetry", "the car's VIN", ("telemetry",), "{+}", ("/v/Soc", "/connectivity")
+        "Tesla Fleet Telemetry", "the car's VIN", ("telemetry",), ("{+}",),
+        ("/v/Soc", "/connectivity"),
     ),
     "ovms": Product(
-        "OVMS", "the broker's user and the vehicle's id, such as joe/EV1", ("ovms",), "{+/+}",
-        ("/metric/v/b/soc", "/metric/s/v3/connected"),
+        "OVMS", "the broker's user and the vehicle's id, such as joe/EV1", ("ovms",),
+        ("{*/+}", "{+}"), ("/metric/v/b/soc", "/metric/s/v3/connected"),
     ),
     "evcc": Product(
-        "evcc", "the number of the loadpoint, such as 1", ("evcc",), "loadpoints/{+}",
+        "evcc", "the number of the loadpoint, such as 1", ("evcc",), ("loadpoints/{+}",),
         ("/connected", "/title"), "/title", is_charger=True,
     ),
     "openevse": Product(
         "OpenEVSE", "the end of the charger's announcement topic, such as 7a1b", ("openevse",),
-        "announce/{+}", ("",), is_charger=True,
+        ("announce/{+}",), ("",), is_charger=True,
     ),
 }  # fmt: skip
 
@@ -85,18 +88,19 @@ class CarSearch:
     @property
     def search(self) -> Search:
         """The subscriptions for a :class:`BrokerLink`."""
-        car = re.sub("[{}]", "", self._product.car)
-        filters = (f"{base}/{car}{sign}" for base in self._bases for sign in self._product.signs)
+        cars = [re.sub("[{}]", "", one).replace("*", "+") for one in self._product.cars]
+        levels = itertools.product(self._bases, cars, self._product.signs)
+        filters = (f"{base}/{car}{sign}" for base, car, sign in levels)
         return Search(tuple(filters), self._hear)
 
     def _hear(self, topic: str, payload: bytes) -> None:
         product = self._product
-        car = product.car.replace("{", "(").replace("}", ")").replace("+", "[^/]+")
+        car = "|".join(product.cars).translate(_AS_PATTERN)
         bases = "|".join(re.escape(base).replace(r"\+", "[^/]+") for base in self._bases)
-        match = re.fullmatch(f"({bases})/{car}({'|'.join(product.signs)})", topic)
+        match = re.fullmatch(f"({bases})/(?:{car})({'|'.join(product.signs)})", topic)
         if match is None or not topic.isprintable():
             return
-        base, name, sign = match.groups()
+        base, name, sign = (one for one in match.groups() if one is not None)
         found = Car(self._base if base == product.bases[0] else base, name)
         self.found.setdefault(found, "")
         if product.named_by and sign == product.named_by:

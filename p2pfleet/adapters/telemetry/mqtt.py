@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import logging
+import re
 import time
 from typing import Annotated, Literal, NoReturn
 
@@ -42,6 +43,8 @@ _log = logging.getLogger(__name__)
 PRESENCE_S = 5.0
 """Seconds between checks of whether a silent source's car is still asleep."""
 
+DEVICES_ASSUMED = 8
+"""How many devices take turns, until the source has said it."""
 MAX_LINKS = 8
 
 QUIET_S = 120.0
@@ -226,6 +229,7 @@ class _Hearing:
         self._links: list[str] = []
         self._is_present: bool | None = None
         self._is_away = self._was_alive = False
+        self._devices, self._cycles_left = DEVICES_ASSUMED, 0
 
     def handlers(self) -> dict[str, Handler]:
         """Return the handler of each topic."""
@@ -238,6 +242,9 @@ class _Hearing:
             jobs[field.topic].append(functools.partial(self._field, field))
         for beat in profile.beats:
             jobs[beat.topic].append(functools.partial(self._beat, beat))
+            if beat.cycle:
+                jobs[beat.cycle].append(self._cycle)
+                jobs[beat.devices].append(self._count_devices)
         if not profile.beats:
             for job in jobs.values():
                 job.append(self._any)
@@ -325,7 +332,17 @@ class _Hearing:
     def _beat(self, beat: Beat, payload: bytes, kept: bool) -> None:
         word = (payloads.scalar(payload, beat.pointer) or "").lower()
         if not kept and word and (not beat.words or word in beat.words):
+            self._cycles_left = self._devices - 1
             self._alive()
+
+    def _cycle(self, payload: bytes, kept: bool) -> None:
+        if payload and not kept and self._cycles_left > 0:
+            self._cycles_left -= 1
+            self._alive()
+
+    def _count_devices(self, payload: bytes, kept: bool) -> None:
+        if re.fullmatch(r"[0-9]{1,3}", word := payloads.scalar(payload) or ""):
+            self._devices = int(word)
 
     def _any(self, payload: bytes, kept: bool) -> None:
         if kept or not payload:

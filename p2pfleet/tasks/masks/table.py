@@ -15,6 +15,7 @@ import numpy as np
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.extras import require
 from p2pfleet.sandbox.inside.generation.mask_format import MASKS_BYTES_MAX
+from p2pfleet.system.helpers import run_helper
 from p2pfleet.tables.inputs import Array
 
 SMALLER = "Lower or remove maxLength and maxItems, simplify patterns, or give every value a type."
@@ -45,9 +46,7 @@ def byte_automaton(regex: str) -> Array:
     program = Path(__file__).with_name("determinize.py")
     command = [sys.executable, "-P", str(program), *map(str, (MEMORY_BYTES, CPU_S, STATES_MAX))]
     try:
-        done = subprocess.run(
-            command, input=regex.encode(), capture_output=True, timeout=WALL_S, check=False
-        )
+        done = run_helper(command, regex.encode(), WALL_S)
     except subprocess.TimeoutExpired:
         raise too_large(f"compiling it takes more than {WALL_S} s") from None
     if done.returncode and not done.stderr:  # the system ended it

@@ -6,7 +6,6 @@ import json
 import os
 import subprocess
 import sys
-import threading
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -14,6 +13,8 @@ from typing import TYPE_CHECKING, Any
 import psutil
 
 from p2pfleet.extras import require
+from p2pfleet.system.helpers import time_limit
+from p2pfleet.system.processes import DETACHED
 from p2pfleet.tasks.sources import BadItem, item_file
 
 if TYPE_CHECKING:
@@ -73,23 +74,21 @@ class PdfReader:
         assert child.stdout is not None
         data = document if isinstance(document, bytes) and not is_open else b""
         request = json.dumps([None if is_open else named, page, longest])
-        (timer := threading.Timer(PAGE_S, child.kill)).start()
         try:
-            child.stdin.write(f"{request}\n".encode() + data)
-            child.stdin.flush()
-            is_open, reply = json.loads(child.stdout.readline(4096))
-            size = reply[0] if isinstance(reply, list) else 0
-            most = 3 * longest**2 or TEXT_BYTES
-            if not 0 <= size <= most or len(data := child.stdout.read(size)) != size:
-                raise ValueError
+            with time_limit(child, PAGE_S):
+                child.stdin.write(f"{request}\n".encode() + data)
+                child.stdin.flush()
+                is_open, reply = json.loads(child.stdout.readline(4096))
+                size = reply[0] if isinstance(reply, list) else 0
+                most = 3 * longest**2 or TEXT_BYTES
+                if not 0 <= size <= most or len(data := child.stdout.read(size)) != size:
+                    raise ValueError
             held = psutil.Process(child.pid).memory_info().rss
         except OSError, ValueError, psutil.Error:
             self.close()
             raise BadItem(
                 f"the PDF file crashes its reader, or needs over {PAGE_S} s or 2 GiB for a page"
             ) from None
-        finally:
-            timer.cancel()
         self._open = document if is_open else None
         self._first_held = self._first_held or held
         if held - self._first_held >= KEPT_BYTES + len(document if type(document) is bytes else ""):
@@ -103,5 +102,7 @@ class PdfReader:
             require("pypdfium2", "reading PDF files")
             command = [sys.executable, "-P", str(Path(__file__).with_name("pdf_child.py"))]
             pipe, quiet = subprocess.PIPE, subprocess.DEVNULL
-            self._child = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=quiet)
+            self._child = subprocess.Popen(
+                command, stdin=pipe, stdout=pipe, stderr=quiet, **DETACHED
+            )
         return self._child

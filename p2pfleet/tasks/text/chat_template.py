@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.models import ModelSource
+from p2pfleet.system.helpers import run_helper
 from p2pfleet.tasks.medium import CHUNK_TEXTS
 from p2pfleet.tasks.model_config import ADVICE, interpreting, read_json
 from p2pfleet.tasks.sources import BadItem
@@ -63,9 +64,7 @@ class ChatTemplate:
         lines = "".join(f"{json.dumps(one)}\n" for one in (settings, *conversations))
         command = [sys.executable, "-P", str(Path(__file__).with_name("render.py"))]
         try:
-            done = subprocess.run(
-                command, input=lines.encode(), capture_output=True, timeout=WALL_S, check=False
-            )
+            done = run_helper(command, lines.encode(), WALL_S)
         except subprocess.TimeoutExpired:
             raise self._unusable(f"it does not finish in {WALL_S} s") from None
         except OSError as error:

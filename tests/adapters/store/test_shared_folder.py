@@ -127,3 +127,18 @@ def test_a_reader_copies_again_if_the_log_restarts_meanwhile(shared, monkeypatch
 
     monkeypatch.setattr(shutil, "copyfile", copy_then_checkpoint)
     assert texts(shared / "a") == ["one"]
+
+
+def test_a_crashed_node_on_a_local_disk_is_not_elsewhere_under_a_new_host_name(
+    tmp_path, monkeypatch
+) -> None:
+    monkeypatch.setattr("psutil.disk_partitions", lambda **_: [])
+    monkeypatch.setattr("socket.gethostname", lambda: "container")
+    with lock_data_dir(tmp_path):
+        left = (tmp_path / "lock").read_bytes()
+        monkeypatch.setattr("socket.gethostname", lambda: "dhcp-23")
+        with pytest.raises(P2pfleetError, match=r"another machine \(container\)"):
+            ControlClient(tmp_path).call("status")
+    (tmp_path / "lock").write_bytes(left)
+    with pytest.raises(P2pfleetError, match="No node is running"):
+        ControlClient(tmp_path).call("status")

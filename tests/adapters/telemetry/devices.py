@@ -160,7 +160,7 @@ class Evcc(Device):
 
     def connect(self) -> None:
         self.send({name: "" for name in self._sent if name != "status"})
-        self.send({"status": "online"})
+        self.send({"status": "online", "loadpoints": 1})
 
     def report(self) -> None:
         self.send({"updated": 1_767_571_200 + self.seconds})

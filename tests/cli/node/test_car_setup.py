@@ -333,7 +333,7 @@ def test_tls_checks_the_broker_and_takes_its_own_authority(garage: Garage, tmp_p
         ((), "--source"),
         (("--source", "tesla", "--broker", "h"), "Choose from teslamate"),
         (("--source", "ovms", "--broker", "h"), "No car was found"),
-        (("--source", "ovms", "--broker", "h", "--car", "EV1"), "such as joe/EV1"),
+        (("--source", "ovms", "--broker", "h", "--car", "a/b/EV1"), "such as joe/EV1"),
         (("--source", "evcc", "--broker", "h", "--car", "#"), "wildcard"),
         (("--source", "evcc", "--broker", "h", "--base", "+"), "wildcard"),
         (("--source", "evcc", "--broker", "h", "--turn-off", "slots"), "no rule 'slots'"),

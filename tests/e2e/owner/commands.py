@@ -59,7 +59,7 @@ _TASK_OPTIONS = {
     "It makes other rows or vectors, so the command starts another task, as classify does": """
         --column --max-tokens --chunk --pixel-range --fast-decode --window --overlap --rate --track
         --normalize --pooling --prefix --prompt-name --sheet --header --top --labels --template
-        --multi-label --pair --min-score
+        --multi-label --pair --min-score --chunk-overlap --pages
     """,
     "It is a term of the job, so the command replaces the task, as with --lease-s": """
         --quorum --confidence --assume-faulty --replicas-max --exact --tolerance --audit

@@ -19,11 +19,16 @@ class Beat(msgspec.Struct, frozen=True, kw_only=True):
     """A message that says that its source lives, if it was not retained.
 
     ``words``: what it has to say for that, in lower case; none: anything but nothing.
+
+    A source may send it for one device in each cycle, in turn. Then ``devices`` is the topic with
+    their number, and ``cycle`` one of every cycle, which stands in until the device's turn is due.
     """
 
     topic: str
     words: tuple[str, ...] = ()
     pointer: str = ""
+    cycle: str = ""
+    devices: str = ""
 
 
 class Presence(msgspec.Struct, frozen=True, kw_only=True):
@@ -76,7 +81,7 @@ class Profile(msgspec.Struct, frozen=True, kw_only=True):
     def topics(self) -> tuple[str, ...]:
         """All of them, each once, in order."""
         own = [field.topic for field in self.fields] + list(self.signs)
-        own += [beat.topic for beat in self.beats]
+        own += [one for beat in self.beats for one in (beat.topic, beat.cycle, beat.devices) if one]
         own += [self.presence.topic] if self.presence is not None else []
         return tuple(dict.fromkeys(own))
 
@@ -94,9 +99,9 @@ def under(base: str, *names: str) -> tuple[str, ...]:
 
 
 def part(text: str, what: str, *, parts: int = 1) -> str:
-    """What the owner named, if it can be part of a topic. Raises ValueError with a sentence."""
+    """What the owner named, if it is up to ``parts`` levels of a topic. Raises ValueError."""
     given = text.strip("/").split("/") if text else []
-    if len(given) != parts or not all(given) or any(one.strip() != one for one in given):
+    if not 1 <= len(given) <= parts or not all(given) or any(one.strip() != one for one in given):
         raise ValueError(f"car has to be {what}")
     check_topic(text.strip("/"), asked="")
     return text.strip("/")

@@ -1,8 +1,9 @@
 """evcc: ``evcc/site/...`` and ``evcc/loadpoints/<n>/...``; retained plain text, nil is empty.
 
 evcc publishes each value that it could read in every cycle, so the home's values need no heartbeat.
-The loadpoint's is ``connected``: ``updated`` goes on when the charger or a meter fails. By default
-evcc polls the car only while it charges, and otherwise repeats the last charge, or 0.
+The loadpoint's is ``connected``: ``updated`` goes on when the charger or a meter fails. A cycle
+serves one loadpoint, and gives only ``chargePower`` for the others. By default evcc polls the car
+only while it charges, and otherwise repeats the last charge, or 0.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ def profile(base: str, car: str, announce: str) -> Profile:
             polled("vehicleRange", "range_km"),
             Field(at("effectivePlanTime"), "plan"),
         ),
-        beats=(Beat(topic=at("connected")),),
+        beats=(Beat(topic=at("connected"), cycle=at("chargePower"), devices=on("loadpoints")),),
         presence=Presence(topic=on("status"), words=("online",)),
         vouches_for=(),
         restates=True,

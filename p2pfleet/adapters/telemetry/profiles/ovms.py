@@ -12,9 +12,10 @@ from p2pfleet.adapters.telemetry.profiles import Presence, Profile, base_of, par
 
 
 def profile(base: str, car: str, announce: str) -> Profile:
-    """``base`` is ``ovms``, ``car`` the user and the vehicle: ``<user>/<vehicle>``."""
+    """``base`` is ``ovms``, ``car`` the levels after it: ``joe/EV1``, ``/EV1`` or ``EV1``."""
     named = part(car, "the broker's user and the vehicle's id, such as joe/EV1", parts=2)
-    root = f"{base_of(base, 'ovms')}/{named}"
+    has_empty_user = car.startswith("/") and "/" not in named
+    root = f"{base_of(base, 'ovms')}/{'/' * has_empty_user}{named}"
 
     def on(name: str) -> str:
         return under(root, f"metric/{name}")[0]

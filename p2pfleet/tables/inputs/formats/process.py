@@ -18,7 +18,7 @@ import msgspec
 
 from p2pfleet import extras
 from p2pfleet.core.errors import ExitCode, P2pfleetError, for_caller
-from p2pfleet.system.processes import limit_self
+from p2pfleet.system.processes import DETACHED, limit_self
 from p2pfleet.tables.inputs.formats.messages import Block, Refusal, Request
 from p2pfleet.tables.inputs.row_index import printable
 
@@ -44,6 +44,7 @@ def blocks_from_process(path: Path, request: Request) -> Generator[Block]:
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
         env=os.environ | _ONE_THREAD,
+        **DETACHED,
     ) as child:
         assert child.stdin is not None
         assert child.stdout is not None

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from p2pfleet.system.processes import DETACHED
 from p2pfleet.tasks.sound.formats.source import (
     LONGEST_GAP_S,
     TOO_SHORT,
@@ -92,7 +93,7 @@ class Ffmpeg:
         variables = os.environ | {"AV_LOG_FORCE_NOCOLOR": "1"}
         with log.open("wb") as errors:
             process = subprocess.Popen(
-                command, stdout=subprocess.PIPE, stderr=errors, env=variables
+                command, stdout=subprocess.PIPE, stderr=errors, env=variables, **DETACHED
             )
         self._process = stack.enter_context(process)
         stack.callback(process.kill)
