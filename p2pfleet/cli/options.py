@@ -111,7 +111,10 @@ owners_folder = in_folder(f"The owner's data folder {BY_DEFAULT}.")
 
 
 def located(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Like :func:`with_output`, and pass ``--data-dir`` and ``--network`` as ``place``."""
+    """Like :func:`with_output`, and pass ``--data-dir`` and ``--network`` as ``place``.
+
+    Without either, the id of a local job selects the folder in which that is cached.
+    """
 
     @data_dir_option(f"The node's data folder {BY_DEFAULT}.")
     @click.option(
@@ -123,6 +126,10 @@ def located(command: Callable[..., Any]) -> Callable[..., Any]:
     @with_output
     @functools.wraps(command)
     def with_place(output: Output, data_dir: Path | None, network: Path | None, **rest: Any) -> Any:
+        if (job := rest.get("job_id")) and data_dir is network is None:
+            from p2pfleet.local.cache import local_publisher_of
+
+            data_dir = local_publisher_of(job)
         output.place = DataDir(data_dir, network)
         return command(output, place=output.place, **rest)
 

@@ -108,7 +108,7 @@ class Completion:
             self.note("they stay without a result, because the input cannot be read again")
             return False
         self.note("reading the input again for them")
-        await self.task.read_again(self.link, view.get("reused", 0))
+        await self.task.read_again(self.link, self.job, view.get("reused", 0))
         return True
 
     async def _narrow_bound(self, view: JobView) -> bool:
@@ -128,7 +128,8 @@ class Completion:
         if _spent_limit(task, view) or not await task.can_read_again():
             return False
         self.note(f"some reused rows are computed again: {cause_text(SPARSE)}")
-        await task.read_again(self.link, view["reused"], own=task.table_rows - view["reused"])
+        own = task.table_rows - view["reused"]
+        await task.read_again(self.link, self.job, view["reused"], own=own)
         return True
 
     async def _publish_long_rows(self, view: JobView) -> bool:
@@ -147,7 +148,7 @@ class Completion:
         self.note(f"going on with {counted(count, 'long row')} of up to {longest:,} tokens")
         try:
             reply = await task.read_again(
-                self.link, view.get("reused", 0), count <= FIRST_PART_ANSWERS
+                self.link, self.job, view.get("reused", 0), count <= FIRST_PART_ANSWERS
             )
         except P2pfleetError as error:
             task.submitted, task.long_rows.found = True, waiting  # the last pass still stands

@@ -142,7 +142,7 @@ class Preparation:
         return not self.origin.once and await trio.to_thread.run_sync(self._state.is_repeatable)
 
     async def read_again(
-        self, link: Link, reused: int, whole: bool = False, own: int = 0
+        self, link: Link, task: str, reused: int, whole: bool = False, own: int = 0
     ) -> SubmitReply:
         """Begin a pass that publishes the rows without a result. Call :meth:`alongside` next.
 
@@ -156,6 +156,8 @@ class Preparation:
         self._waiting.clear()
         self._begin_pass()
         await trio.to_thread.run_sync(self._await_first, trio.from_thread.check_cancelled)
+        while (await JOB.call(link, job=task)).get("paused"):  # noqa: ASYNC110
+            await trio.sleep(ROOM_POLL_S)
         reply = await self.submit(link)
         return {
             **reply,
@@ -260,7 +262,7 @@ class Preparation:
             number, part.last, part.count, self.source, lock, task, part.expected, self.origin,
             str(part.keys.absolute()) if part.keys else "", part.sources, part.repeats,
             min(max(0, part.reused - self._own), self._reused) if again else part.reused,
-            self.long_rows.waiting if part.last else 0, self._input, self.collect,
+            self.long_rows.waiting if part.last else 0, self._input, self.collect, again,
         )  # fmt: skip
         if self.model is not None:
             await trio.to_thread.run_sync(self.model.check)

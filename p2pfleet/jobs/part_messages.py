@@ -39,6 +39,7 @@ class PartInfo(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
         postponed: The long rows that are left for a further pass.
         input: The name of the input, for display.
         collect: Collect the tasks that this one replaces before they end.
+        again: It belongs to a further pass of the same run.
     """
 
     number: Annotated[int, msgspec.Meta(ge=0)]
@@ -56,6 +57,7 @@ class PartInfo(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     postponed: int = 0
     input: str = ""
     collect: bool = True
+    again: bool = False
 
 
 def part_name(task: str, number: int) -> str:

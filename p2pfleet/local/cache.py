@@ -264,6 +264,15 @@ def homes() -> list[Path]:
     return [cache_folder() / "local", Path(tempfile.gettempdir(), f"p2pfleet-local-{user_id()}")]
 
 
+def local_publisher_of(job: str) -> Path | None:
+    """Return the data folder of the local job whose id begins with ``job``, if there is one."""
+    with suppress(OSError):
+        own = [home for home in homes() if home.is_dir() and is_own(home)]
+        notes = (one for home in own for one in home.glob(f"*/node-0/submitted/{job}*"))
+        return next((one.parents[1] for one in notes), None)
+    return None
+
+
 def row_folders(data_dir: Path, local: bool) -> list[RowFolder]:
     """Return the other folders in which a task in ``data_dir`` looks for rows, newest first.
 

@@ -2,21 +2,25 @@
 
 import csv
 import json
+import threading
 import tracemalloc
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
 import pytest
+import trio
 from msgspec.structs import replace
 
-from p2pfleet import Client
+from p2pfleet import Client, P2pfleetError
+from p2pfleet.client.preparation import Preparation
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import WeightBlob
 from p2pfleet.core.wire.generation import prompt_bundle, with_draft
 from p2pfleet.publisher.submit.generation import memory
 from p2pfleet.tables.inputs.bundle_file import SUFFIX, write_bundles
 from p2pfleet.tasks import long_rows
-from tests.e2e.local import p2pfleet
+from tests.e2e.local import document, p2pfleet
 from tests.e2e.small_network import small_network
 from tests.generation import tiny
 from tests.generation.networks import volunteer
@@ -139,6 +143,51 @@ def test_long_rows_are_published_after_the_others_and_keep_their_places(tmp_path
         parts = [[one["units"] for one in job.get("parts") or [job]] for job in jobs]
         assert sorted(parts) == [[5, 2, 1], [8]]
         assert [wrong for agreed, wrong in net.records().values() if agreed] == [0]
+
+
+@pytest.mark.e2e
+@pytest.mark.filterwarnings("ignore::p2pfleet.JobWarning")
+@pytest.mark.parametrize("word", ["pause", "cancel"])
+def test_a_local_task_is_stopped_by_its_id_before_its_long_rows(tmp_path, monkeypatch, word):
+    monkeypatch.setenv("P2PFLEET_DATA_DIR", str(tmp_path / "home"))
+    monkeypatch.setenv("P2PFLEET_LOCAL_DIR", str(tmp_path / "local"))
+    monkeypatch.setattr(long_rows, "SPARE_TOKENS", 50)
+    folder, rows = write_model(tmp_path / "tiny"), ["a", "x" * 800, "b", "c"]
+    seen = []
+
+    def job(word):
+        (record,) = tmp_path.glob("local/*/node-0/submitted/*.parts")
+        found = document("job", word, record.stem[:12], fresh=True)
+        return found.get("job", found)
+
+    def steer():
+        seen.append(job(word))
+        stopped.set()
+        seen.append(job("show"))  # its start is time enough for a part to go out
+        if word == "pause":
+            job("resume")
+
+    stopped, can_read_again = threading.Event(), Preparation.can_read_again
+    steering = threading.Thread(target=steer)
+
+    async def steered_meanwhile(task):
+        steering.start()
+        await trio.to_thread.run_sync(stopped.wait, 60)
+        return await can_read_again(task)
+
+    monkeypatch.setattr(Preparation, "can_read_again", steered_meanwhile)
+    with Client.local() as client:
+        try:
+            with suppress(P2pfleetError):
+                answers = client.generate(folder, rows, max_tokens=3)
+        finally:
+            steering.join()
+        last = job("show")
+    state = "active" if word == "pause" else "cancelled"
+    assert [(one["state"], one["postponed"], one["units"]) for one in seen] == [(state, 1, 3)] * 2
+    if word == "pause":
+        assert [[*one.tokens] for one in answers] == [expected(folder, one, 3) for one in rows]
+    assert last["units"] == (4 if word == "pause" else 3)
 
 
 @pytest.mark.e2e

@@ -101,7 +101,7 @@ def check_used(place: DataDir) -> None:
             f"For the jobs of another network, add{named}"
             if others
             else "Give the --network or --data-dir that the job was published with. "
-            "For the results of a --local job, run its command again.",
+            "A --local job is found by its id while it is cached.",
             ExitCode.NO_NODE,
         )
 

@@ -35,7 +35,8 @@ def with_course(
         is_steered = record is not None and bool(record.redo)
         if left["halted"] and not left["obstacle"] and (is_stopped or is_steered):
             found["collecting"] = True
-    if with_retries(view)["state"] == "completed" and not (record and record.redo):
+    has_rows_left = record is not None and bool(record.redo or record.postponed)
+    if with_retries(view)["state"] == "completed" and not has_rows_left:
         found.pop("paused", None)
         return cast("JobView", {**view, **found})
     course = _course(found, is_stopped, record) or ({"reason": trouble} if trouble else {})

@@ -275,21 +275,21 @@ class TaskPublisher:
         return reply
 
     def _taken_over(self, record: Record, request: SubmitRequest, place: PartInfo) -> Record:
-        """Apply the schedule and description of a run to its task, and end a pause.
+        """Apply the schedule and description of a run to its task. A new run ends a pause.
 
         What ``job set`` has chosen holds until the command itself gives another value.
         """
         asked, before = kept_terms(request), self.groups.asked(record) if record.parts else {}
         changed = {name: asked[name] for name in SCHEDULE if before.get(name) != asked[name]}
         # Rows may refer to a job that was halted, or closed, after the client had looked it up.
-        stopped = [one.job for one in record.parts] if record.paused else []
+        stopped = [one.job for one in record.parts] if record.paused and not place.again else []
         redo = dict.fromkeys((*record.redo, *stopped, *self.groups.outdated(record, changed)))
         if record.task:
             self.groups.trouble.pop(record.id, None)
         return replace(
             record, name=request.name, input=place.input, asked=asked, redo=tuple(redo),
             steered={name: one for name, one in record.steered.items() if name not in changed},
-            paused=False,
+            paused=record.paused and place.again,
         )  # fmt: skip
 
     async def _drop_unused(self, record: Record) -> list[Note]:

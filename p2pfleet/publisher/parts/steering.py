@@ -88,7 +88,8 @@ class Steering:
         record = self._steerable(task)
         await self.groups.refresh(task)
         state = with_retries(self.groups.view(task))["state"]
-        if record.cancelled or state not in ("active", *also):
+        goes_on = state in ("active", *also) or (state == "completed" and record.postponed)
+        if record.cancelled or not goes_on:
             resume = suggest(
                 "To publish its missing rows again: {}", f"job resume {record.task[:12]}"
             )

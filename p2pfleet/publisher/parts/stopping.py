@@ -63,8 +63,9 @@ class Stopper:
     async def cancel(self, job: JobId, collect: bool = True) -> None:
         """Stop the own parts and the retries of a job. For a task, hold ``groups.changing``."""
         records = self.groups.records
-        if job in records and self.groups.view(job)["state"] != "completed":
-            await records.keep(replace(records[job], cancelled=True, paused=False, redo=()))
+        record = records.get(job)
+        if record and (record.postponed or self.groups.view(job)["state"] != "completed"):
+            await records.keep(replace(record, cancelled=True, paused=False, redo=()))
         await self.stop(self.groups.own_members(job), collect)
 
     async def collected(self, jobs: Iterable[JobId]) -> None:

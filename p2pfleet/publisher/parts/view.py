@@ -106,6 +106,8 @@ def _state(record: Record, lead: JobView, is_active: bool) -> tuple[str, str]:
         return "active", lead["reason"]
     if not record.prepared:
         return "cancelled" if record.cancelled else INTERRUPTED, lead["reason"]
+    if lead["state"] == "completed" and record.postponed and record.cancelled:
+        return "cancelled", "its long rows were not published"
     if lead["state"] == "completed" and record.lacks_long_rows():
         return INTERRUPTED, (
             "its long rows were not published; the command that published the job computes them"
