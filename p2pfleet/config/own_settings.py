@@ -30,6 +30,9 @@ _OF_THE_CAR: Final = {
     *(f"{_ENERGY}{key}" for key in ("pause_on_sentry", "battery_kwh", "departures")),
 }
 """Without a car's readings these would pause a machine for good, or apply to the wrong battery."""
+_SOURCES: Final = "telemetry"
+_READ_A_CAR: Final = ("teslamate", "fleet-telemetry", "ovms")
+"""Other sources may also tell of the home's power, which a former car can still follow."""
 _TOGETHER: Final = (
     ("memory_mb", "total_memory_mb"),
     ("disk_mb", "custody_mb"),
@@ -64,6 +67,12 @@ def carry_settings(table: Mapping[str, Any], old_profile: str, new_profile: str)
     for pair in _TOGETHER:
         if kept.intersection(pair):
             values |= {key: present.get(key) for key in pair if key in kept or key not in own}
+    if was_car and (sources := values.get(_SOURCES)):
+        values[_SOURCES] = [one for one in sources if one.get("profile") not in _READ_A_CAR]
+        if values[_SOURCES] != sources:
+            kept.remove(_SOURCES)
+        if not values[_SOURCES]:
+            del values[_SOURCES]
     values["roles"] = _roles(present.get("roles", ()), old["roles"], new["roles"])
     dropped = (key for key in own - kept if present[key] != new.get(key))
     return Carried(_with_values(new_profile, values), tuple(sorted(kept)), tuple(sorted(dropped)))

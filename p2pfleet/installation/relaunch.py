@@ -59,6 +59,14 @@ def after_upgrade(arguments: Sequence[str]) -> Iterator[None]:
             _start_again(ours, arguments)
 
 
+def in_place(arguments: Sequence[str]) -> None:
+    """Replace this process by ``p2pfleet ARGUMENTS``. This returns on Windows, which cannot."""
+    if not WINDOWS:
+        marks = ["-X", _CHILD] if has_parent() else []
+        command = [sys.executable, "-P", *marks, "-m", "p2pfleet", *arguments]
+        os.execv(sys.executable, command)  # noqa: S606
+
+
 def _start_again(ours: Installation, arguments: Sequence[str]) -> NoReturn:
     with suppress(OSError):
         print("p2pfleet is being upgraded; the node starts again", file=sys.stderr, flush=True)

@@ -58,6 +58,7 @@ class TabChild(SandboxJob):
 
     def __init__(self, tab: Connection, work: TabWork) -> None:
         self.gpu, self.gpu_refusal = False, ""
+        self.is_loading = False
         self._tab, self._work = tab, work
         self._scope: trio.CancelScope | None = None
         self._thawed = trio.Event()
@@ -74,7 +75,11 @@ class TabChild(SandboxJob):
         return self._work.signature
 
     async def load(self) -> None:
-        await self._call(trio.lowlevel.checkpoint)
+        self.is_loading = True
+        try:
+            await self._call(trio.lowlevel.checkpoint)
+        finally:
+            self.is_loading = False
 
     async def count(self, inputs: bytes) -> int:
         raise _unsuited("a tab does not count operations")

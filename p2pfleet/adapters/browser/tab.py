@@ -156,7 +156,8 @@ class BrowserTab:
         for tick in itertools.count(1):
             await trio.sleep(TICK_S)
             silent = 0 if self.link.heard() else silent + 1
-            if silent == FROZEN_TICKS:
+            # A loading tab holds no units, and a stall must not discard its download.
+            if silent >= FROZEN_TICKS and not (self._child and self._child.is_loading):
                 self._silent = True
                 self._update("the tab is frozen or unreachable")
             if silent == GONE_TICKS:

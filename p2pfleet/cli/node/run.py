@@ -7,6 +7,7 @@ import itertools
 import json
 import os
 import sys
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 import click
@@ -126,6 +127,7 @@ def run(
         )
         return replace(with_gpu(config), gpu_flag=True) if gpu else config
 
+    arguments: list[str] = []
     if not (lifetime.limited or load().worker):
         options = [f"--data-dir={home}", *(["--gpu"] if gpu else [])]
         options += [f"--listen={one}" for one in listen] + [
@@ -133,7 +135,8 @@ def run(
         ]
         given = {"profile": profile, "slots": slots}
         options += [f"--{name}={value}" for name, value in given.items() if value is not None]
-        click.get_current_context().with_resource(relaunch.after_upgrade(["run", *options]))
+        arguments = ["run", *options]
+        click.get_current_context().with_resource(relaunch.after_upgrade(arguments))
 
     for start in itertools.count():
         config = load()
@@ -153,6 +156,7 @@ def run(
             projects=True,
             first=not start,
             lifetime=lifetime,
+            arguments=arguments,
         ):
             return
         for folder in project_folders(home):  # a command may have taken it in this moment
@@ -173,11 +177,13 @@ def run_node(
     projects: bool = False,
     first: bool = True,
     lifetime: Lifetime | None = None,
+    arguments: Sequence[str] = (),
 ) -> bool:
     """Run a node until a signal, the end of ``lifetime``, or that of stdin (``while_stdin``).
 
     With ``projects`` it serves all projects of the data folder. The result is whether it stopped in
     order to start again with other projects. Only the ``first`` start prints a JSON document.
+    If it does not stop in time for such a restart, a command with ``arguments`` takes its place.
     """
     import trio
 
@@ -220,6 +226,9 @@ def run_node(
             torn, again, why = ended.torn, again and not ended.interrupted, ended.result
     except KeyboardInterrupt:
         again = False  # interrupted before the node had started
+    if torn and again and arguments:
+        output.note("the node did not shut down in time for its restart")
+        relaunch.in_place(arguments)
     if torn:
         raise P2pfleetError(
             "the node did not shut down in time and was terminated.",

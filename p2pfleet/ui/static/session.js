@@ -46,13 +46,19 @@ export function post(name, params = {}, node = route().node) {
   return request(`api/actions/${name}`, { method: "POST", headers: { "Content-Type": "application/json" }, body });
 }
 
-/** Post an action and refresh the page. Shows an error, and then resolves to undefined. */
+const underWay = new Set();
+
+/** Post an action and refresh the page. After an error, or while it is under way already, it resolves to undefined. */
 export async function act(name, params, node) {
+  const key = JSON.stringify([name, params, node ?? route().node]);
+  if (underWay.has(key)) return;
+  underWay.add(key);
   try {
     return await post(name, params, node);
   } catch (error) {
     toast(error.status ? error.message : "The dashboard is not reachable.", { stays: true });
   } finally {
+    underWay.delete(key);
     refresh();
   }
 }

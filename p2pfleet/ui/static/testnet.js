@@ -7,7 +7,8 @@ import { act, link, refresh } from "./session.js";
 let publishing = false;
 
 export function publishButton({ members }) {
-  const onclick = async () => {
+  const onclick = async (event) => {
+    if (publishing || event.detail > 1) return;
     publishing = true;
     refresh();
     await act("publish");

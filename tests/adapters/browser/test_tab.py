@@ -157,6 +157,27 @@ async def test_a_call_is_killed_when_its_tab(how: str, monkeypatch: pytest.Monke
 
 
 @guarded()
+async def test_a_stall_does_not_discard_a_download(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tab_module, "TICK_S", 0.05)
+    monkeypatch.setattr(tab_module, "GONE_TICKS", 10_000)
+    monkeypatch.setattr(scripted_tab, "BEAT_S", 0.05)
+    async with gateway() as there:
+        script, tab = await there.scripted(onnx_compute())
+        answer = script._answer
+
+        async def stalled(head, *more):
+            if head["type"] == "model":
+                script.frozen = True
+                await trio.sleep(4 * tab_module.FROZEN_TICKS * tab_module.TICK_S)
+                script.frozen = False
+            await answer(head, *more)
+
+        script._answer = stalled
+        await loaded(tab, DOUBLING)
+        assert script.downloads == 1
+
+
+@guarded()
 async def test_a_slow_tab_has_a_wall_fault(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(child_module, "WALL_GRACE_S", 0)
     async with gateway() as there:

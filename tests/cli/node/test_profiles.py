@@ -29,6 +29,7 @@ from tests.support.cli.machine import machine, printed, project, sandbox
 
 QUESTION = "What is this machine?"
 TESLAMATE = '\n[[telemetry]]\nkind = "mqtt"\nprofile = "teslamate"\nhost = "127.0.0.1"\ncar = "1"\n'
+EVCC = TESLAMATE.replace("teslamate", "evcc")
 
 
 @pytest.fixture(autouse=True)
@@ -158,7 +159,7 @@ def test_an_unedited_profile_becomes_what_a_new_machine_gets(invoke, home, first
 def test_the_owners_settings_go_there_and_back(invoke, home, link) -> None:
     invoke("join", link, "--agree", "--name", 'Zoë "#1" \\ 🐦')
     set_keys(home, {"roles": ["volunteer", "bootstrap"], "listen": ["/ip4/0.0.0.0/tcp/5000"]})
-    more = f'{TESLAMATE}\n[meter]\ncurrency = "EUR"  # my own remark\n'
+    more = f'{EVCC}\n[meter]\ncurrency = "EUR"  # my own remark\n'
     night = [{"days": ["sat"], "start": "22:00", "end": "06:00"}]
     choose(
         home, more, slots=3, total_memory_mb=700, disk_mb=900, daily_mb=500, max_cpu_celsius=70,
@@ -215,6 +216,17 @@ def test_a_running_node_restarts_with_the_new_profile(invoke, home, link, comman
         assert invoke(*line, "vehicle", "--agree").exit_code == 0
 
     assert len(node.of("restart")) == 1
+
+
+@pytest.mark.parametrize("other", ["", EVCC])
+def test_a_former_car_forgets_its_source(invoke, home, link, other) -> None:
+    invoke("join", link, "--agree", "--profile", "vehicle")
+    choose(home, TESLAMATE + other)
+
+    done = document(invoke("profile", "volunteer", "--agree", "--drop-car-rules", "--json"))
+
+    left = tomllib.loads((home / "node.toml").read_text()).get("telemetry")
+    assert (left, done["dropped"]) == (tomllib.loads(other).get("telemetry"), ["telemetry"])
 
 
 def test_a_former_car_gets_the_heat_limit_back(invoke, home, link) -> None:

@@ -43,8 +43,11 @@ def test_a_car_drives_off_during_a_job_and_computes_again_when_parked(network, p
     discovery = page.get_by_role("region", name="Discovery and gossip").get_by_role("row")
 
     def publish():
+        sent = []
+        page.on("request", lambda one: sent.append(one.url))
         with page.expect_response("**/api/actions/publish") as answer:
-            press(page, "Publish a job")
+            page.get_by_role("button", name="Publish a job").dblclick()
+        assert sum(one.endswith("/publish") for one in sent) == 1
         return answer.value.json()["job"]
 
     def voters(job):
