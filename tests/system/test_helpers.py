@@ -14,29 +14,40 @@ from p2pfleet.tasks.pages.pdf import PdfReader
 from tests.support.jobs.pdf_files import pdf_file
 
 posix = pytest.mark.skipif(sys.platform == "win32", reason="no such signals")
-COMMAND = """
-import signal
+INTERRUPTED = """
+import os, signal
 from p2pfleet.system.helpers import run_helper
 signal.signal(signal.SIGINT, lambda *_: None)
-print(run_helper(["sh", "-c", "echo >started; cat gate"], b"", 2).stdout.decode())
+print(run_helper(["sh", "-c", f"kill -s INT -- -{os.getpgrp()}; echo whole"], b"", 600).stdout)
+"""
+SUSPENDED = """
+import signal, time, types
+from p2pfleet.system.helpers import time_limit
+with time_limit(types.SimpleNamespace(kill=print), 2) as late:
+    signal.raise_signal(signal.SIGSTOP)
+    time.sleep(0.1)
+print(late.is_set())
 """
 
 
+def command(program):
+    return subprocess.Popen(
+        [sys.executable, "-c", program], stdout=subprocess.PIPE, process_group=0
+    )
+
+
 @posix
-@pytest.mark.parametrize(("key", "pause_s"), [("SIGINT", 0), ("SIGSTOP", 2.5)])
-def test_a_helper_outlasts_the_key(tmp_path, key, pause_s):
-    for name in ("started", "gate"):
-        os.mkfifo(tmp_path / name)
-    how = {"cwd": tmp_path, "stdout": subprocess.PIPE, "process_group": 0}
-    with subprocess.Popen([sys.executable, "-c", COMMAND], **how) as command:
-        (tmp_path / "started").read_text()
-        with (tmp_path / "gate").open("w") as gate:
-            os.killpg(command.pid, signal.Signals[key])
-            time.sleep(pause_s)
-            os.killpg(command.pid, signal.SIGCONT)
-            time.sleep(0.2)  # a limit that counted the pause strikes now
-            gate.write("whole")
-        assert command.stdout.read() == b"whole\n"
+def test_ctrl_c_does_not_reach_a_helper():
+    assert command(INTERRUPTED).communicate()[0] == b"b'whole\\n'\n"
+
+
+@posix
+def test_a_suspension_does_not_use_up_a_time_limit():
+    suspended = command(SUSPENDED)
+    os.waitpid(suspended.pid, os.WUNTRACED)
+    time.sleep(2.2)
+    suspended.send_signal(signal.SIGCONT)
+    assert suspended.communicate()[0] == b"False\n"
 
 
 def test_a_helper_that_hangs_is_ended():
