@@ -44,7 +44,7 @@ def test_adding_a_shard_computes_only_its_rows():
     assert (done["rows"]["total"], done["job"]["reused"]) == (4, 3)
     after = pd.read_csv(OUTPUT)
     assert after[1:].to_csv(index=False) == before.to_csv(index=False)
-    assert (after["file"][0], after["text"][1]) == ("1.csv", "'- red cat")
+    assert (after["file"][0], after["text"][1]) == ("1.csv", "- red cat")
     assert read(OUTPUT)[0][1] == "- red cat"
     succeed("verify", OUTPUT)
 
