@@ -67,15 +67,19 @@ def carry_settings(table: Mapping[str, Any], old_profile: str, new_profile: str)
     for pair in _TOGETHER:
         if kept.intersection(pair):
             values |= {key: present.get(key) for key in pair if key in kept or key not in own}
-    if was_car and (sources := values.get(_SOURCES)):
-        values[_SOURCES] = [one for one in sources if one.get("profile") not in _READ_A_CAR]
-        if values[_SOURCES] != sources:
-            kept.remove(_SOURCES)
-        if not values[_SOURCES]:
-            del values[_SOURCES]
+    if was_car and _SOURCES in kept and _drop_car_sources(values):
+        kept.remove(_SOURCES)
     values["roles"] = _roles(present.get("roles", ()), old["roles"], new["roles"])
     dropped = (key for key in own - kept if present[key] != new.get(key))
     return Carried(_with_values(new_profile, values), tuple(sorted(kept)), tuple(sorted(dropped)))
+
+
+def _drop_car_sources(values: dict[str, Any]) -> bool:
+    """Remove the sources that read a car from ``values``, and return whether it had any."""
+    sources = values.pop(_SOURCES)
+    if others := [one for one in sources if one.get("profile") not in _READ_A_CAR]:
+        values[_SOURCES] = others
+    return bool(others != sources)
 
 
 def _flat(table: Mapping[str, Any]) -> dict[str, Any]:
