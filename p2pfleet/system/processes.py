@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -37,6 +38,7 @@ else:
     _NEEDED: tuple[str, ...] = ()
 
 ALL_CORES_S = 2.0
+_LIMIT_STEPS: Final = 20
 _AUTOGROUP_ATTEMPTS: Final = 20
 _MAC_OPEN_FILES: Final = 4096
 _M_TRIM_THRESHOLD: Final = -1  # malloc.h
@@ -157,6 +159,45 @@ def limit_self(memory_bytes: int, cpu_s: int = 0) -> None:
         for kind, value in (limits | ({resource.RLIMIT_CPU: cpu_s} if cpu_s else {})).items():
             with suppress(OSError, ValueError):  # it is lower already, or not supported
                 resource.setrlimit(kind, (value, value))
+
+
+@contextmanager
+def time_limit(child: subprocess.Popen[bytes], seconds: float) -> Iterator[threading.Event]:
+    """Kill ``child`` and set the event if the block takes longer.
+
+    It counts steps instead of reading a clock, which would go on while Ctrl-Z stops this process.
+    """
+    done, late = threading.Event(), threading.Event()
+
+    def watch() -> None:
+        if not any(done.wait(seconds / _LIMIT_STEPS) for _ in range(_LIMIT_STEPS)):
+            late.set()
+            child.kill()
+
+    threading.Thread(target=watch, daemon=True).start()
+    try:
+        yield late
+    finally:
+        done.set()
+
+
+def run_helper(
+    command: Sequence[str], given: bytes, seconds: float
+) -> subprocess.CompletedProcess[bytes]:
+    """Return a program's output for the input ``given``. Raises ``subprocess.TimeoutExpired``.
+
+    Ctrl-C does not reach the program, since the user may go on afterwards.
+    """
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, **DETACHED) as child:
+        try:
+            with time_limit(child, seconds) as late:
+                output, errors = child.communicate(given)
+        finally:
+            child.kill()
+    if late.is_set():
+        raise subprocess.TimeoutExpired(command, seconds)
+    return subprocess.CompletedProcess(command, child.returncode, output, errors)
 
 
 def lift_open_files_limit() -> None:

@@ -49,6 +49,8 @@ pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore:model has no m
 
 EDITED = ["dog dog", *reversed(TEXTS)]
 """With one new row. The other order rules out that a whole job is merely resumed."""
+MEAN = "--pooling mean"
+"""The releases guessed it. With this upgrade step, their rows are reused."""
 DAY_NS = 86_400 * 10**9
 AT_THAT_TIME = """
 import sys, pytest
@@ -147,14 +149,14 @@ def test_the_archive_names_no_path_of_the_machine_that_wrote_it(
 def test_only_a_new_text_is_embedded(enter: Enter, case: str, option: str) -> None:
     enter(case)
     write_input(EDITED)
-    assert reused_and_computed(f"{EMBED} {option}") == (len(TEXTS), 1)
+    assert reused_and_computed(f"{EMBED} {MEAN} {option}") == (len(TEXTS), 1)
     check_vectors(column("embedding"), EDITED)
 
 
 def test_volunteers_rows_with_too_few_audits_are_computed_again(enter: Enter) -> None:
     enter("project")
     write_input(EDITED)
-    basis = run(f"{EMBED} --own-cores 1 {OUTPUT}")["basis"]
+    basis = run(f"{EMBED} {MEAN} --own-cores 1 {OUTPUT}")["basis"]
     assert (basis["rows"]["own"], basis["wrong_share_max"]) == (len(EDITED), 0)
     check_vectors(column("embedding"), EDITED)
 
@@ -175,7 +177,7 @@ def test_python_embeds_only_a_new_text(
     released = enter("python")["vectors"]
     monkeypatch.setattr(sys, "argv", ["script.py"])
     with computed_units() as computed, Client.local() as client:
-        vectors = client.embed("model", EDITED, progress=True)
+        vectors = client.embed("model", EDITED, pooling="mean", progress=True)
     assert re.search(rf"reus\D*{len(TEXTS)}\b|\b{len(TEXTS)}\D*reus", capfd.readouterr().err)
     assert len(computed) == 1
     assert vectors[:0:-1].tolist() == released
@@ -271,5 +273,5 @@ def test_another_table_gets_the_date_of_the_kept_answers(enter: Enter) -> None:
 def test_the_command_reuses_the_rows_of_python(enter: Enter) -> None:
     enter("python")
     write_input(EDITED)
-    assert reused_and_computed(f"{EMBED} --local") == (len(TEXTS), 1)
+    assert reused_and_computed(f"{EMBED} {MEAN} --local") == (len(TEXTS), 1)
     check_vectors(column("embedding"), EDITED)

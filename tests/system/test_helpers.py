@@ -9,20 +9,20 @@ import time
 import psutil
 import pytest
 
-from p2pfleet.system.helpers import run_helper
+from p2pfleet.system.processes import run_helper
 from p2pfleet.tasks.pages.pdf import PdfReader
 from tests.support.jobs.pdf_files import pdf_file
 
 posix = pytest.mark.skipif(sys.platform == "win32", reason="no such signals")
 INTERRUPTED = """
 import os, signal
-from p2pfleet.system.helpers import run_helper
+from p2pfleet.system.processes import run_helper
 signal.signal(signal.SIGINT, lambda *_: None)
 print(run_helper(["sh", "-c", f"kill -s INT -- -{os.getpgrp()}; echo whole"], b"", 600).stdout)
 """
 SUSPENDED = """
 import signal, time, types
-from p2pfleet.system.helpers import time_limit
+from p2pfleet.system.processes import time_limit
 with time_limit(types.SimpleNamespace(kill=print), 2) as late:
     signal.raise_signal(signal.SIGSTOP)
     time.sleep(0.1)

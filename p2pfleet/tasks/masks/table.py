@@ -15,7 +15,7 @@ import numpy as np
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.extras import require
 from p2pfleet.sandbox.inside.generation.mask_format import MASKS_BYTES_MAX
-from p2pfleet.system.helpers import run_helper
+from p2pfleet.system.processes import run_helper
 from p2pfleet.tables.inputs import Array
 
 SMALLER = "Lower or remove maxLength and maxItems, simplify patterns, or give every value a type."

@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING, Any
 import psutil
 
 from p2pfleet.extras import require
-from p2pfleet.system.helpers import time_limit
-from p2pfleet.system.processes import DETACHED
+from p2pfleet.system.processes import DETACHED, time_limit
 from p2pfleet.tasks.sources import BadItem, item_file
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.models import ModelSource
-from p2pfleet.system.helpers import run_helper
+from p2pfleet.system.processes import run_helper
 from p2pfleet.tasks.medium import CHUNK_TEXTS
 from p2pfleet.tasks.model_config import ADVICE, interpreting, read_json
 from p2pfleet.tasks.sources import BadItem
