@@ -30,7 +30,8 @@ def encoding_of(sample: bytes) -> str | None:
         return json.detect_encoding(sample)
     plain = len(sample.decode("ascii", "ignore"))
     valid = len(sample.decode("utf-8", "ignore").encode())
-    if not is_wide(sample) and valid - plain >= len(sample) - valid and _KANJI not in sample:
+    is_iso_2022 = sample.isascii() and _KANJI in sample
+    if not (is_wide(sample) or is_iso_2022) and valid - plain >= len(sample) - valid:
         return UTF_8
     import chardet
 

@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 from pyarrow import parquet
 
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.encoding.text import UTF_8, encoding_of
 from p2pfleet.tables.inputs.formats import is_table, json_rows, open_table, text, write_table_input
 from p2pfleet.tables.inputs.formats.table import BATCH_BYTES
 from tests.support.jobs.tables import read, refusal
@@ -134,6 +135,11 @@ def test_a_late_windows_1252_byte_is_read_with_a_note(tmp_path: Path) -> None:
 
     assert (len(found["text"]), found["text"][-1], errors) == (9_001, "“Größe” 5 €", {})
     assert notes.startswith("t.csv is not UTF-8 and was read as cp125")
+
+
+def test_utf_8_that_quotes_an_escape_of_iso_2022_stays_exact() -> None:
+    sample = "text\nGröße\n".encode() + "日本語の表示です\n".encode("iso2022_jp") * 9
+    assert encoding_of(sample) == UTF_8
 
 
 SENTENCES = {
