@@ -25,7 +25,8 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.bound_words import worded
 from p2pfleet.core.model.notes import AT_STAKE, PACKING, VOTING, Note
 from p2pfleet.evidence.error_bound import ErrorBound, JobPart, error_bound_of
-from p2pfleet.evidence.row_text import RowCount, counted, is_all_checked, one_signature_text
+from p2pfleet.evidence.row_text import counted, is_all_checked, one_signature_text
+from p2pfleet.evidence.task_summary import count_text, summary_of
 from p2pfleet.local.gpu_volunteer import GpuVolunteer, share_text
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.own_publishers import remember_publisher
@@ -105,15 +106,16 @@ class TaskRows:
 
     async def _show_progress(self, link: Link, rate: Rate | None) -> None:
         status = self._asked.status
-        rows, told = RowCount(status.noun), ""
+        told = ""
         while True:
             with suppress(P2pfleetError):  # whoever waits for the results reports it
                 view = with_retries(await JOB.call(link, job=self.job.id))
                 progress = Progress.of(view)
-                facts = [str(rows if (counts := rows.update(view)) else progress)]
-                if counts and not self._alone:
-                    facts.append(counted(progress.volunteers, "volunteer"))
-                    if rows.done == rows.total and not rows.more and not progress.over:
+                summary = summary_of(view)
+                facts = [count_text(summary, status.noun) if view["rows"] else str(progress)]
+                if view["rows"] and not self._alone:
+                    facts.append(counted(summary["volunteers"], "volunteer"))
+                    if summary["activity"] == "checking":
                         facts.append("checking the results")
                 line = ", ".join(filter(None, (*facts, await rate() if rate else "")))
                 if not told and (told := lone_text(view)):

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 
 from p2pfleet.cli.output import Output, duration
 from p2pfleet.client.host_room import LIMITS, lacking_text
-from p2pfleet.evidence.row_text import ROW, RowCount, counted, expected_units
-from p2pfleet.ports.replies.jobs import JobView
+from p2pfleet.evidence.row_text import ROW, counted
+from p2pfleet.evidence.task_summary import count_text, summary_of
+from p2pfleet.ports.replies.jobs import JobView, Summary
 from p2pfleet.publisher.parts.course import PAUSED
-from p2pfleet.publisher.results.throughput import Throughput
 from p2pfleet.publisher.submit.no_volunteer_timeout import (
     NO_HOST,
     WITHHELD,
@@ -43,10 +43,9 @@ class JobProgress:
     """
 
     def __init__(self, output: Output, noun: str | None = ROW) -> None:
-        self._rows = None if noun is None else RowCount(noun)
+        self._noun = noun
         self.rate = ""
         self._output = output
-        self._pace = Throughput()
         self._bar: Bar | None = None
         self._line_at = 0.0
         self._line = ""
@@ -75,22 +74,20 @@ class JobProgress:
 
     def update(self, job: JobView) -> None:
         """Show the state in ``job``."""
-        now, units = time.monotonic(), expected_units(job)
-        if self._rows is not None and self._rows.update(job):
+        now, summary = time.monotonic(), summary_of(job if self._noun else {**job, "rows": None})
+        done, total = summary["done"] or 0, summary["total"]
+        if summary["noun"] == ROW:
             if is_over(job):  # the summary follows, with the same count
                 if self.rate:
                     self._output.note(f"speed: {self.rate}")
                 return
-            done, total = self._rows.done, self._rows.total
-            count, text, last = str(self._rows), self._row_facts(job, done, total, now), False
+            count, last = count_text(summary, self._noun or ROW), False
+            text = self._row_facts(job, summary)
             line = f"{count}, {text}"
         else:
-            # Results are settled in a few large lots.
-            done, total = min(units, done_units(job) + job["certified"]), units
-            count, text = f"{done}/{units} units", self._unit_facts(job, done, now)
-            about = "about " if units > job["units"] else ""
-            line = f"{job['settled']} of {about}{units} units done, {text}"
-            text, last = f"{job['settled']} done, {text}", done_units(job) == units
+            count, text = f"{done}/{total} units", self._unit_facts(job, summary)
+            line = f"{summary['final']} of {total} units done, {text}"
+            text, last = f"{summary['final']} done, {text}", done_units(job) == total
         if self._bar is not None:
             if not self._bar.task_ids:
                 self._bar.add_task("", total=total, count=count)
@@ -101,22 +98,11 @@ class JobProgress:
             self._line = line
             self._line_at = now + LINE_EVERY_S
 
-    def _left_s(self, job: JobView, done: int, total: int, now: float) -> float | None:
-        left = self._pace.update(done, total, now)
-        return None if job.get("disk_trouble") or (_blocked(job) and not _here(job)) else left
-
-    def _row_facts(self, job: JobView, done: int, total: int, now: float) -> str:
+    def _row_facts(self, job: JobView, summary: Summary) -> str:
         if is_held_up(job):
-            self._pace = Throughput()
             return "paused" if job["reason"] == PAUSED else job["reason"]
-        # The time before the first result goes into loading the model, so it is left out.
-        reused = job.get("reused", 0)
-        left = self._left_s(job, done - reused, total - reused, now) if done > reused else None
-        if reused and job.get("preparing"):  # the later rows may have results too
-            left = None
-        if self._rows is not None and self._rows.more:  # the end is not in sight
-            left, total = None, done + 1
-        volunteers = job["volunteers"]
+        left, volunteers = summary["left_s"], summary["volunteers"]
+        is_checking = summary["activity"] == "checking"
         explained = upload_summary(job) or _here(job) or job.get("disk_trouble")
         nobody = "" if explained else "waiting for volunteers"
         present = counted(volunteers, "volunteer") if volunteers else nobody
@@ -128,17 +114,15 @@ class JobProgress:
             _blocked(job) or present,
             self.rate if _here(job) or not _blocked(job) else "",
             "some have failed" if job["failed"] and not job.get("withdrawn") else "",
-            f"about {duration(max(1, left))} left" if left is not None and done < total else "",
-            "checking the results" if done == total else "",
-            _ahead(job) if done < total else "",
+            f"about {duration(max(1, left))} left" if left else "",
+            "checking the results" if is_checking else _ahead(job),
         )
 
-    def _unit_facts(self, job: JobView, done: int, now: float) -> str:
-        units, blocked, here = expected_units(job), _blocked(job), _here(job)
-        claims, volunteers = job["running"], job["volunteers"]
+    def _unit_facts(self, job: JobView, summary: Summary) -> str:
+        blocked, here, left = _blocked(job), _here(job), summary["left_s"]
+        claims, volunteers = job["running"], summary["volunteers"]
         if is_over(job) and not volunteers:
             here = "no volunteer took part"
-        left = self._left_s(job, done, units, now)
         audits = ", plus checks" if job["certified"] else ""
         return _joined(
             job,
@@ -149,8 +133,8 @@ class JobProgress:
             here,
             blocked or (counted(volunteers, "volunteer") if volunteers or not here else ""),
             self.rate if here or not blocked else "",
-            f"about {duration(left)} left{audits}" if left is not None and done < units else "",
-            "checking" if done == units and job["auditing"] else "",
+            f"about {duration(left)} left{audits}" if left else "",
+            "checking" if summary["activity"] == "checking" and job["auditing"] else "",
         )
 
 

@@ -11,23 +11,13 @@ from p2pfleet.cli.hints import command
 from p2pfleet.cli.output import duration
 from p2pfleet.evidence.row_text import ROW, at_stake_text, counted
 from p2pfleet.node.data_dir import DataDir
-from p2pfleet.ports.replies.jobs import JobView, SilentView, UnfinishedView
+from p2pfleet.ports.replies.jobs import JobView, SilentView
 
 LATER_H = 14 * 24
 WIDTH = 90
 
 
-def state_word(job: JobView) -> str:
-    """Return a job's state, or what its owner has made of an active one."""
-    if job.get("paused"):
-        return "paused"
-    if job.get("collecting") and not job.get("steerable"):
-        ending = "expired" if job["uncollected"].get("expired") else "cancelled"
-        return ending if job["uncollected"]["out_of_reach"] else "collecting"
-    return job["state"]
-
-
-def file_lines(job: JobView | UnfinishedView) -> list[str]:
+def file_lines(job: JobView) -> list[str]:
     """Name a task's input and output, on one line if they fit."""
     named = (("from", job.get("input")), ("to", job.get("output")))
     lines = [f"{word} {_from_here(path)}" for word, path in named if path]
@@ -62,7 +52,7 @@ def uncollected_text(job: JobView) -> str:
     return f"no finished {noun}, as far as other nodes have said"
 
 
-def expiry_text(job: JobView | UnfinishedView, wall_ms: int) -> str:
+def expiry_text(job: JobView, wall_ms: int) -> str:
     """Give the date of a job's expiry and the time until then; nothing if it has none."""
     if (at_ms := job.get("expires_ms")) is None:
         return ""
@@ -75,7 +65,7 @@ def _date(at_ms: int) -> str:
     return time.strftime("%Y-%m-%d %H:%M", time.localtime(at_ms / 1000))
 
 
-def notice_lines(job: JobView | UnfinishedView, place: DataDir, wall_ms: int) -> list[str]:
+def notice_lines(job: JobView, place: DataDir, wall_ms: int) -> list[str]:
     """Warn of a near or past expiry, and name the remedies."""
     short, at_ms = job["id"][:12], job.get("expires_ms")
     resume = command(place, "job", "resume" if job.get("steerable") else "retry", short)
@@ -102,9 +92,7 @@ def notice_lines(job: JobView | UnfinishedView, place: DataDir, wall_ms: int) ->
     return lines
 
 
-def stake_lines(
-    job: JobView | UnfinishedView, uncollected: str, place: DataDir, wall_ms: int
-) -> list[str]:
+def stake_lines(job: JobView, uncollected: str, place: DataDir, wall_ms: int) -> list[str]:
     """Return the lines below a job in a list."""
     expiry, notice = expiry_text(job, wall_ms), notice_lines(job, place, wall_ms)
     return [

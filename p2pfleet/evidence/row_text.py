@@ -3,51 +3,9 @@
 from __future__ import annotations
 
 from p2pfleet.core.errors import option
-from p2pfleet.ports.replies.jobs import JobView, UnpublishedView
+from p2pfleet.ports.replies.jobs import JobView
 
 ROW = "row"
-
-
-class RowCount:
-    """Counts a job's computed rows for a progress display.
-
-    A row counts when its result arrives. Results become final only in a few large lots.
-
-    Attributes:
-        done: The highest count so far. It does not fall when a result is computed again.
-        total: The rows that were sent, and those of the input that are still to be sent.
-        more: An unknown number of further rows is being prepared.
-    """
-
-    def __init__(self, noun: str = ROW) -> None:
-        self.done = self.total = 0
-        self.more = False
-        self._noun, self._exact = noun, True
-
-    def update(self, job: JobView) -> bool:
-        """Take in a job's view, and return whether it counts rows."""
-        if not (rows := job["rows"]):
-            return False
-        later = job.get("unpublished") or UnpublishedView(rows=0, exact=True)
-        self.total, self._exact = rows["total"] + later["rows"], later["exact"]
-        self.more = job.get("preparing", False) and not later["rows"]
-        self.done = min(self.total, max(self.done, rows["computed"]))
-        return True
-
-    @property
-    def size(self) -> str:
-        """The total as a phrase, such as ``about 2,000 windows``."""
-        return ("" if self._exact else "about ") + counted(self.total, self._noun)
-
-    def __str__(self) -> str:
-        more = ", preparing more" if self.more else ""
-        return f"{self.done:,} of {self.size} computed{more}"
-
-
-def expected_units(job: JobView) -> int:
-    """Return a job's units, with about as many as its unpublished rows will add."""
-    rows, later = job["rows"], job.get("unpublished")
-    return job["units"] + (job["units"] * later["rows"] // rows["total"] if rows and later else 0)
 
 
 def counted(count: int, noun: str) -> str:

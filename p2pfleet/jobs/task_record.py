@@ -195,6 +195,11 @@ class Record(msgspec.Struct, frozen=True):
         """Whether its rows can be found by their keys, or only a whole part by its fingerprint."""
         return bool(self.runs and self.prepared) or all(one.run or one.reused for one in self.parts)
 
+    @property
+    def is_meant_to_go_on(self) -> bool:
+        """Whether it waits for its owner, because it is paused or was interrupted."""
+        return self.paused or not (self.prepared or self.cancelled or self.closed)
+
     def is_held(self) -> bool:
         """Whether its client is still there. No other may then continue it."""
         return is_locked(self.preparer)

@@ -6,6 +6,7 @@ folder, so a look at a folder is never mistaken for its use.
 
 from __future__ import annotations
 
+import glob
 import itertools
 import os
 import re
@@ -24,6 +25,7 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.durable_file import make_folder, os_errors_explained, replace_file
 from p2pfleet.jobs.earlier_keys import earlier_folders
+from p2pfleet.jobs.job_note import SUBMITTED
 from p2pfleet.jobs.usage import RowFolder
 from p2pfleet.node.project.folders import project_folders
 from p2pfleet.node.scratch import SCRATCH
@@ -264,13 +266,19 @@ def homes() -> list[Path]:
     return [cache_folder() / "local", Path(tempfile.gettempdir(), f"p2pfleet-local-{user_id()}")]
 
 
+def local_publishers() -> list[Path]:
+    """Return the publishers' data folders of all kept folders."""
+    found: list[Path] = []
+    for home in homes():
+        with suppress(OSError):
+            found += sorted(home.glob("*/node-0")) if is_own(home) else ()
+    return found
+
+
 def local_publisher_of(job: str) -> Path | None:
     """Return the data folder of the local job whose id begins with ``job``, if there is one."""
-    with suppress(OSError):
-        own = [home for home in homes() if home.is_dir() and is_own(home)]
-        notes = (one for home in own for one in home.glob(f"*/node-0/submitted/{job}*"))
-        return next((one.parents[1] for one in notes), None)
-    return None
+    notes = f"{SUBMITTED}/{glob.escape(job)}*"
+    return next((one for one in local_publishers() if any(one.glob(notes))), None)
 
 
 def row_folders(data_dir: Path, local: bool) -> list[RowFolder]:

@@ -47,6 +47,7 @@ from p2pfleet.node.methods.choices import ChoiceMethods
 from p2pfleet.node.methods.devices import DeviceMethods
 from p2pfleet.node.methods.energy import EnergyMethods
 from p2pfleet.node.methods.peers import PeerMethods
+from p2pfleet.node.methods.reputation import ReputationMethods
 from p2pfleet.node.project.description.requirement_watch import RequirementWatch
 from p2pfleet.node.project.folders import project_configs
 from p2pfleet.node.project.web.earlier_keys import adopt_earlier_jobs
@@ -89,7 +90,8 @@ class RunningNode:
         self.addresses = node_service.network.addresses
         jobs = self.job_service, self.job_service.control
         subjects = PeerMethods, EnergyMethods, ChoiceMethods, DeviceMethods
-        own = [subject(node_service) for subject in subjects]
+        own: list[object] = [subject(node_service) for subject in subjects]
+        own += [ReputationMethods(self.job_service, node_service.keeper.names.view)]
         services = (node_service, *own, *jobs, bans, car, node_service.figures, node_service.hosts)
         self.methods = rpc_methods(
             services, self.job_service.find_job, self.job_service.config.data_dir

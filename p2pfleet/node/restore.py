@@ -61,6 +61,7 @@ async def restore(
     me: PeerId,
     notes: Path,
     overdue: Mapping[str, int] = {},
+    with_frames: bool = True,
 ) -> None:
     """Submit the events that belong between ``Started`` and ``RestoreFinished``.
 
@@ -91,7 +92,7 @@ async def restore(
                 note = await trio.to_thread.run_sync(JobNote.read, notes, stored.job.hex())
                 for event in await trio.to_thread.run_sync(_noted, note, stored.job):
                     await submit(event)
-    frames = store.frames()
+    frames = store.frames() if with_frames else iter(())
     while page := await trio.to_thread.run_sync(lambda: list(islice(frames, FRAMES_AT_ONCE))):
         chunk = [frame for of, frame in page if of in jobs]
         for frame in await trio.to_thread.run_sync(_verified, chunk, VerifiedFrame, "a frame"):

@@ -44,7 +44,7 @@ def rpc_methods(
     return {
         name: _checked(getattr(service, name), find_job, data_dir)
         for service in services
-        for name, member in vars(type(service)).items()
+        for name, member in inspect.getmembers_static(type(service))
         if inspect.isfunction(member) and member in _declared
     }
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+import time
 from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, Protocol
@@ -11,11 +13,12 @@ from msgspec.structs import replace
 
 from p2pfleet.config.machine_share import default_settings
 from p2pfleet.config.node_file import NODE_FILE, NodeConfig, load_config
-from p2pfleet.config.toml_file import read_toml
+from p2pfleet.config.toml_file import ConfigError, read_toml
 from p2pfleet.core.errors import suggest, usage_error
 from p2pfleet.core.events import Event, NameChosen
 from p2pfleet.core.model.energy import BOUNDS, DEFAULT_HEAT, Preferences
 from p2pfleet.core.model.labels import SUBJECTS
+from p2pfleet.core.rules.energy.words import RULES, rule_name
 from p2pfleet.node.abilities import with_gpu
 from p2pfleet.node.data_dir import pool_of
 from p2pfleet.node.profiles import profile_of
@@ -85,6 +88,7 @@ class Settings:
             "sensors": sorted(reportable(config)),
             "subjects": list(SUBJECTS),
             "currency": config.meter.currency,
+            "time_zone": time.strftime("%Z"),
             "warnings": unheard(config)
             + (heat_warning(config) if "max_cpu_celsius" in changed else [])
             + programs_warnings(config.energy)
@@ -155,7 +159,16 @@ class Settings:
             read_sections=read_sources,
             competes=config.competes,
         )
-        return replace_if_valid(self._file, edited(text, changes, config), load)
+        try:
+            return replace_if_valid(self._file, edited(text, changes, config), load)
+        except ConfigError as error:
+            raise usage_error(" ".join(map(_of_field, error.mistakes)), error.advice) from error
+
+
+def _of_field(mistake: str) -> str:
+    """Name a setting as its form does. The line is one of a file that was never saved."""
+    key, _, what = re.sub(r"^line \d+, (energy\.)?", "", mistake).partition(": ")
+    return f"{rule_name(key) if key in RULES else key}: {what.rstrip('.')}."
 
 
 def programs_warnings(preferences: Preferences) -> list[str]:

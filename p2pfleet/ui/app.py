@@ -32,6 +32,7 @@ from p2pfleet.ui.fleet import CONTROLS, Fleet
 from p2pfleet.ui.job_page import JobPages
 from p2pfleet.ui.metrics import exposition
 from p2pfleet.ui.profile import ProfileRequest, run_profile
+from p2pfleet.ui.reader import NodeReader
 from p2pfleet.ui.release_check import is_metered
 from p2pfleet.ui.upkeep import Upkeep, UpkeepRequest
 
@@ -136,8 +137,6 @@ class Dashboard:
             found["newer_release"] = self._upkeep.releases.newer(metered=is_metered(status))
         if query.page == "network":
             found |= pages.network_page(self._fleet, member, status)
-        if not running and query.page != "network":
-            found["unfinished"] = self._jobs.stored(member.reader)
         if running and query.page in ("machine", "settings"):
             found |= pages.machine_page(self._fleet, member)
             if upkeep and (other := described(status)) != upkeep["version"]:
@@ -145,19 +144,33 @@ class Dashboard:
                     f"The node runs p2pfleet {other}, and this dashboard {upkeep['version']}. "
                     "Restart the one that has run since before the upgrade."
                 )
-        elif running and query.page == "job":
-            found |= self._jobs.job(member.reader, query.job, query.start, query.end)
-        elif running:
-            found["jobs"] = self._jobs.jobs(member.reader)
-            if query.page == "network":
-                found["certificate"] = certificate(
-                    member.reader, found["jobs"], query.job, query.unit
-                )
-            # An empty list would claim that a node of another release has no jobs.
-            error = member.reader.entry(JOBS, math.inf).error
-            if query.page == "jobs" and error is not None and error.code != ExitCode.NO_NODE:
-                raise error.with_traceback(None)
+        elif query.page in ("job", "jobs", "network"):
+            found |= self._job_views(member.reader, running, query)
         return _json(found)
+
+    def _job_views(self, own: NodeReader, running: bool, query: _Query) -> dict[str, Any]:
+        """Read the jobs of a page from their node, or without one from its data folder."""
+        reader = own if running else own.stored()
+        found: dict[str, Any] = {"jobs": self._jobs.jobs(reader) if reader else []}
+        if query.page == "jobs":
+            # An empty list would claim that a node of another release has no jobs.
+            error = reader and reader.entry(JOBS, math.inf).error
+            if running and error and error.code != ExitCode.NO_NODE:
+                raise error.with_traceback(None)
+            readers = filter(None, (_live_or_stored(one) for one in self._fleet.local_readers()))
+            local = [job for one in readers for job in self._jobs.jobs(one) if job["own"]]
+            local.sort(key=lambda job: -job.get("published_ms", 0))
+            return found | {"local_jobs": local}
+        if local_reader := self._fleet.local_reader(query.job):
+            reader = _live_or_stored(local_reader)
+            running, found["folder_option"] = reader is local_reader, ""
+        if reader and query.page == "job":
+            found |= self._jobs.job(reader, query.job, query.start, query.end)
+        elif reader:
+            found["certificate"] = certificate(
+                reader, self._jobs.jobs(reader), query.job, query.unit
+            )
+        return found | {"live": running}
 
     async def _action(self, request: Request) -> Response:
         body = bytearray()
@@ -176,7 +189,9 @@ class Dashboard:
                 )
             self._upkeep.begin(_parsed(msgspec.json.encode(action), _UpkeepAction).params)
             return {}
-        reader, params = self._fleet.member(action.node).reader, action.params
+        params = action.params
+        local = self._fleet.local_reader(str(params.get("job", "")))
+        reader = local or self._fleet.member(action.node).reader
         try:
             if name in ("configure", "doctor", "profile", "car_save"):
                 reader.forget("doctor")
@@ -205,8 +220,9 @@ class Dashboard:
                 raise HTTPException(404)
             return {}
         finally:
-            for member in self._fleet.members():  # the projects of a machine share its settings
-                member.reader.forget(*CHANGED_BY_ACTIONS)
+            # The projects of a machine share its settings.
+            for one in (reader, *(member.reader for member in self._fleet.members())):
+                one.forget(*CHANGED_BY_ACTIONS)
 
     def _download(self, request: Request) -> Response:
         found = self.downloads.take(request.path_params["key"])
@@ -217,6 +233,10 @@ class Dashboard:
 
     def _metrics(self, _: Request) -> Response:
         return Response(exposition(self._fleet), media_type=CONTENT_TYPE_LATEST)
+
+
+def _live_or_stored(reader: NodeReader) -> NodeReader | None:
+    return reader.stored() if reader.entry(JOBS, pages.LIVE_S).error else reader
 
 
 def _parsed[Parsed](given: bytes | dict[str, Any], kind: type[Parsed]) -> Parsed:

@@ -7,14 +7,15 @@ from functools import partial
 from typing import Any, Final
 
 from p2pfleet.ports.replies.certificates import CERTIFICATE
-from p2pfleet.ui.job_page import ACCOUNT_UNITS_PER_S, PacedJob
+from p2pfleet.ports.replies.jobs import JobView
+from p2pfleet.ui.job_page import ACCOUNT_UNITS_PER_S
 from p2pfleet.ui.reader import NodeReader
 
 UNLISTED_S: Final = 30
 
 
 def certificate(
-    reader: NodeReader, jobs: Sequence[PacedJob], job_id: str, unit: int | None
+    reader: NodeReader, jobs: Sequence[JobView], job_id: str, unit: int | None
 ) -> dict[str, Any] | None:
     """Return the ``job``, and the certificate that was ``found`` or the ``problem``.
 

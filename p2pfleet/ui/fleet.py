@@ -10,8 +10,10 @@ from pathlib import Path
 from typing import Final
 
 from p2pfleet.config.network_file import NETWORK_FILE
+from p2pfleet.config.node_file import default_data_dir
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.model.ids import peer_text
+from p2pfleet.local.cache import local_publisher_of, local_publishers
 from p2pfleet.local.cars import car_view
 from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.local.records import NodeRecord, ProcessState
@@ -71,14 +73,18 @@ class Member:
 
 
 class Fleet:
-    """``folder`` is the user's data folder; beside a ``testnet``, the one that publishes to it."""
+    """``folder`` is the user's data folder; beside a ``testnet``, the one that publishes to it.
+
+    Attributes:
+        ends_nodes: The testnet ends together with the dashboard.
+    """
 
     def __init__(self, folder: Path | None, testnet: LocalNetwork | None = None) -> None:
-        self.testnet = testnet
+        self.testnet, self.ends_nodes = testnet, False
         self._folder = folder
         self._readers: dict[tuple[Path, str], NodeReader] = {}
         self._lock = threading.Lock()
-        self._publishing = threading.Lock()
+        self._publishing, self._controlling = threading.Lock(), threading.Lock()
         self._own = OwnPublisher(folder, testnet.network_file) if folder and testnet else None
 
     def members(self) -> list[Member]:
@@ -90,7 +96,8 @@ class Fleet:
             elif self._folder is not None:
                 found.append(Member(OWN, "publisher", self._reader(self._folder), self._folder))
             if self.testnet is not None:
-                self.testnet.reload()
+                if not self._controlling.locked():  # a restart takes seconds, and updates the list
+                    self.testnet.reload()
                 for node in sorted(self.testnet.nodes, key=lambda node: not node.publisher):
                     reader = self._reader(self.testnet.folder(node.number))
                     found.append(Member(str(node.number), node.label, reader, reader.folder, node))
@@ -108,6 +115,17 @@ class Fleet:
         known = self.testnet is not None or any(key == one.key for one in self.members())
         return self.member(key if known else None)
 
+    def local_readers(self) -> list[NodeReader]:
+        """Return the publishers of ``--local``, which belong to the default data folder's user."""
+        shown = self.testnet is None and self._folder == default_data_dir()
+        with self._lock:
+            return [self._reader(folder) for folder in (local_publishers() if shown else ())]
+
+    def local_reader(self, job: str) -> NodeReader | None:
+        """Return the one of :meth:`local_readers` that has the job whose id begins so."""
+        folder = local_publisher_of(job) if job else None
+        return next((one for one in self.local_readers() if one.folder == folder), None)
+
     def control(self, key: str | None, action: str) -> None:
         """Apply one of ``CONTROLS`` to a testnet node. Raises :class:`P2pfleetError`."""
         record = self.member(key).record
@@ -116,7 +134,7 @@ class Fleet:
                 "only the nodes of a testnet can be killed, frozen, restarted or moved.",
                 "Start the dashboard with --testnet DIR.",
             )
-        with self._lock:
+        with self._controlling:
             if action == "restart":
                 self.testnet.restart(record.number, Interruptions())
             elif action == "drive":
@@ -148,7 +166,9 @@ class Fleet:
             return publish_example(self.testnet, first.home, volunteers)
 
     def close(self) -> None:
-        """Stop the publisher that :meth:`publish` started in the user's data folder."""
+        """Close the readers, and stop the publisher that :meth:`publish` has started."""
+        for reader in list(self._readers.values()):
+            reader.close()
         if self._own is not None:
             self._own.stop()
 

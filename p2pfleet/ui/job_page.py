@@ -9,26 +9,21 @@ import math
 import threading
 import time
 from collections import deque
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
-from p2pfleet.client.stored_tasks import unfinished_tasks, with_input
 from p2pfleet.core.errors import usage_error
-from p2pfleet.evidence.row_text import expected_units
 from p2pfleet.evidence.summary import ACCOUNT
 from p2pfleet.ports.control import ControlMethod
 from p2pfleet.ports.replies.jobs import (
     JOB,
     JOBS,
     JobView,
-    UnfinishedView,
     fold_retries,
     with_retries,
 )
 from p2pfleet.ports.replies.peers import REPUTATION
 from p2pfleet.publisher.results.outcomes import FOLLOW
-from p2pfleet.publisher.results.throughput import Throughput
 from p2pfleet.ui.pages import LIVE_S
 from p2pfleet.ui.reader import Entry, NodeReader
 
@@ -41,58 +36,33 @@ MAP_UNITS_PER_S: Final = 7_000
 MAP_BATCH_GAIN: Final = 50
 """The most that batches make the map cheaper: it still has a letter for each item."""
 ACCOUNT_UNITS_PER_S: Final = 30
-STORED_S: Final = 10
 SAMPLES_MAX: Final = 2_000
-
-
-@dataclass
-class _Watch:
-    """The progress of an active job, as seen while a page was open."""
-
-    throughput: Throughput = field(default_factory=Throughput)
-    samples: deque[tuple[int, int]] = field(default_factory=lambda: deque(maxlen=SAMPLES_MAX))
-
-
-class PacedJob(JobView):
-    """A job's view, with the units done a second and the time left.
-
-    ``expected`` is the number of its units, with those of the parts that are still to come.
-    """
-
-    expected: int
-    rate: float | None
-    left_s: float | None
 
 
 class JobPages:
     """Builds the job pages for any node. Methods block; any thread."""
 
     def __init__(self) -> None:
-        self._watches: dict[NodeReader, dict[str, _Watch]] = {}
+        self._samples: dict[NodeReader, dict[str, deque[tuple[int, int]]]] = {}
         self._with_large_job: set[NodeReader] = set()
         self._lock = threading.Lock()
 
-    def jobs(self, reader: NodeReader) -> list[PacedJob]:
-        """Return the node's jobs, newest first, each with its ``rate`` and ``left_s``."""
+    def jobs(self, reader: NodeReader) -> list[JobView]:
+        """Return the node's jobs, newest first, and note how far the active ones are."""
         every_s = LARGE_LIVE_S if reader in self._with_large_job else LIVE_S
-        listed = fold_retries(reader.read(JOBS, every_s) or [])
-        jobs = [with_input(reader.folder, job) for job in listed]
+        jobs, now_ms = fold_retries(reader.read(JOBS, every_s) or []), round(time.time() * 1000)
+        active = [job for job in jobs if job["state"] == "active"]
         with self._lock:
             self._with_large_job.discard(reader)
-            if any(job["state"] == "active" and job["units"] >= LARGE_UNITS for job in jobs):
+            if any(job["units"] >= LARGE_UNITS for job in active):
                 self._with_large_job.add(reader)
-            before = self._watches.get(reader, {})
-            watches = self._watches[reader] = {
-                job["id"]: before.get(job["id"]) or _Watch()
-                for job in jobs
-                if job["state"] == "active"
-            }
-            return [_paced(job, watches.get(job["id"])) for job in reversed(jobs)]
-
-    def stored(self, reader: NodeReader) -> list[UnfinishedView]:
-        """Return the unfinished own jobs in the folder of a node that does not answer."""
-        read = partial(unfinished_tasks, reader.folder, round(time.time() * 1000))
-        return reader.in_background("unfinished", read, STORED_S, wait_s=2).value or []
+            before, self._samples[reader] = self._samples.get(reader, {}), {}
+            for job in active:
+                seen = before.get(job["id"]) or deque(maxlen=SAMPLES_MAX)
+                self._samples[reader][job["id"]] = seen
+                if not seen or now_ms - seen[-1][0] >= LIVE_S * 1000:
+                    seen.append((now_ms, job["done"] or 0))
+        return jobs[::-1]
 
     def job(self, reader: NodeReader, job_id: str, start: int, end: int | None) -> dict[str, Any]:
         """Return one job, with a map of its units from ``start`` to before ``end``.
@@ -106,7 +76,7 @@ class JobPages:
                 unlisted = reader.entry(JOB, LARGE_LIVE_S, job=job_id)
             if unlisted.value is None:
                 return {"job": None, "problem": str(unlisted.error)}
-            job = _paced(with_input(reader.folder, with_retries(unlisted.value)), None)
+            job = with_retries(unlisted.value)
         active = job["state"] == "active"
         version = job["state"], job["votes"], job["certified"], job["settled"], job["failed"]
 
@@ -126,8 +96,7 @@ class JobPages:
         # Last, because it keeps the node busy.
         account = slowly(ACCOUNT, max(2, (job["done"] or 0) / batch / ACCOUNT_UNITS_PER_S), 0.05)
         with self._lock:
-            watch = self._watches[reader].get(job["id"])
-            samples = [] if watch is None else list(watch.samples)
+            samples = list(self._samples[reader].get(job["id"], ()))
         return {
             "job": job,
             "map": followed and unit_map(followed["letters"], start, end),
@@ -140,24 +109,6 @@ class JobPages:
 
 def _has_id(job: JobView, prefix: str) -> bool:
     return any(one.startswith(prefix) for one in (job["id"], *job.get("retries", ())))
-
-
-def _paced(job: JobView, watch: _Watch | None) -> PacedJob:
-    units, whole = job["units"], expected_units(job)
-    done = min(units, job["certified"] + job["settled"] + job["failed"])
-    if watch is None:
-        rate = done / job["seconds"] if job["seconds"] and done else None
-        return {**job, "expected": whole, "done": done, "rate": rate, "left_s": None}
-    left_s = watch.throughput.update(done, units, time.monotonic())
-    now_ms = round(time.time() * 1000)
-    if not watch.samples or now_ms - watch.samples[-1][0] >= LIVE_S * 1000:
-        watch.samples.append((now_ms, done))
-    rate = (units - done) / left_s if left_s else None
-    if not job.get("prepared", True):  # the later parts take time too
-        left_s = (whole - done) / rate if rate and whole > units else None
-    if job.get("disk_trouble"):
-        left_s = None
-    return {**job, "expected": whole, "done": done, "rate": rate, "left_s": left_s}
 
 
 def unit_map(letters: str, start: int, end: int | None) -> dict[str, Any]:

@@ -110,8 +110,29 @@ def frame(fleet: Fleet, member: Member, page: str) -> dict[str, Any]:
         "testnet": None if fleet.testnet is None else str(fleet.testnet.network_file),
         "status": status,
         "absent": absent,
-        "names": (peer_names(member.reader, status) if status else {}) | _testnet_names(fleet),
+        "again": _again(fleet),
+        "names": _names(member.reader, status) | _testnet_names(fleet),
     }
+
+
+def _again(fleet: Fleet) -> dict[str, str] | None:
+    """Say what a testnet's page shows once its dashboard has stopped."""
+    if fleet.testnet is None:
+        return None
+    if fleet.ends_nodes:
+        return {
+            "text": "So has the demo's network. To run it again:",
+            "command": "p2pfleet demo --ui",
+        }
+    text = "The testnet's nodes go on; a publisher that this page started has stopped. To see them:"
+    return {"text": text, "command": f"p2pfleet ui --testnet {quote(fleet.testnet.directory)}"}
+
+
+def _names(reader: NodeReader, status: Status | None) -> dict[str, dict[str, Any]]:
+    if status:
+        return peer_names(reader, status)
+    chosen = stored.read(NAMES, 5) if (stored := reader.stored()) else None
+    return {peer: {"name": name, "ambiguous": True} for peer, name in (chosen or {}).items()}
 
 
 def machine_page(fleet: Fleet, member: Member) -> dict[str, Any]:
@@ -252,6 +273,7 @@ def network_page(fleet: Fleet, chosen: Member, status: Status | None) -> dict[st
         if newest and job["id"] == newest["id"]
     }
     reader, project = chosen.reader, status["project"] if status else None
+    rating = reader if running else reader.stored()
     publishes = status and project and status["peer"] in (project["owner"], *project["publishers"])
     return {
         "volunteers": reader.read(VOLUNTEERS, 2) if publishes else None,
@@ -259,7 +281,7 @@ def network_page(fleet: Fleet, chosen: Member, status: Status | None) -> dict[st
         "newest_job": newest and {"name": newest["name"], "publisher": newest["publisher"]},
         "roster": status and roster(reader, status),
         "warnings": list(_warnings(status)) if status else [],
-        "reputation": reader.read(REPUTATION_HISTORY, 3) if running else None,
+        "reputation": rating and rating.read(REPUTATION_HISTORY, 3),
         "bans": reader.read(BANS, 5) if running else None,
     }
 

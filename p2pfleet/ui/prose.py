@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import functools
+import re
+from html import unescape
 from html.parser import HTMLParser
 from typing import Any, Final
 
@@ -15,6 +17,11 @@ TAGS: Final = {
 DEPTH_MAX: Final = 24
 HTML_MAX: Final = 64 * 1024
 """References and short table rows can expand a hundredfold. Such a text is shown as written."""
+
+
+def plain_text(markdown: str) -> str:
+    """Return the words of ``markdown`` on one line, without its marks."""
+    return " ".join(unescape(re.sub(r"<[^>]*>", "", to_html(markdown, ""))).split())
 
 
 class _Tree(HTMLParser):

@@ -7,6 +7,7 @@ import threading
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -14,7 +15,8 @@ from typing import Any, Final
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.ports.control import ControlMethod
+from p2pfleet.local.own_jobs import has_published
+from p2pfleet.ports.control import BlockingLink, ControlMethod
 
 READ_TIMEOUT_S: Final = 15.0
 RETRY_S: Final = 0.8
@@ -45,10 +47,15 @@ class Entry[Reply]:
 
 
 class NodeReader:
-    """The node in ``folder``, which may stop and start at any time. Methods block; any thread."""
+    """The node in ``folder``, which may stop and start at any time. Methods block; any thread.
 
-    def __init__(self, folder: Path) -> None:
-        self.folder = folder
+    A ``link`` answers in place of the node.
+    """
+
+    def __init__(self, folder: Path, link: BlockingLink | None = None) -> None:
+        self.folder, self._link = folder, link
+        self._stored: NodeReader | None = None
+        self._opened = ExitStack()
         self._entries: OrderedDict[Hashable, Entry[Any]] = OrderedDict()
         self._lock = threading.Lock()
 
@@ -59,7 +66,7 @@ class NodeReader:
         entry = self._entry((method.name, *params.items()))
         with entry.loading:
             if entry.due(every_s):
-                client = ControlClient(self.folder, READ_TIMEOUT_S)
+                client = self._link or ControlClient(self.folder, READ_TIMEOUT_S)
                 entry.load(partial(method.call_sync, client, **params))
         return entry
 
@@ -98,7 +105,21 @@ class NodeReader:
 
     def call(self, method: str, /, **params: Any) -> object:
         """Call ``method`` now, without the cache. Raises :class:`P2pfleetError`."""
-        return ControlClient(self.folder).call(method, **params)
+        return (self._link or ControlClient(self.folder)).call(method, **params)
+
+    def stored(self) -> NodeReader | None:
+        """Return a reader of the jobs and reputations on disk, if the folder has published any."""
+        if self._stored is None and has_published(self.folder):
+            from p2pfleet.node.methods.stored_node import StoredNode
+
+            with self._lock:
+                link = self._opened.enter_context(closing(StoredNode(self.folder)))
+                self._stored = self._stored or NodeReader(self.folder, link)
+        return self._stored
+
+    def close(self) -> None:
+        """Release what :meth:`stored` has opened."""
+        self._opened.close()
 
     def forget(self, *methods: str) -> None:
         """Drop the cached answers to ``methods``, after a change."""

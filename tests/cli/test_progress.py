@@ -15,6 +15,7 @@ from p2pfleet.cli import progress
 from p2pfleet.cli.jobs.row_summary import row_summary
 from p2pfleet.cli.output import Output
 from p2pfleet.cli.progress import JobProgress
+from p2pfleet.publisher.results import throughput
 from p2pfleet.publisher.submit.no_volunteer_timeout import alone_text
 from p2pfleet.system.clocks import SleepWatch
 from tests.cli.fake_node import job
@@ -23,7 +24,7 @@ SHOW = """
 from p2pfleet.cli.output import Output
 from p2pfleet.cli.progress import JobProgress
 job = dict(state="active", units=36, settled=0, failed=0, certified=0, contested=0)
-job |= dict(rows=None, waiting=None, auditing=False, reason="")
+job |= dict(rows=None, waiting=None, auditing=False, reason="", counted=True, basis=None)
 job |= dict(running=4, volunteers=3)
 with JobProgress(Output(as_json=False, debug=False)) as progress:
     for settled in (0, 12, 36):
@@ -75,29 +76,33 @@ def test_the_bar_counts_results_that_wait_for_their_lot() -> None:
 
 
 def lines_of(monkeypatch, capsys, *states):
-    """Show each state ten seconds after the one before."""
+    """Show each state ten seconds after the one before, with a node's estimate of the time left."""
+    pace = throughput.Pace()
     with JobProgress(Output(as_json=True, debug=False)) as shown:
         for number, state in enumerate(states):
-            monkeypatch.setattr(progress, "time", SimpleNamespace(monotonic=(10 * number).__int__))
-            shown.update(job(**state))
+            clock = SimpleNamespace(monotonic=(10 * number).__int__)
+            for module in (progress, throughput):
+                monkeypatch.setattr(module, "time", clock)
+            pace.add_to(view := job(**state))
+            shown.update(view)
     return capsys.readouterr().err.splitlines()
 
 
 def test_the_time_left_follows_certified_results_through_a_long_lot(monkeypatch, capsys):
-    states = [{"units": 60_000, "certified": count} for count in (0, 10_000, 60_000)]
+    states = [{"units": 60_000, "certified": count} for count in (1, 10_001, 60_000)]
     states[-1]["auditing"] = True
     _, second, last = lines_of(monkeypatch, capsys, *states)
-    assert second.startswith("0 of 60000 units done, 10000 awaiting checks")
+    assert second.startswith("0 of 60000 units done, 10001 awaiting checks")
     assert second.endswith("about 50 s left, plus checks")
     assert last.endswith("checking")
 
 
-def test_rows_are_counted_as_they_arrive_and_never_fall(monkeypatch, capsys):
+def test_rows_are_counted_as_they_arrive(monkeypatch, capsys):
     counts = [(0, 0), (200, 0), (400, 0), (350, 0), (2_000, 600), (2_000, 2_000)]
     states = [{"rows": {"total": 2_000, "computed": n, "settled": final}} for n, final in counts]
     states[-1]["state"] = "completed"
     lines = lines_of(monkeypatch, capsys, *states)
-    assert [line.split()[0] for line in lines] == ["0", "200", "400", "400", "2,000"]
+    assert [line.split()[0] for line in lines] == ["0", "200", "400", "350", "2,000"]
     assert lines[2] == "400 of 2,000 rows computed, 3 volunteers, about 1 min 20 s left"
     assert lines[-1].endswith("checking the results")
 
@@ -174,7 +179,7 @@ def test_no_time_left_is_promised_while_nobody_computes(monkeypatch, capsys):
 
 @pytest.mark.parametrize(("share", "advised"), [(0.49, True), (0.035, False), (0.0, False)])
 def test_the_summary_says_how_to_narrow_a_wide_bound(share, advised):
-    basis = {"template": "checked", "token_gap": 0, "wrong_share_max": share}
+    basis = {"template": "checked", "sentence": "", "token_gap": 0, "wrong_share_max": share}
     lines = row_summary(job(**computed(1_000)[0], settled=10, basis=basis))
     assert any("--max-wrong" in line for line in lines) == advised
 

@@ -46,7 +46,7 @@ def test_a_slow_view_is_fetched_again_only_when_it_is_due_and_has_changed(tmp_pa
 
 
 def view(job, state, units, **more):
-    counts = dict.fromkeys(("votes", "certified", "settled", "failed", "seconds", "batch"), 0)
+    counts = dict.fromkeys(("votes", "certified", "settled", "failed", "done", "batch"), 0)
     return {"id": job, "state": state, "units": units, "own": False, "rows": None, **counts, **more}
 
 

@@ -186,8 +186,10 @@ class TabChild(SandboxJob):
             adapter=work.adapter,
         )
         if isinstance(reply, Missing):
+            start = reply.have if reply.have < size else 0
+            rest = Stored(size - start, lambda offset, length: work.read(start + offset, length))
             await self._send_weights()
-            reply, _ = await self._ask(self._load_s, "model", Stored(size, work.read), sizes=[size])
+            reply, _ = await self._ask(self._load_s, "model", rest, sizes=[rest.size], start=start)
         if not isinstance(reply, Loaded):
             raise _unsuited("the tab gave an unexpected reply")
         self._loaded = True

@@ -47,7 +47,9 @@ class Reply(_Message, frozen=True):
 
 
 class Missing(Reply, frozen=True):
-    """The tab does not have all of the model yet."""
+    """The tab does not have all of the model yet, but may ``have`` its first bytes."""
+
+    have: Annotated[int, Meta(ge=0)] = 0
 
 
 class Loaded(Reply, frozen=True):

@@ -145,6 +145,11 @@ class Database:
         with self._read_lock, _explained(self._path, self._kind):
             return self._reader.execute(query, parameters).fetchall()
 
+    def copy_to(self, path: Path) -> None:
+        """Write what is committed into a new file. Raises as ``transaction``."""
+        with _explained(self._path, self._kind), closing(sqlite3.connect(path)) as copy:
+            self._reader.backup(copy)
+
     def compact(self) -> None:
         """Rewrite the file if over half of it is free. A failure leaves it as it was."""
         with self._write_lock:

@@ -413,6 +413,15 @@ class SqliteStore:
         rows = self._rows_of("earnings", job, columns, "unit, peers.peer")
         return list(starmap(Earning, self._checked(rows, tuple[UnitIndex, PeerIdField, _Credit])))
 
+    def work_done(self, jobs: Sequence[JobId]) -> tuple[int, int]:
+        """Count the peers with an accepted result in own ``jobs``, and give the last one's time."""
+        peers, last_ms = set[int](), 0
+        for job in jobs:
+            peers.update(peer for (peer,) in self._rows_of("earnings", job, "DISTINCT peer", "1"))
+            ((over_ms,),) = self._rows_of("units", job, "max(over_ms)", "1")
+            last_ms = max(last_ms, over_ms or 0)
+        return len(peers), last_ms
+
     def receipts(self, job: JobId | None = None) -> list[Sealed]:
         which = "" if job is None else " WHERE jobs.job = ?"
         return self._all_sealed(

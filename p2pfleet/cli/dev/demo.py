@@ -184,7 +184,8 @@ def _dashboard(output: Output, network: LocalNetwork, no_open: bool) -> Iterator
     from p2pfleet.ui.fleet import Fleet
     from p2pfleet.ui.server import serving
 
-    with serving(Fleet(None, network)) as served:
+    (fleet := Fleet(None, network)).ends_nodes = True
+    with serving(fleet) as served:
         output.note(f"dashboard: {served.url}")
         if not no_open:
             open_browser(served.launch_url)

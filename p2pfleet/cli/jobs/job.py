@@ -15,16 +15,17 @@ from p2pfleet.cli.jobs.report import report
 from p2pfleet.cli.jobs.results import results
 from p2pfleet.cli.jobs.retry import retry
 from p2pfleet.cli.jobs.row_summary import row_summary
-from p2pfleet.cli.jobs.session import is_embedded, with_job_node
+from p2pfleet.cli.jobs.session import is_embedded, was_used, with_job_node
 from p2pfleet.cli.jobs.steering import cancel, pause, resume, set_terms
 from p2pfleet.cli.jobs.waiting import outcome, succeeded, wait_for_job
 from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import Output, duration, exit_codes, table
 from p2pfleet.core.errors import ExitCode
-from p2pfleet.evidence.row_text import RowCount, expected_units
+from p2pfleet.evidence.row_text import ROW
+from p2pfleet.evidence.task_summary import size_text, summary_of
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import Link
-from p2pfleet.ports.replies.jobs import JobView, SpentView, fold_retries, with_retries
+from p2pfleet.ports.replies.jobs import JobView, SpentView, Summary, fold_retries, with_retries
 from p2pfleet.publisher.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S, is_over
 
 LIST_WIDTH, NAME_WIDTH_MIN = 100, 12
@@ -51,14 +52,16 @@ def list_jobs(output: Output, place: DataDir, own: bool, refresh: bool) -> None:
     """List jobs. Your own have their files, their uncollected rows and their expiry.
 
     If no node is running, list those published by the data folder's identity. The network is asked
-    if the folder has no jobs, or active ones.
+    if the folder has no jobs, or active ones. Without --data-dir and --network, the cached jobs of
+    --local follow.
     """
-    from p2pfleet.client.stored_tasks import with_input
     from p2pfleet.jobs.earlier_keys import earlier_folders
     from p2pfleet.jobs.job_note import SUBMITTED
 
-    jobs = with_job_node(output, place, lambda link: reattach.known_jobs(link, output, refresh))
-    found = [with_input(place.folder, one) for one in jobs if one["own"] or not own]
+    local, jobs = _local_jobs(place), list[JobView]()
+    if was_used(place.folder) or not local:
+        jobs = with_job_node(output, place, lambda link: reattach.known_jobs(link, output, refresh))
+    found = [one for one in jobs if one["own"] or not own] + local
     folded, now_ms = fold_retries(found), time.time_ns() // 10**6
     heading, *rows = _table(folded, now_ms)
     lines = [heading] if rows else ["no jobs"]
@@ -70,6 +73,15 @@ def list_jobs(output: Output, place: DataDir, own: bool, refresh: bool) -> None:
         if any((folder / SUBMITTED).glob("*.json")):
             output.note(f"the jobs and results of an earlier key are in {folder}")
     output.result([_with_notice(one, place, now_ms) for one in found], lines)
+
+
+def _local_jobs(place: DataDir) -> list[JobView]:
+    from p2pfleet.local.cache import local_publishers
+    from p2pfleet.local.own_jobs import own_jobs
+
+    folders = local_publishers() if place.data_dir is place.network is None else []
+    jobs: list[JobView] = [{**job, "local": True} for one in folders for job in own_jobs(one)]
+    return sorted(jobs, key=lambda job: job.get("published_ms", 0))
 
 
 def _table(jobs: list[JobView], now_ms: int) -> list[str]:
@@ -86,11 +98,11 @@ def _table(jobs: list[JobView], now_ms: int) -> list[str]:
 
 def _row(job: JobView, name: str, now_ms: int) -> tuple[object, ...]:
     """Return a job's cells in the list. Its age counts from the publication, across restarts."""
-    published_ms = job.get("published_ms")
+    published_ms, summary = job.get("published_ms"), summary_of(job)
     return (
-        job["id"][:12], name, stakes.state_word(job), job["own"], _done_text(job),
-        job["failed"] if job["counted"] else None,
-        None if _restored(job) else job["volunteers"],
+        job["id"][:12], name, summary["state"], "local" if job.get("local") else job["own"],
+        _done_text(summary), job["failed"] if job["counted"] else None,
+        None if _restored(job) and not job["own"] else summary["volunteers"],
         published_ms and duration((now_ms - published_ms) / 1000),
     )  # fmt: skip
 
@@ -106,13 +118,12 @@ def _restored(job: JobView) -> bool:
     return is_over(job) and not job["seconds"]
 
 
-def _done_text(job: JobView) -> str:
+def _done_text(summary: Summary) -> str:
     """Format the rows that have a result, or else the units; "-" if this node cannot know."""
-    if (rows := RowCount()).update(job):
-        return f"{rows.done:,} of {rows.size}{' so far' if rows.more else ''}"
-    done, units = job["done"], expected_units(job)
-    mark = "~" if units > job["units"] else "" if job.get("prepared", True) else ">"
-    return f"{'-' if done is None else done}/{mark}{units}"
+    done, more = summary["done"], summary["more"]
+    if summary["noun"] == ROW:
+        return f"{done:,} of {size_text(summary)}{' so far' if more else ''}"
+    return f"{'-' if done is None else done}/{'>' if more else ''}{summary['total']}"
 
 
 @job.command(epilog=_EXIT_CODES)
@@ -127,7 +138,6 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
     directly from its publisher, or by anti-entropy repair. A restarted node no longer knows.
     """
     from p2pfleet.cli.jobs.summary_text import account_lines, job_lines, reader_lines
-    from p2pfleet.client.stored_tasks import with_input
     from p2pfleet.evidence.summary import ACCOUNT, Account  # imports trio, which is slow
 
     async def body(link: Link) -> tuple[JobView, Account | None]:
@@ -136,7 +146,7 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
         return found, await ACCOUNT.call(link, job=found["id"])
 
     view, account = with_job_node(output, place, body)
-    view, now_ms = with_input(place.folder, view), time.time_ns() // 10**6
+    now_ms = time.time_ns() // 10**6
     found = with_retries(view)
     lines = job_lines(found, live=not _restored(found))
     if parts := found.get("parts"):

@@ -15,7 +15,8 @@ from p2pfleet.cli.jobs.session import with_job_node
 from p2pfleet.cli.output import Output
 from p2pfleet.client.destination import Destination, unused_path
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.evidence.row_text import ROW, RowCount, counted
+from p2pfleet.evidence.row_text import counted
+from p2pfleet.evidence.task_summary import size_text, summary_of
 from p2pfleet.local.cache import KeptFolder, key_of
 from p2pfleet.local.cached_jobs import is_finished
 from p2pfleet.ports.control import Link
@@ -63,10 +64,10 @@ def rescue_results(
 
     with suppress(P2pfleetError):  # the error that brought us here is the one to report
         for saved in with_job_node(output, asked.place, body):
-            job, count = with_retries(saved.job), RowCount(asked.noun or ROW)
+            job, summary = with_retries(saved.job), summary_of(saved.job)
             done, total = job["settled"], counted(job["units"], "unit")
-            if asked.noun and count.update(job) and (rows := job["rows"]):
-                done, total = rows["settled"], count.size
+            if asked.noun and job["rows"]:
+                done, total = summary["final"], size_text(summary, asked.noun)
             if not job.get("prepared", True) and not (asked.noun and "unpublished" in job):
                 total = f"the first {total}"
             output.note(f"saved the {done:,} of {total} that were computed")

@@ -50,7 +50,7 @@ async def known_jobs(link: Link, output: Output, refresh: bool) -> list[JobView]
         output.note("no node is running here: asking the network for the jobs of this identity")
         if not await _recall(link, node, FIND_S if refresh or not stored else CONNECT_S, LIST_S):
             output.note(STALE)
-    return node.job_service.own_jobs()[0]
+    return [job for job in await JOBS.call(link) if job["own"]]
 
 
 async def find_job(link: Link, output: Output, job_id: str) -> JobView:

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from p2pfleet.cli.jobs.saving import Saved
-from p2pfleet.cli.stakes import state_word
 from p2pfleet.core.model.bound_words import worded
-from p2pfleet.evidence.row_text import ROW, RowCount, counted, is_all_checked, one_signature_text
+from p2pfleet.evidence.row_text import ROW, counted, is_all_checked, one_signature_text
+from p2pfleet.evidence.task_summary import size_text, summary_of
 from p2pfleet.ports.replies.jobs import JobView, with_retries
 
 REASONS_SHOWN = 3
@@ -27,19 +27,19 @@ def row_summary(
     row is called. A ``brief`` summary has only the counts, and one without ``checks`` no bound.
     """
     job = with_retries(job)
-    rows, count = job["rows"], RowCount(noun)
-    if not rows or not count.update(job):
+    rows, summary = job["rows"], summary_of(job)
+    if not rows:
         return []
     # Only reading the outputs shows whether they are results.
-    done, verb, why = rows["settled"], "computed" if saved is None else "done", ""
+    done, verb, why = summary["final"], "computed" if saved is None else "done", ""
     if saved is not None and saved.rows is not None:  # these include the rows that were not sent
-        count.total += saved.rows[0] - rows["total"]
+        summary["total"] += saved.rows[0] - rows["total"]
         done = saved.rows[0] - saved.rows[1]
         why = "; the column 'error' says why" if job.get("prepared", True) and saved.written else ""
-    state = "" if job["state"] == "completed" else f" (the job is {state_word(job)})"
-    lines = [f"{done:,} of {count.size} {verb}{state}"]
-    if done < count.total and job["state"] != "active":
-        lines[0] += f", {count.total - done:,} without a result{why}"
+    state = "" if job["state"] == "completed" else f" (the job is {summary['state']})"
+    lines = [f"{done:,} of {size_text(summary, noun)} {verb}{state}"]
+    if done < summary["total"] and job["state"] != "active":
+        lines[0] += f", {summary['total'] - done:,} without a result{why}"
     if job["state"] == "active" and saved and (waiting := rows["computed"] - rows["settled"]):
         lines.append(f"computed, but left out until their checks end: {counted(waiting, noun)}")
     if brief:

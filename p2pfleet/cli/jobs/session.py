@@ -93,8 +93,8 @@ def with_job_node[Result](
 
 def check_used(place: DataDir) -> None:
     """Raise :class:`P2pfleetError` (NO_NODE) if the folder has no node, identity or jobs."""
-    if not _was_used(place.folder) and not client_of(place).alive(certain=True):
-        others = sorted(filter(_was_used, place.folder.glob("networks/*")))
+    if not was_used(place.folder) and not client_of(place).alive(certain=True):
+        others = sorted(filter(was_used, place.folder.glob("networks/*")))
         named = " or".join(map(folder_option, others))
         raise starting_node(place.folder) or P2pfleetError(
             f"No node is running in {place.folder}, and no job is stored there.",
@@ -106,7 +106,8 @@ def check_used(place: DataDir) -> None:
         )
 
 
-def _was_used(folder: Path) -> bool:
+def was_used(folder: Path) -> bool:
+    """Whether ``folder`` has an identity or jobs."""
     names = "identity.key", "identity.made", "node.sqlite"
     return any(os.path.exists(folder / name) for name in names)
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from p2pfleet.cli import stakes
-from p2pfleet.cli.output import table
+from p2pfleet.cli.output import duration, table
 from p2pfleet.evidence.report.markup import moment, span
 from p2pfleet.evidence.row_text import ROW, counted, spoiled_lines, unit_states_text
 from p2pfleet.evidence.summary import Account, Course
+from p2pfleet.evidence.task_summary import summary_of
 from p2pfleet.ports.replies.jobs import DelegateView, HeardView, JobView
 
 OWN = "only the publisher's"
@@ -27,7 +27,7 @@ _HEARD = {
 
 def job_lines(job: JobView, live: bool) -> list[str]:
     """Format what a job is and how far it has come. Only a ``live`` one has its votes counted."""
-    rows, upload = job["rows"], job.get("upload")
+    summary, upload = summary_of(job), job.get("upload")
     works = live and job["state"] == "active"
     voter = "own machine" if job.get("or_own") else "volunteer"
     facts = {
@@ -38,12 +38,13 @@ def job_lines(job: JobView, live: bool) -> list[str]:
         "licence": job["licence"],
         "publisher": job["publisher"] + (" (this node)" if job["own"] else ""),
         "heard of": _heard_text(job.get("heard")),
-        "state": stakes.state_word(job),
+        "state": summary["state"],
         "input": job.get("input"),
         "output": job.get("output"),
         "asked for": _rule_text(job),
-        "rows": rows and f"{rows['total']:,}: {rows['computed']:,} computed, "
-        f"{rows['settled']:,} of them settled",
+        "rows": job["rows"] and f"{summary['total']:,}: {summary['done']:,} computed, "
+        f"{summary['final']:,} of them settled",
+        "time left": summary["left_s"] and f"about {duration(summary['left_s'])}",
         "reused": _rows_text(job.get("reused"), "of earlier runs"),
         "postponed": _rows_text(job.get("postponed"), "to be published after the others"),
         "withdrawn": _rows_text(job.get("withdrawn"), "whose volunteers were caught"),
@@ -54,7 +55,7 @@ def job_lines(job: JobView, live: bool) -> list[str]:
         "batches": (job.get("batch") or 1) > 1 and f"{job['batch']} units each",
         "claimed": works and counted(job["running"], "execution"),
         "votes": live and f"{job['votes']:,}",
-        "volunteers": live and f"{job['volunteers']:,}",
+        "volunteers": (live or job["own"]) and f"{summary['volunteers']:,}",
         "own share": job.get("own_cores") and f"{counted(job['own_cores'], 'core')} here",
         "upload": upload and upload["summary"],
         "browser tabs": job.get("not_for_tabs") and f"skip it, because {job['not_for_tabs']}",

@@ -65,7 +65,7 @@ def status(output: Output, place: DataDir) -> None:
     mention_workers(output, place.folder, "status")
     reply = _status_reply(output, place)  # --json shows it as the node's release wrote it
     lines = _status_lines(STATUS.decode(reply))
-    tasks = own_tasks(place, client_of(place))
+    tasks = own_tasks(place)
     advised = [find_commands(line, "resume", "doctor", "ui") for line in lines]
     output.result(reply | tasks.fields, [*advised, *tasks.lines])
 
@@ -233,7 +233,7 @@ def _status_reply(output: Output, place: DataDir) -> Any:
     try:
         return client_of(place).call(STATUS.name)
     except P2pfleetError as error:
-        if error.code != ExitCode.NO_NODE or not (tasks := own_tasks(place, None)).lines:
+        if error.code != ExitCode.NO_NODE or not (tasks := own_tasks(place)).lines:
             raise
         if not output.as_json:
             output.result(None, tasks.lines)

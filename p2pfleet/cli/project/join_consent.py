@@ -225,6 +225,8 @@ def _introduction(offer: Offer, config: NodeConfig, room: int) -> list[str]:
         assert owner is not None
         invited = row("Invited", f"to the closed network {offer.name}", 2)
         return [*invited, *row("By", peer_text(owner)), ""]
+    from p2pfleet.ui.prose import plain_text
+
     about = offer.project.description
     asks = [f"models of up to {about.download_mb:,} MiB"] if about.download_mb else []
     asks += [f"{about.memory_mb:,} MiB of memory per unit"] if about.memory_mb else []
@@ -237,7 +239,7 @@ def _introduction(offer: Offer, config: NodeConfig, room: int) -> list[str]:
         *row("Key", offer.project.fingerprint + changed, 1),
         _OWNERS_WORDS,
     ]
-    purpose = row("Purpose", about.purpose, min(2, room - len(rest) - 1))
+    purpose = row("Purpose", plain_text(about.purpose), min(2, room - len(rest) - 1))
     return [*row("Project", about.name, 1), *purpose, *rest, ""][:room]
 
 

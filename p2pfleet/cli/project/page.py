@@ -9,6 +9,7 @@ import os
 import sys
 import threading
 import time
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
@@ -152,12 +153,13 @@ def install_command(output: Output, place: DataDir) -> None:
 def export(output: Output, place: DataDir, target: Path, url: str | None) -> None:
     """Write the project's public page into DIR, as static files for any web host.
 
-    The page has the running node's figures and says when it was made. Export it again after
+    The page has the data folder's figures and says when it was made. Export it again after
     'p2pfleet project update', or regularly for newer figures.
     """
     from p2pfleet.ui.public.export import export_page
 
-    done = export_page(place.folder, target.expanduser().absolute(), url)
+    target = target.expanduser().absolute()
+    done = _with_figures(place, lambda: export_page(place.folder, target, url))
     if not done.figures:
         output.note("The node does not answer, so the page has no jobs and no leaderboard.")
     note_unreachable(output, place.folder, done.project)
@@ -172,3 +174,25 @@ def export(output: Output, place: DataDir, target: Path, url: str | None) -> Non
             f"Publish these files at {done.url}/. The link for volunteers is {done.link}",
         ],
     )
+
+
+def _with_figures[Result](place: DataDir, work: Callable[[], Result]) -> Result:
+    """Do ``work`` beside a node. If none runs, an offline one gives the stored figures."""
+    import trio
+    from msgspec.structs import replace
+
+    from p2pfleet.api.link import open_embedded
+    from p2pfleet.cli.embedded import supervise
+    from p2pfleet.node.project.transitions import with_or_without_node
+    from p2pfleet.ui.public.export import has_figures
+
+    def offline() -> Result:
+        config = load_config(None, data_dir=place.folder, network=place.network, slots=0)
+        node = open_embedded(replace(config, offline=True, visitors=False))
+        if (result := supervise(node, lambda _: trio.to_thread.run_sync(work)).result) is None:
+            raise KeyboardInterrupt
+        return result
+
+    if not has_figures(place.folder):
+        return work()
+    return with_or_without_node(place.folder, lambda _: work(), offline)

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
 from dataclasses import dataclass
-from itertools import compress
 from typing import Annotated, Any, cast
 
 import msgspec
@@ -17,23 +14,18 @@ from p2pfleet.adapters.network import OpenNetwork
 from p2pfleet.adapters.store import FilePacks, SqliteStore
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core import events as ev
-from p2pfleet.core.errors import Malformed, P2pfleetError, suggest, usage_error
-from p2pfleet.core.model.ids import Digest, JobId, Millis
+from p2pfleet.core.errors import Malformed, usage_error
+from p2pfleet.core.model.ids import Digest, JobId
 from p2pfleet.core.model.job import BlobRef, Limits, PrivateTable
 from p2pfleet.core.model.memory import ONE_COPY
 from p2pfleet.core.rules.jobs_record import jobs_key
-from p2pfleet.core.state.job.job import FAILURES_KEPT, REMOVED, Ended
+from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.state.node.outlook import outlook
 from p2pfleet.core.state.node.survey import JobNeeds
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.core.wire.tables import decode_table
-from p2pfleet.evidence.joint_summary import joint_account
-from p2pfleet.evidence.readers import JobRows
 from p2pfleet.evidence.row_text import at_stake_text
-from p2pfleet.evidence.summary import Account, account_at
 from p2pfleet.evidence.writer import RowCounts
-from p2pfleet.jobs.earlier_keys import archived_job
-from p2pfleet.jobs.job_note import SUBMITTED, JobNote, is_copy
+from p2pfleet.jobs.job_note import SUBMITTED, is_copy
 from p2pfleet.jobs.part_messages import PartInfo
 from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.jobs.task_record import Origin
@@ -41,12 +33,11 @@ from p2pfleet.jobs.usage import KEY_BYTES, Found
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.job_cleanup import FinishedJobs
 from p2pfleet.node.jobs.job_control import JobControl
+from p2pfleet.node.jobs.job_views import Index, JobViews
 from p2pfleet.node.project.figures.counting import TaskCounter
 from p2pfleet.node.project.folders import name_and_link
 from p2pfleet.node.project.owner.names import note_on_workers
-from p2pfleet.node.restore import state_for
 from p2pfleet.node.rpc import rpc
-from p2pfleet.ports.replies.certificates import CertificateView
 from p2pfleet.ports.replies.jobs import (
     Capacity,
     CustodyView,
@@ -61,27 +52,20 @@ from p2pfleet.ports.replies.jobs import (
 )
 from p2pfleet.ports.replies.sandbox import UnitRun
 from p2pfleet.ports.sandbox import ModelSignature
-from p2pfleet.ports.store import StoredJob
 from p2pfleet.publisher.parts.course import with_course
 from p2pfleet.publisher.parts.exporter import ResultsExporter
-from p2pfleet.publisher.parts.groups import JobGroups
 from p2pfleet.publisher.parts.publisher import TaskPublisher
 from p2pfleet.publisher.parts.removed_retries import RemovedRetries
 from p2pfleet.publisher.parts.republisher import Republisher
 from p2pfleet.publisher.parts.steering import Steering
 from p2pfleet.publisher.parts.stopping import Stopper
-from p2pfleet.publisher.results.certificates import Certificates
-from p2pfleet.publisher.results.items import JobItems
 from p2pfleet.publisher.results.outcomes import (
     ANSWERS_MAX,
     WAIT_MAX_S,
     Answer,
     Changes,
     Cursor,
-    Followed,
-    Outcomes,
 )
-from p2pfleet.publisher.results.signatures import Signatures
 from p2pfleet.publisher.reuse.copy_job import CopiedRows, CopyWriter
 from p2pfleet.publisher.submit.estimate import NetworkCapacity, estimate, with_offers
 from p2pfleet.publisher.submit.estimate.figures import MODEL_COPIES
@@ -98,29 +82,27 @@ from p2pfleet.publisher.submit.submission import limits_of
 from p2pfleet.publisher.submit.submitter import Submitter, answer, told_of
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.crypto.jobs_records import opened_record
-from p2pfleet.runtime.crypto.signing import Signer, stored_manifest
+from p2pfleet.runtime.crypto.signing import Signer
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.executor import Executor
 from p2pfleet.runtime.executor.unit_run import UNIT_RUN, decided_unit
 from p2pfleet.runtime.offers import refresh_offers
 from p2pfleet.runtime.uploads import QUIET_MS, UploadMeter, with_upload
-from p2pfleet.runtime.views.jobs import custody_view, ended_view, job_view, spent_view, stalled_view
+from p2pfleet.runtime.views.jobs import custody_view, job_view, stalled_view
 
 TASK_POLL_S = 0.1
-LISTED_MAX = 64
 DISCOVERY_S, DISCOVERY_POLL_S = 10.0, 0.5
 NOT_HOSTED = (
     "the host has not confirmed the whole job, so keep this machine awake "
     "(if this lasts, 'p2pfleet status' there says why)"
 )
 
-Index = Annotated[int, msgspec.Meta(ge=0, lt=2**32)]
 Mbit = Annotated[float, msgspec.Meta(ge=0.001, le=1e6)]
 FEW = msgspec.Meta(max_length=ANSWERS_MAX)
 
 
 @dataclass(kw_only=True)
-class JobService:
+class JobService(JobViews):
     """Serves the jobs that this node knows. Methods raise :class:`P2pfleetError`."""
 
     config: NodeConfig
@@ -138,22 +120,15 @@ class JobService:
     run_unit: Callable[..., Awaitable[UnitRun]]
 
     def __post_init__(self) -> None:
-        secret_of = self.signer.job_secret
         notes = self.config.data_dir / SUBMITTED
-        items = JobItems(self.store, self.packs, secret_of, notes)
-        self.outcomes = Outcomes(
-            self.driver, self.store, self.packs, items, self._core_view, self._manifest, secret_of,
-            Signatures(self.driver, self.store, notes), self.submitter.unit_names,
+        JobViews.__init__(
+            self, self.config.data_dir, self.driver, self.store, self.packs, self.clock,
+            self.signer.job_secret, self.submitter,
         )  # fmt: skip
-        self._node = self.driver.node
         self._unit_runs = trio.Lock()
         self._started = time.monotonic()
         self._link: tuple[JobId, str | None] | None = None
         self._custody_cache: dict[JobId, tuple[float, CustodyView]] = {}
-        self._groups = JobGroups(
-            self.config.data_dir / SUBMITTED, self.submitter, self.outcomes,
-            self._is_stored, self._manifest,
-        )  # fmt: skip
         self._stopper = Stopper(self.driver, self._groups)
         copies = CopyWriter(
             store=self.store, packs=self.packs, signer=self.signer, network=self.config.network.id,
@@ -177,7 +152,6 @@ class JobService:
             executor=self.executor, signer=self.signer, submitter=self.submitter,
             outcomes=self.outcomes, groups=self._groups, stored=self._stored,
         )  # fmt: skip
-        self._records = self._groups.records
         self.counter = TaskCounter(
             self.config.data_dir, self.store, self.packs, self.outcomes, self._groups
         )
@@ -329,22 +303,6 @@ class JobService:
 
     # ---- looking jobs up ---------------------------------------------------------------------
 
-    def find_job(self, prefix: str) -> JobId:
-        """Return the job whose id begins with ``prefix``, which needs at least 8 digits."""
-        found = [job for job in self._known() if job.hex().startswith(prefix.lower())]
-        if not found:  # the core remembers only the jobs that ended last
-            found = [task for task in self._records if task.hex().startswith(prefix.lower())]
-            found = found or self.store.find_jobs(prefix.lower())
-        if len(prefix) >= 8 and not found and (error := archived_job(self.config.data_dir, prefix)):
-            raise error
-        if len(prefix) < 8 or len(found) != 1:
-            raise _unknown_job(prefix, ambiguous=len(found) > 1)
-        return found[0]
-
-    def views(self) -> list[JobView]:
-        """Describe the jobs that the core knows: ended ones, then open ones, each oldest first."""
-        return [self._groups.view(job) for job in self._listed()]
-
     def ended_states(self) -> list[str]:
         """Return the state of each ended job. A part that only a steered task ended is stopped."""
         states = []
@@ -358,15 +316,6 @@ class JobService:
         """Describe the known own jobs, and count the unknown ones in this node's jobs record."""
         missing = sum(not self._node.book.knows(job) for job in self._node.directory.named)
         return [job for job in self.views() if job["own"]], missing
-
-    @rpc
-    async def jobs(self) -> list[JobView]:
-        """Return :meth:`views`, once the state that they show is durable."""
-        for job in self._listed():
-            await self._groups.refresh(job)
-        views = self.views()
-        await self.driver.durable_unless_stalled()
-        return views
 
     @rpc
     async def job(self, job: JobId, leaving: bool = False) -> JobView:
@@ -388,35 +337,8 @@ class JobService:
         if not await self.driver.durable_unless_stalled():
             stored = (self.store.job(member.id) for member in self._groups.group(job).members)
             if any(one and one.state == "active" for one in stored):  # its end may not be durable
-                return stalled_view(view, self.driver.disk_trouble)
-        return view
-
-    @rpc
-    async def account(self, job: JobId) -> Account | None:
-        """Report who computed a job, where answers differed and how it progressed."""
-        group, accounts = self._groups.group(job), []
-        await self.driver.durable_unless_stalled()
-        for member in group.members:
-            batching = self.outcomes.batching(member.id)
-            job_of = member.id, batching, self.outcomes.signed(member.id).earlier.counts()
-            rows = await trio.to_thread.run_sync(self._own_rows, member.id)
-            found = await trio.to_thread.run_sync(account_at, self.store, *job_of, rows)
-            if found is None:
-                return None
-            accounts.append(found)
-        return joint_account(group, accounts, (await self.job(job)).get("prepared", True))
-
-    def _own_rows(self, job: JobId) -> JobRows | None:
-        """Return what it takes to count the readers of an own job. Blocks."""
-        stored = self.store.job(job)
-        if stored is not None and stored.own:
-            with suppress(KeyError, Malformed, P2pfleetError):
-                table = decode_table(self.packs.read(self._manifest(job).table))
-                layout = JobNote.read(self.config.data_dir / SUBMITTED, job.hex()).layout
-                return JobRows(
-                    table, layout.layout().counts if layout else (), self._node.consent.hosts
-                )
-        return None
+                view = stalled_view(view, self.driver.disk_trouble)
+        return self._summarised(view)
 
     @rpc
     async def recall(self) -> None:
@@ -434,48 +356,31 @@ class JobService:
             return  # records are validated on arrival, so the local copy is damaged
         await self.driver.carry_out(ev.JobsRecordReceived(self._node.me, record))
 
-    def _known(self) -> list[JobId]:
-        ended = (job for job, known in self._node.ended.items() if known.state != REMOVED)
-        return [*ended, *self._node.jobs]
-
-    def _listed(self) -> list[JobId]:
-        """Return the known jobs and tasks, and the latest tasks that have published nothing."""
-        known, records = self._known(), self._records
-        ended = len(known) - len(self._node.jobs)
-        known[ended:ended] = [task for task in records if not records[task].own_jobs][-LISTED_MAX:]
-        return records.folded(known)
-
     def _own_manifest(self, job: JobId) -> Manifest | None:
         """Return the manifest of a stored job, unless the identity or network has changed since."""
         manifest = self._manifest(job) if self._is_stored(job) else None
         here = self._node.me, self.config.network.id
         return manifest if manifest and (manifest.publisher, manifest.network) == here else None
 
-    def _core_view(self, job: JobId) -> JobView:
+    def _open_view(self, job: Job) -> JobView:
         node = self._node
-        if job in node.jobs:
-            view = job_view(node, node.jobs[job], self._now(), self._custody(job))
-            view["reason"] = self.executor.refused.get(job) or view["reason"]
-            if (known := node.jobs[job]).own:
-                size = known.manifest.model_bytes + known.options.weights_bytes
-                hosted = known.manifest.total_bytes if node.connected_hosts() else 0
-                upload = self.uploads.view(job, size, hosted)
-                if self._host_lacks(job, view):
-                    upload["summary"] = NOT_HOSTED
-                elif view["custody"] and view["custody"].get("hosted"):
-                    upload["summary"] = ""
-                view = with_upload(view, upload)
-                if job in node.book.withheld:
-                    view |= {"upload": None, "waiting": None, "reason": known.reason or WITHHELD}
-                elif works_alone(view) and is_summary(view):
-                    view["reason"], view["alone"] = alone_text(view, self._project_link(job)), True
-            if trouble := self.driver.disk_trouble:
-                view = stalled_view(view, trouble)
-        else:
-            ended = self._ended(job)
-            view = cast("JobView", ended_view(ended))
-            view["energy"] = spent_view(*self.store.spent(job)) if ended.own else None
-        return view
+        view = job_view(node, job, self._now(), self._custody(job.id))
+        view["reason"] = self.executor.refused.get(job.id) or view["reason"]
+        if job.own:
+            size = job.manifest.model_bytes + job.options.weights_bytes
+            hosted = job.manifest.total_bytes if node.connected_hosts() else 0
+            upload = self.uploads.view(job.id, size, hosted)
+            if self._host_lacks(job.id, view):
+                upload["summary"] = NOT_HOSTED
+            elif view["custody"] and view["custody"].get("hosted"):
+                upload["summary"] = ""
+            view = with_upload(view, upload)
+            if job.id in node.book.withheld:
+                view |= {"upload": None, "waiting": None, "reason": job.reason or WITHHELD}
+            elif works_alone(view) and is_summary(view):
+                view["reason"], view["alone"] = alone_text(view, self._project_link(job.id)), True
+        trouble = self.driver.disk_trouble
+        return stalled_view(view, trouble) if trouble else view
 
     def _project_link(self, job: JobId) -> str | None:
         """Return the link for new volunteers. Its file is read once for each job."""
@@ -515,48 +420,6 @@ class JobService:
             self._custody_cache[job] = ended + 200 * (ended - began), view
         return view
 
-    def _ended(self, job: JobId) -> Ended:
-        """Return an ended job's summary, rebuilt from the store if the core has forgotten it."""
-        if job in self._node.ended:
-            return self._node.ended[job]
-        stored, units = self._stored(job), self.store.units(job)
-        failed = [
-            (unit, detail.decode(errors="replace"))
-            for unit, state, detail in units
-            if state == "failed"
-        ]
-        return Ended(
-            id=job,
-            manifest=stored_manifest(stored.manifest),
-            own=stored.own,
-            state=state_for(self._node.me, stored),
-            reason="",
-            closure=stored.closure,
-            counts=dict(Counter(state for _, state, _ in units if state != "open")),
-            votes=0,
-            volunteers=0,
-            lasted_ms=0,
-            failures=tuple(failed[:FAILURES_KEPT]),
-            audits=stored.audits,
-        )
-
-    def _manifest(self, job: JobId) -> Manifest:
-        found = self._node.jobs.get(job) or self._node.ended.get(job)
-        return stored_manifest(self._stored(job).manifest) if found is None else found.manifest
-
-    def _stored(self, job: JobId) -> StoredJob:
-        stored = self.store.job(job)
-        if stored is None:
-            raise _unknown_job(job.hex())
-        return stored
-
-    def _is_stored(self, job: JobId) -> bool:
-        stored = self.store.job(job)
-        return job in self._node.jobs or (stored is not None and stored.state != REMOVED)
-
-    def _now(self) -> Millis:
-        return Millis(self.clock.monotonic_ms())
-
     # ---- results -----------------------------------------------------------------------------
 
     @rpc
@@ -585,33 +448,9 @@ class JobService:
             await trio.sleep(TASK_POLL_S)
 
     @rpc
-    async def follow(self, job: JobId, retries: bool = False) -> Followed:
-        """Like :meth:`Outcomes.follow`, for all parts. With ``retries``, their items count too."""
-        group, uses = self._groups.group(job), self._groups.uses(job)
-        followed = await self.outcomes.follow(group.parts[0].id)
-        letters = bytearray(followed["letters"], "ascii")
-        for part in group.parts[1:]:  # ``batching`` stays that of the first
-            letters += (await self.outcomes.letters(part.id)).encode()
-        for retry in group.retries if retries else ():
-            for item, letter in zip(
-                retry.items, await self.outcomes.letters(retry.id), strict=True
-            ):
-                letters[item] = ord(letter)
-        if uses is not None:
-            letters = bytearray(compress(letters, uses[:, 0].tolist()))
-        return {**followed, "letters": letters.decode(), "job": self._groups.view(job)}
-
-    @rpc
     async def answers(self, job: JobId, units: Annotated[list[int], FEW]) -> list[Answer]:
         """See :meth:`Outcomes.answers`."""
         return await self.outcomes.answers(job, units)
-
-    @rpc
-    async def certificate(self, job: JobId, unit: Index | None = None) -> CertificateView:
-        """See :meth:`Certificates.of`."""
-        await self.driver.durable_unless_stalled()
-        groups, certificates = self._groups, Certificates(self.store, self.packs, self.outcomes)
-        return await certificates.of(groups.view(job), groups.group(job), groups.uses(job), unit)
 
     @rpc
     async def results(
@@ -731,11 +570,3 @@ class JobService:
         if users:
             done["kept_for"] = [task.hex() for task in users]
         return done
-
-
-def _unknown_job(prefix: str, ambiguous: bool = False) -> P2pfleetError:
-    problem = "is ambiguous" if ambiguous else "is not known to this node"
-    return usage_error(
-        f"The job {prefix[:80]!r} {problem}.",
-        suggest("See '{}'; give at least 8 digits of the id.", "job list"),
-    )

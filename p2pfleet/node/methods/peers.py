@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import cache
 from pathlib import Path
 from typing import Literal
 
@@ -10,9 +9,10 @@ import trio
 
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.core import events as ev
-from p2pfleet.core.errors import Malformed, P2pfleetError, suggest, usage_error
-from p2pfleet.core.model.ids import JobId, PeerId, parse_peer, peer_text
+from p2pfleet.core.errors import suggest, usage_error
+from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.rules.required import Required
+from p2pfleet.node.methods.reputation import given_peer
 from p2pfleet.node.project.owner.impact import ask_impact
 from p2pfleet.node.receipts import credit_view, export_receipts
 from p2pfleet.node.rpc import rpc
@@ -20,17 +20,14 @@ from p2pfleet.node.service import NodeService
 from p2pfleet.ports.replies.peers import (
     BanView,
     CreditView,
-    EventView,
     Member,
     PeerView,
-    RecordView,
 )
 from p2pfleet.ports.replies.requirement import Impact
 from p2pfleet.publisher.own_machines import own_machines
 from p2pfleet.runtime.crypto.membership import opened_pages
 from p2pfleet.runtime.crypto.requirements import opened_requirement
-from p2pfleet.runtime.reputation_history import history_view, last_changes
-from p2pfleet.runtime.views.peers import ban_view, peer_view, record_view, story_view
+from p2pfleet.runtime.views.peers import ban_view, peer_view
 
 
 class PeerMethods:
@@ -42,7 +39,6 @@ class PeerMethods:
         self.store = node.store
         self.network = node.network
         self.clock = node.clock
-        self.jobs = node.jobs
         self.keeper = node.keeper
         self.figures = node.figures
 
@@ -108,44 +104,6 @@ class PeerMethods:
         return await ask_impact(self.driver, self.clock, Required(release, onnxruntime))
 
     @rpc
-    async def names(self) -> dict[str, str]:
-        """Return the display names that volunteers have told this node, by peer id."""
-        return self.keeper.names.view()
-
-    @rpc
-    async def reputation(self, peer: str | None = None) -> list[RecordView]:
-        """List all reputations, best first; or that of ``peer``, with every update to it."""
-        standing, wall_ms = self.driver.node.standing, self.clock.wall_ms()
-        peers = standing.peers() if peer is None else [given_peer(peer)]
-        views = {one: record_view(standing, one, wall_ms) for one in peers}
-        await self.driver.durable_unless_stalled()
-
-        def read() -> list[list[tuple[JobId, int, str, int]]]:
-            return [last_changes(self.store, one, views[one]["contradicted"] > 0) for one in views]
-
-        names, size = self.keeper.names.view(), cache(self._batch_size)
-
-        def events(updates: list[tuple[JobId, int, str, int]]) -> list[EventView]:
-            return story_view([(job, n * size(job), kind, at) for job, n, kind, at in updates])
-
-        for view, changes in zip(views.values(), await trio.to_thread.run_sync(read), strict=True):
-            view["name"], view["changes"] = names.get(view["peer"], ""), events(changes)
-            if peer is not None:
-                view["events"] = events(self.store.story(given_peer(peer)))
-        return sorted(views.values(), key=lambda view: (-view["score"], view["peer"]))
-
-    def _batch_size(self, job: JobId) -> int:
-        try:
-            return self.jobs.outcomes.batching(job).size or 1
-        except P2pfleetError:  # the job is gone
-            return 1
-
-    @rpc
-    async def reputation_history(self) -> list[RecordView]:
-        """List all reputations, each with its score over time."""
-        return await trio.to_thread.run_sync(history_view, self.store, await self.reputation())
-
-    @rpc
     async def credit(
         self, publishers: tuple[str, ...] = (), export: str | None = None
     ) -> CreditView:
@@ -158,13 +116,3 @@ class PeerMethods:
         await self.driver.durable_unless_stalled()
         amounts, me = await self.figures.amounts(), self.driver.node.me
         return await trio.to_thread.run_sync(credit_view, self.store, me, chosen, amounts)
-
-
-def given_peer(text: str) -> PeerId:
-    """Parse a peer id that a caller gave. Raises :class:`P2pfleetError`."""
-    try:
-        return parse_peer(text)
-    except Malformed as error:
-        raise usage_error(
-            f"{text[:80]!r} is not a peer id: {error}.", suggest("See `{}`.", "peers")
-        ) from error

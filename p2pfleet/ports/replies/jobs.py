@@ -38,6 +38,8 @@ INTERRUPTED = "interrupted"
 """The state of a task whose last rows were never published, or of an open job without its key."""
 CLOSED = "closed"
 """The state of an own job that another copy of the data folder has completed."""
+NO_NODE = "no node is running here"
+"""The reason of an open job that was read from a data folder."""
 
 TABS, NOT_FOR_TABS = "tabs", "not_for_tabs"
 """The causes of browser tabs that can compute a job, and of those that skip it."""
@@ -304,6 +306,37 @@ class JointView(TypedDict):
     alone: NotRequired[bool]
 
 
+class Summary(TypedDict):
+    """What every view shows of a job with its parts and retries.
+
+    Attributes:
+        state: The job's state, or ``paused`` or ``collecting`` for an active one.
+        activity: What an active job does: ``computing``, ``waiting`` or ``checking``.
+        noun: What is counted: ``row``, or ``unit`` for a job without rows.
+        total: It includes what is not published yet. Unless ``exact``, it is extrapolated.
+        more: An unknown number of further rows is being prepared.
+        done: Those with a result, of which ``final`` are checked; ``None`` if that is unknown.
+        volunteers: Those at work, or once the job has ended, all with an accepted result.
+        checks: What the final results rest on, as a sentence.
+        rate: The results a second: in the last minute, or of the whole job once it has ended.
+    """
+
+    state: str
+    activity: str
+    noun: str
+    total: int
+    exact: bool
+    more: bool
+    done: int | None
+    final: int
+    input: str
+    output: str
+    volunteers: int
+    checks: str
+    rate: float | None
+    left_s: float | None
+
+
 class JobView(CoreView, total=False):
     """An active job adds ``not_for_tabs``, and the ``own_cores`` on which its publisher computes.
 
@@ -333,6 +366,11 @@ class JobView(CoreView, total=False):
     if they are known, and ``expires_h`` if its owner has chosen that. It is ``steerable`` if it
     can be paused, resumed and changed. Its ``expires_ms`` is that of its earliest open part, and
     counts as near from ``notice_ms`` on. ``silent`` volunteers hold units of an own job.
+    A task is ``fetched`` once its results were saved.
+
+    The methods ``job`` and ``jobs`` add the ``summary``, and for it the ``rate`` and ``left_s`` of
+    an active job, or the ``helpers`` of an ended own one and the time that it has ``lasted_s``.
+    A command marks a job of ``--local`` as ``local``.
     """
 
     parts: list[PartView]
@@ -368,21 +406,13 @@ class JobView(CoreView, total=False):
     notice_ms: int
     kept_ms: int
     silent: list[SilentView]
-
-
-class UnfinishedView(TypedDict):
-    """An own job in ``status``, with the fields of its ``JobView``. ``state`` may be paused."""
-
-    id: str
-    name: str
-    state: str
-    input: NotRequired[str]
-    output: NotRequired[str]
-    expires_ms: NotRequired[int]
-    notice_ms: NotRequired[int]
-    kept_ms: NotRequired[int]
-    steerable: NotRequired[bool]
-    uncollected: NotRequired[UncollectedView]
+    fetched: bool
+    rate: float
+    left_s: float
+    helpers: int
+    lasted_s: float
+    summary: Summary
+    local: bool
 
 
 def with_retries(job: JobView) -> JobView:

@@ -308,6 +308,7 @@ class SettingsView(TypedDict):
     sensors: list[str]
     subjects: list[str]
     currency: str
+    time_zone: NotRequired[str]
     warnings: list[str]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from p2pfleet.evidence.row_text import at_stake_text
+from p2pfleet.evidence.row_text import ROW, at_stake_text
 from p2pfleet.ports.replies.jobs import JobView, UncollectedView, with_retries
 
 if TYPE_CHECKING:
@@ -39,7 +39,7 @@ def with_course(
     if with_retries(view)["state"] == "completed" and not has_rows_left:
         found.pop("paused", None)
         return cast("JobView", {**view, **found})
-    course = _course(found, is_stopped, record) or ({"reason": trouble} if trouble else {})
+    course = _course(view, found, is_stopped, record) or ({"reason": trouble} if trouble else {})
     if "with_retries" in view:
         found["with_retries"] = {**view["with_retries"], **course}
         course = course if view["state"] == "active" else {}
@@ -52,6 +52,7 @@ def _described(record: Record) -> dict[str, Any]:
         "input": record.input,
         "output": record.origin.output,
         "paused": record.paused,
+        "fetched": record.closed,
         "republishing": bool(record.redo),
         "priority": terms.get("priority"),
         "expires_h": terms.get("expires_h"),
@@ -71,14 +72,17 @@ def _joint(each: Sequence[UncollectedView]) -> UncollectedView:
     }
 
 
-def _course(found: dict[str, Any], is_stopped: bool, record: Record | None) -> dict[str, Any]:
+def _course(
+    view: JobView, found: dict[str, Any], is_stopped: bool, record: Record | None
+) -> dict[str, Any]:
     """Return the state and reason of a job on which nobody works; nothing for any other."""
     if not is_stopped:
         return {}
     left = found.get("uncollected")
     blocked = ""
     if left and left["obstacle"]:
-        blocked = f"{at_stake_text(left['at_stake'])}, because {left['obstacle']}"
+        at_stake = at_stake_text(left["at_stake"], ROW if view["rows"] else "unit")
+        blocked = f"{at_stake}, because {left['obstacle']}"
     if found.get("collecting"):
         return {"state": "active", "reason": COLLECTING}
     if found.get("paused"):

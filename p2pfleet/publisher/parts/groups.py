@@ -53,12 +53,12 @@ class JobGroups:
     def __init__(
         self,
         notes: Path,
-        submitter: Submitter,
+        submitter: Submitter | None,
         outcomes: Outcomes,
         is_stored: Callable[[JobId], bool],
         manifest_of: Callable[[JobId], Manifest],
     ) -> None:
-        self._notes, self._submitter, self._outcomes = notes, submitter, outcomes
+        self._notes, self._given_submitter, self._outcomes = notes, submitter, outcomes
         self._manifest_of, self.is_stored = manifest_of, is_stored
         self.records, self.index = TaskRecords(notes, is_stored), KeyIndex(notes.parent)
         self._ended: dict[JobId, JobView] = {}  # a long task has many, and is polled often
@@ -66,6 +66,11 @@ class JobGroups:
         self._used: dict[JobId, tuple[object, JobView]] = {}  # the same for whole ended tasks
         self.changing = trio.Lock()
         self.trouble: dict[JobId, str] = {}
+
+    @property
+    def _submitter(self) -> Submitter:
+        assert self._given_submitter is not None, "a reader of a data folder publishes nothing"
+        return self._given_submitter
 
     def group(self, job: JobId) -> JobGroup:
         """Return the parts and retries of ``job``."""

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import time
 from collections import deque
 
+from p2pfleet.evidence.task_summary import summary_of
+from p2pfleet.ports.replies.jobs import JobView, with_retries
 from p2pfleet.system.clocks import SleepWatch
 
 RATE_OVER_S = 60.0
@@ -33,3 +36,35 @@ class Throughput:
         left_s = (units - done) * span_s / (done - first)
         reached_s = next(at_s for at_s, count in self._seen if count == done)
         return None if now_s - reached_s > max(STALLED_S, left_s) else left_s
+
+
+class Pace:
+    """The rate and the time left of a node's active jobs, from the views that it has given."""
+
+    def __init__(self) -> None:
+        self._of: dict[str, Throughput] = {}
+
+    def add_to(self, view: JobView) -> None:
+        """Set ``rate`` and ``left_s`` of an active job, as far as they can be estimated."""
+        job, summary, reused = with_retries(view), summary_of(view), view.get("reused", 0)
+        done, total = summary["done"] or 0, summary["total"]
+        # The time before the first result goes into loading the model, so it is left out.
+        if job.get("paused") or job.get("collecting") or done <= reused:
+            return self.forget(job["id"])
+        seen = self._of.setdefault(job["id"], Throughput())
+        if left_s := seen.update(done - reused, total - reused, time.monotonic()):
+            view["rate"] = (total - done) / left_s
+            may_reuse_more = reused and job.get("preparing")
+            if not (summary["more"] or may_reuse_more or _is_stalled(job)):
+                view["left_s"] = left_s
+        return None
+
+    def forget(self, job: str) -> None:
+        """Drop what was seen of a job."""
+        self._of.pop(job, None)
+
+
+def _is_stalled(job: JobView) -> bool:
+    waiting = job["waiting"]
+    lacks_volunteers = waiting is not None and waiting["able"] < waiting["needed"]
+    return bool(job.get("disk_trouble") or (lacks_volunteers and not job.get("own_cores")))

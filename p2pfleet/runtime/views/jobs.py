@@ -44,7 +44,7 @@ CLOSED_ELSEWHERE = (
 )
 
 
-def job_view(node: Node, job: Job, now: Millis, custody: CustodyView) -> JobView:
+def job_view(node: Node, job: Job, now: Millis, custody: CustodyView | None) -> JobView:
     """Describe an open job: its units by state, running replicas, and why it waits."""
     found = job_survey(node, job, now)
     limits, weights = job.manifest.limits, job.options.weights_bytes

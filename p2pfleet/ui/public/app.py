@@ -13,7 +13,7 @@ from urllib.parse import unquote, urlsplit
 import msgspec
 import trio
 
-from p2pfleet.adapters.browser.http import NOT_FOUND, Request, Response
+from p2pfleet.adapters.browser.http import NOT_FOUND, Request, Response, plain
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.node.project.description.source import Source
@@ -74,6 +74,8 @@ class Site:
             base = unquote(urlsplit(url).path)
             if path == f"{base}/{PAGE_PATH}":
                 return forward_peer(request, client, page)
+            if path == f"{base}/tab":
+                return plain(301, "The page is at tab/.", {"Location": "tab/"})
             if path.startswith(f"{base}/tab/"):
                 return forward_tab(request, path.removeprefix(f"{base}/tab/"), client, page)
         return None
@@ -92,8 +94,8 @@ class Site:
             if age_s >= STALE_S:
                 with trio.move_on_after(WAIT_S):
                     await self._refreshed.wait()
-        plain, packed = self._responses.get(path, (NOT_FOUND, NOT_FOUND))
-        return packed if "gzip" in request.header(b"accept-encoding") else plain
+        whole, packed = self._responses.get(path, (NOT_FOUND, NOT_FOUND))
+        return packed if "gzip" in request.header(b"accept-encoding") else whole
 
     async def _current_health(self) -> Response:
         """Unlike the page, it is never served stale: a monitor may ask only every few minutes."""

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from p2pfleet.adapters.store.figures import FILE as FIGURES_FILE
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.core.wire.messages import PAGE, PAGE_MAX
 from p2pfleet.node.project.description import Project
@@ -70,6 +71,11 @@ def export_page(folder: Path, target: Path, url: str | None = None) -> Exported:
     with suppress(OSError):
         (folder / EXPORTED_FILE).touch()
     return Exported(tuple(files), url, link, figures is not None, project)
+
+
+def has_figures(folder: Path) -> bool:
+    """Whether a node has stored figures in ``folder``."""
+    return (folder / FIGURES_FILE).exists()
 
 
 def _check_target(target: Path, carries: bool) -> None:

@@ -4,6 +4,7 @@
   for (const one of document.querySelectorAll(".system")) {
     one.open = one.dataset.system === system;
     const [command, copy] = one.querySelectorAll("pre, button");
+    const label = copy.textContent;
     copy.hidden = false;
     copy.onclick = async () => {
       getSelection().selectAllChildren(command);
@@ -11,6 +12,7 @@
       if (navigator.clipboard) await navigator.clipboard.writeText(command.textContent);
       else if (!document.execCommand("copy")) return;
       copy.textContent = "Copied";
+      setTimeout(() => (copy.textContent = label), 10000);
     };
   }
 

@@ -2,17 +2,18 @@
 
 import { h, morph } from "./dom.js";
 import { jobPage } from "./job.js";
-import { jobsPage } from "./jobs.js";
+import { jobsPage, storedJobs } from "./jobs.js";
 import { machinePage } from "./machine.js";
-import { networkPage } from "./network.js";
+import { networkPage, storedNetwork } from "./network.js";
 import { command, foreign, hero, note, useNames } from "./parts.js";
 import { link, request, route } from "./session.js";
 import { settingsPage } from "./settings.js";
-import { storedTasksCard } from "./stakes.js";
 import { interruptedPage, operationPage, releaseNotice, startButton, upkeepCard } from "./upkeep.js";
 
 const POLL_MS = 1000;
 const PAGES = { machine: machinePage, jobs: jobsPage, job: jobPage, network: networkPage, settings: settingsPage };
+/** What a page shows of a data folder in which no node runs. */
+const STORED = { jobs: storedJobs, network: storedNetwork };
 const TABS = { machine: "Machine", jobs: "Jobs", network: "Network", settings: "Settings" };
 const main = document.getElementById("page");
 let timer;
@@ -20,6 +21,7 @@ let latest = 0;
 let revealed;
 let upkeep;
 let answeredAt;
+let again;
 
 async function update() {
   clearTimeout(timer);
@@ -38,15 +40,16 @@ async function update() {
   timer = setTimeout(update, POLL_MS);
   if (problem) return morph(main, [problemPage(problem)]);
   if (upkeep && data.upkeep && upkeep.version !== data.upkeep.version) return location.reload(); // for the new release's scripts
-  [upkeep, answeredAt] = [data.upkeep, Date.now()];
+  [upkeep, answeredAt, again] = [data.upkeep, Date.now(), data.again];
   if (upkeep?.operation) drawOperation();
   else if (asked.node && asked.node !== data.node) location.replace("#"); // its project was left
   else if (known) draw(asked.page, data);
   else location.replace(link({ page: firstPage(data) }));
 }
 
-function firstPage({ testnet, status }) {
-  return testnet ? "network" : status?.slots === 0 ? "jobs" : "machine";
+function firstPage({ testnet, status, jobs = [], local_jobs: local = [] }) {
+  const publishes = status ? status.slots === 0 : jobs.some((job) => job.own) || local.length > 0;
+  return testnet ? "network" : publishes ? "jobs" : "machine";
 }
 
 const brand = () => h("span.brand", h("img", { src: "icon.svg", alt: "", width: 28, height: 28 }), "p2pfleet");
@@ -61,8 +64,9 @@ function draw(page, data) {
   useNames(data.names);
   document.title = `${TABS[tab]} · p2pfleet`;
   morph(document.getElementById("header"), [header(tab, data)]);
-  const shown = data.status || (page === "network" && data.testnet);
-  morph(main, [releaseNotice(data), shown ? PAGES[page](data) : [absentPage(data), storedTasksCard(data), upkeep && upkeepCard(data)]]);
+  const onlyLocal = page === "jobs" && data.local_jobs?.length > 0 && !data.jobs.length;
+  const shown = data.status || onlyLocal || (page === "network" && data.testnet) || (page === "job" && data.job);
+  morph(main, [releaseNotice(data), shown ? PAGES[page](data) : [absentPage(data), STORED[page]?.(data), upkeep && upkeepCard(data)]]);
   reveal(route().setting);
 }
 
@@ -109,8 +113,9 @@ function absentPage({ absent, testnet, startable }) {
 
 function problemPage(error) {
   if (error.status) return hero("warning", error.message, h("p", h("a", { href: "#" }, "Go to the first page")));
-  const again = upkeep?.launched ? note("This does not affect the node. To see it again, open p2pfleet from your applications.") : [note("This does not affect the node. Start it again with:"), command("p2pfleet ui")];
-  return interruptedPage(upkeep, Date.now() - answeredAt) ?? hero("warning", "The dashboard has stopped.", again);
+  const { text, command: line } = again ?? { text: "This does not affect the node. Start it again with:", command: "p2pfleet ui" };
+  const advice = upkeep?.launched ? note("This does not affect the node. To see it again, open p2pfleet from your applications.") : [note(text), command(line)];
+  return interruptedPage(upkeep, Date.now() - answeredAt) ?? hero("warning", "The dashboard has stopped.", advice);
 }
 
 // The token is stored by now, and should not stay in the address bar.

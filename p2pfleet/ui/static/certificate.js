@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { count, number, sentence } from "./format.js";
-import { badge, card, foreign, note, notice, peerName, table } from "./parts.js";
+import { badge, foreign, note, notice, peerName, table, wideCard } from "./parts.js";
 import { link, route } from "./session.js";
 
 const TITLE = "Certificate of a unit";
@@ -11,13 +11,13 @@ const ROLES = { for: "For", against: "Against", "not counted": "Not counted", au
 const SIGNATURES = { valid: ["good", "Valid"], invalid: ["bad", "Invalid"], missing: ["warning", "Missing"] };
 
 /** A link that shows a unit in this card. */
-export function unitLink(job, unit) {
+export function unitLink(job, unit, text = `Unit ${number(unit)}`) {
   const onclick = () => document.querySelector(`[data-key="${TITLE}"]`)?.scrollIntoView({ block: "center" });
-  return h("a", { href: link({ page: "network", job, unit }), onclick }, `Unit ${number(unit)}`);
+  return h("a", { href: link({ page: "network", job, unit }), onclick }, text);
 }
 
 export function certificateCard({ certificate: { job, found, problem }, jobs }) {
-  return card(
+  return wideCard(
     TITLE,
     chooser(job, jobs.filter((one) => one.own), found),
     problem ? notice(problem) : found ? details(found) : note("Loading…"),

@@ -34,9 +34,9 @@ export function clock(ms, spanMs = 3.6e6) {
   return new Date(ms).toLocaleString(undefined, options);
 }
 
-export function rate(perSecond) {
-  if (perSecond >= 1) return `${rounded(perSecond)} units/s`;
-  return perSecond >= 1 / 60 ? `${rounded(perSecond * 60)} units/min` : `${rounded(perSecond * 3600)} units/h`;
+export function rate(perSecond, noun) {
+  if (perSecond >= 1) return `${rounded(perSecond)} ${noun}s/s`;
+  return perSecond >= 1 / 60 ? `${rounded(perSecond * 60)} ${noun}s/min` : `${rounded(perSecond * 3600)} ${noun}s/h`;
 }
 
 export function energy(kwh) {

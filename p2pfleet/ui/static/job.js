@@ -1,12 +1,13 @@
 // The researcher's page for one job: when is it done, and can I trust it?
 
+import { unitLink } from "./certificate.js";
 import { barChart } from "./charts.js";
 import { h } from "./dom.js";
 import { count, duration, number, rounded, sentence } from "./format.js";
 import { jobState, progressBar, progressText } from "./jobs.js";
-import { badge, card, foreign, hero, isCaught, note, notice, peerName, table, tiles, verdict, wideCard } from "./parts.js";
+import { badge, card, command, foreign, hero, isCaught, note, notice, peerName, table, tiles, verdict, wideCard } from "./parts.js";
 import { act, link, toast } from "./session.js";
-import { stakes } from "./stakes.js";
+import { resultsCommand, stakes } from "./stakes.js";
 import { scheduleCard, steeringButtons } from "./steering.js";
 import { unitMapCard } from "./unit-map.js";
 
@@ -19,18 +20,18 @@ export function jobPage(data) {
   if (!job) return [hero("warning", data.problem, h("p", h("a", { href: link({ page: "jobs" }) }, "Show all jobs")))];
   const age = data.account_age_s > 30 && note(`As of ${duration(data.account_age_s)} ago: a large job is summarised less often.`);
   return [
-    stateCard(job, account),
-    job.steerable && job.state === "active" && scheduleCard(job),
+    stateCard(data),
+    data.live && job.steerable && job.state === "active" && scheduleCard(job),
     job.basis && trustCard(job),
     throughputCard(data),
     job.own && unitMapCard(job, data.map),
     job.failures.length > 0 && failuresCard(job),
     volunteersCard(account, data.reputation ?? [], job.silent ?? [], age),
-    disputesCard(account),
+    disputesCard(job, account),
   ];
 }
 
-function stateCard(job, account) {
+function stateCard({ job, account, live, folder_option: folder }) {
   const [tone, words] = jobState(job);
   const active = job.state === "active";
   const lastedMs = active ? Date.now() - job.published_ms : account?.course.closed_ms - job.published_ms;
@@ -42,8 +43,18 @@ function stateCard(job, account) {
     h("div.spread.note", h("span", progressText(job), lastedMs > 0 && ` · ${duration(lastedMs / 1000)}${active ? " so far" : ""}`), h("span.mono", job.id.slice(0, 12))),
     job.reason && notice(foreign(sentence(job.reason))),
     job.silent?.length > 0 && notice(`${count(job.silent.length, "volunteer")} with units of this job ${job.silent.length > 1 ? "have" : "has"} gone silent; see Volunteers below.`),
-    job.own && [stakes(job), controls(job, active)],
+    job.own && [stakes(job, folder), live ? controls(job, active) : commands(job, folder)],
   );
+}
+
+/** Without a node, a command does what the buttons would. */
+function commands(job, folder) {
+  const canResume = job.steerable && (job.paused || job.state === "expired");
+  return [
+    note("No node is running for this job, so this is what was stored. To write its results:"),
+    resultsCommand(job, folder),
+    canResume && [note("To go on:"), command(`p2pfleet job resume ${job.id.slice(0, 12)}${folder}`)],
+  ];
 }
 
 function controls(job, active) {
@@ -133,23 +144,23 @@ function volunteersCard(account, reputation, silent, age) {
     verdict(records.get(peer)),
     number(account.executed[peer] ?? 0),
     number(shares.get(peer)?.votes ?? 0),
-    number(records.get(peer)?.contradicted ?? 0),
+    number(shares.get(peer)?.against ?? 0),
     records.get(peer)?.score.toFixed(2) ?? "–",
   ];
   return wideCard(
     "Volunteers",
     peers.length
-      ? table(["Volunteer", "Record", ">Computed", ">Accepted", ">Wrong, in all jobs", ">Reputation"], peers.slice(0, ROWS_SHOWN).map(row))
+      ? table(["Volunteer", "Record", ">Computed", ">Accepted", ">Overruled", ">Reputation"], peers.slice(0, ROWS_SHOWN).map(row))
       : note("No volunteer has returned a result yet."),
     peers.length > ROWS_SHOWN && note(`And ${number(peers.length - ROWS_SHOWN)} more.`),
     age,
   );
 }
 
-function disputesCard(account) {
+function disputesCard(job, account) {
   if (!account) return null;
   const units = (one) => (one.units > 1 ? `${number(one.unit)}–${number(one.unit + one.units - 1)}` : number(one.unit));
-  const row = (one) => [units(one), one.by_word ? "Executed here" : count(one.votes, "vote"), one.against.map((peer) => [peerName(peer), " "])];
+  const row = (one) => [job.own ? unitLink(job.id, one.unit, units(one)) : units(one), one.by_word ? "Executed here" : count(one.votes, "vote"), one.against.map((peer) => [peerName(peer), " "])];
   const shown = account.disputes.slice(0, ROWS_SHOWN);
   const more = account.disputed - shown.reduce((sum, one) => sum + (one.units ?? 1), 0);
   return wideCard(

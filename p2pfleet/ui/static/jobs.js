@@ -1,7 +1,7 @@
 // The list of jobs, and how one job's progress is described.
 
 import { h } from "./dom.js";
-import { count, duration, number, rate, sentence } from "./format.js";
+import { clock, count, duration, number, rate, sentence } from "./format.js";
 import { badge, command, foreign, hero, note, notice, onlyVolunteers, peerName, table, wideCard } from "./parts.js";
 import { link } from "./session.js";
 import { stakes } from "./stakes.js";
@@ -9,32 +9,41 @@ import { stakes } from "./stakes.js";
 const OTHERS_SHOWN = 50;
 
 /** The tone and a few words for the state of a job. */
-export function jobState(job) {
-  if (job.state === "active") {
-    if (job.paused) return ["paused", "Paused"];
-    if (job.collecting && (!job.steerable || job.uncollected?.expired)) return ["busy", "Collecting the results"];
-    if (job.reason && !job.running) return ["paused", "Waiting"];
-    if (job.done >= job.expected) return ["busy", "Checking the results"];
-    return ["busy", job.left_s == null ? "Running" : `About ${duration(job.left_s)} left${job.certified ? ", plus checks" : ""}`];
-  }
-  if (job.state !== "completed") return ["idle", sentence(job.state).slice(0, -1)];
-  return job.failed ? ["warning", `Done, ${count(job.failed, "unit")} failed`] : ["good", "Done"];
+export function jobState({ summary, failed }) {
+  const { state, activity, done, final, left_s: leftS } = summary;
+  if (state === "paused") return ["paused", "Paused"];
+  if (state === "collecting") return ["busy", "Collecting the results"];
+  if (activity === "waiting") return ["paused", "Waiting"];
+  if (activity === "checking") return ["busy", "Checking the results"];
+  if (state === "active") return ["busy", leftS == null ? "Running" : `About ${duration(leftS)} left${done > final ? ", plus checks" : ""}`];
+  if (state !== "completed") return ["idle", sentence(state).slice(0, -1)];
+  return failed ? ["warning", `Done, ${count(failed, "unit")} failed`] : ["good", "Done"];
 }
 
-export function progressBar(job) {
-  const part = (state) => h(`span.${state}`, { style: { width: `${(100 * job[state]) / job.expected}%` } });
-  const range = { role: "progressbar", "aria-label": "Units done", "aria-valuemax": job.expected, "aria-valuenow": job.done };
-  return h("div.progress", range, ["settled", "certified", "failed"].map(part));
+export function progressBar({ summary: { noun, total, done, final } }) {
+  const part = (kind, amount) => h(`span.${kind}`, { style: { width: `${(100 * amount) / Math.max(1, total)}%` } });
+  const range = { role: "progressbar", "aria-label": sentence(`${noun}s done`).slice(0, -1), "aria-valuemax": total, "aria-valuenow": done ?? 0 };
+  return h("div.progress", range, part("settled", final), part("certified", (done ?? final) - final));
 }
 
-export function progressText(job) {
-  const final = job.certified && `${number(job.settled)} final, ${number(job.certified)} not yet final`;
-  return [`${number(job.done)} of ${job.expected > job.units ? "about " : ""}${count(job.expected, "unit")}`, final, !job.paused && job.rate && rate(job.rate), job.volunteers && count(job.volunteers, "volunteer")]
+export function progressText({ summary }) {
+  const { state, noun, total, exact, more, done, final, rate: perSecond, volunteers } = summary;
+  return [
+    `${number(done ?? 0)} of ${exact ? "" : "about "}${count(total, noun)}${more ? " so far" : ""}`,
+    state === "active" && done > final && `${number(final)} final`,
+    perSecond && rate(perSecond, noun),
+    volunteers && count(volunteers, "volunteer"),
+  ]
     .filter(Boolean)
     .join(" · ");
 }
 
-export const jobSummary = (job) => jobLine(job, job.own && stakes(job));
+const jobsCard = (title, jobs, folder) => jobs.length > 0 && wideCard(title, jobs.map((job) => jobLine(job, stakes(job, folder))));
+
+/** The cards of the own jobs, and of those that ran with --local. */
+export function storedJobs({ jobs = [], local_jobs: local = [], folder_option: folder }) {
+  return [jobsCard("Your jobs", jobs.filter((job) => job.own), folder), jobsCard("Local jobs", local, "")];
+}
 
 /** A job's name, state and progress. */
 export function jobLine(job, ...more) {
@@ -43,19 +52,20 @@ export function jobLine(job, ...more) {
     { "data-key": job.id },
     h("div.spread", h("h3", h("a", { href: link({ page: "job", job: job.id }) }, foreign(job.name))), badge(...jobState(job))),
     progressBar(job),
-    h("div.spread.note", h("span", progressText(job)), h("span.mono", job.id.slice(0, 12))),
+    h("div.spread.note", h("span", progressText(job)), h("span", job.published_ms && `${clock(job.published_ms, Infinity)} · `, h("span.mono", job.id.slice(0, 12)))),
     job.reason && (job.state === "active" || job.uncollected) && notice(foreign(sentence(job.reason))),
     more,
   );
 }
 
-export function jobsPage({ jobs, status, folder_option: folder }) {
-  const own = jobs.filter((job) => job.own);
+export function jobsPage(data) {
+  const { jobs, local_jobs: local = [], status, folder_option: folder } = data;
+  const own = [...jobs.filter((job) => job.own), ...local];
   const others = jobs.filter((job) => !job.own);
   const active = own.filter((job) => job.state === "active" && !job.paused).length;
   const paused = own.filter((job) => job.paused).length;
   const yours = (jobs, state) => `${count(jobs, "job")} of yours ${jobs > 1 ? "are" : "is"} ${state}.`;
-  const row = (job) => [[foreign(job.name), job.purpose && note(foreign(job.purpose))], job.subject, peerName(job.publisher), [job.state, job.reason && note(foreign(job.reason))], number(job.units)];
+  const row = (job) => [[foreign(job.name), job.purpose && note(foreign(job.purpose))], job.subject, peerName(job.publisher), [job.summary.state, job.reason && note(foreign(job.reason))], number(job.units)];
   const open = others.filter((job) => job.state === "active").length;
   let answer = hero("idle", "You have not published a job from this node.", note("Publish one, and it appears here:"), command(`p2pfleet submit MODEL.onnx INPUTS${folder}`));
   if (active) answer = hero("busy", yours(active, "active"));
@@ -64,7 +74,7 @@ export function jobsPage({ jobs, status, folder_option: folder }) {
   else if (onlyVolunteers(status)) answer = hero(open ? "busy" : "idle", `This node knows of ${open ? count(open, "active job") : "no active job"}.`, note("The project does not list this node as a publisher."));
   return [
     answer,
-    own.length > 0 && wideCard("Your jobs", own.map(jobSummary)),
+    storedJobs(data),
     others.length > 0 && wideCard(onlyVolunteers(status) && !own.length ? "Jobs" : "Other publishers' jobs", table(["Job", "Subject", "Publisher", "State", ">Units"], others.slice(0, OTHERS_SHOWN).map(row))),
   ];
 }

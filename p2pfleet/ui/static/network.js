@@ -30,6 +30,11 @@ export function networkPage(data) {
   ];
 }
 
+/** What a publisher's data folder has, without its node. */
+export function storedNetwork(data) {
+  return [data.reputation && reputationCard(gather(data)), data.certificate && certificateCard(data)];
+}
+
 function overview(peers, data) {
   const up = peers.filter((one) => one.up).length;
   // The user's publisher is no node of the testnet, and is not missed while it does not run.

@@ -83,7 +83,7 @@ export function hoursCard(data) {
     "Hours",
     data,
     { keys: ["windows"], read: (form) => ({ windows: all(form, ".window").map(window) }) },
-    note("Compute only in these hours, by the node's clock. With none, at any time."),
+    note(`Compute only in these hours, by the node's clock (${data.settings.time_zone}). With none, at any time.`),
     data.settings.values.windows.map(row),
     h("button", { type: "button", onclick: add }, "Add hours"),
   );

@@ -46,19 +46,25 @@ export function post(name, params = {}, node = route().node) {
   return request(`api/actions/${name}`, { method: "POST", headers: { "Content-Type": "application/json" }, body });
 }
 
+const SLOW_MS = 300;
 const underWay = new Set();
+const keyOf = (name, params, node) => JSON.stringify([name, params, node ?? route().node]);
+export const isUnderWay = (...action) => underWay.has(keyOf(...action));
 
 /** Post an action and refresh the page. After an error, or while it is under way already, it resolves to undefined. */
 export async function act(name, params, node) {
-  const key = JSON.stringify([name, params, node ?? route().node]);
+  const key = keyOf(name, params, node);
   if (underWay.has(key)) return;
   underWay.add(key);
+  document.body.setAttribute("aria-busy", "true");
+  setTimeout(() => underWay.has(key) && refresh(), SLOW_MS);
   try {
     return await post(name, params, node);
   } catch (error) {
     toast(error.status ? error.message : "The dashboard is not reachable.", { stays: true });
   } finally {
     underWay.delete(key);
+    if (!underWay.size) document.body.removeAttribute("aria-busy");
     refresh();
   }
 }

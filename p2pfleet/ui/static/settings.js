@@ -10,7 +10,7 @@ import { hoursCard, programsCard, publishersCard } from "./preferences.js";
 import { profileCard } from "./profile.js";
 import { sharesCard } from "./projects.js";
 import { act } from "./session.js";
-import { stateHero } from "./state.js";
+import { isHeld, stateHero } from "./state.js";
 import { upkeepCard } from "./upkeep.js";
 
 const LEVELS = { problem: "bad", warning: "warning", unknown: "idle", ok: "good" };
@@ -20,7 +20,10 @@ export function settingsPage(data) {
   const computes = status.slots > 0;
   const editable = computes && settings?.sensors;
   return [
-    stateHero(status, editable && note("A limit applies as soon as you change it, and is saved in ", h("span.mono", settings.file))),
+    stateHero(status, [
+      editable && note("A limit applies as soon as you change it, and is saved in ", h("span.mono", settings.file)),
+      isHeld(status, data.timeline?.now_ms) && h("div.buttons", { "data-key": "resume" }, h("button.primary", { onclick: () => act("resume") }, "Resume")),
+    ]),
     settings?.sensors && [limitsCards(data), (computes || settings.values.windows.length > 0) && hoursCard(data)],
     editable && settings.values.pause_for_programs && programsCard(data),
     editable && profileCard(data),

@@ -2,9 +2,10 @@
 
 import { h } from "./dom.js";
 import { clock, count, duration, number, sentence } from "./format.js";
-import { badge, command, foreign, note, notice, wideCard } from "./parts.js";
+import { command, foreign, notice } from "./parts.js";
 
-const nounOf = (job) => (job.rows ? "row" : "unit");
+const NO_NODE = "no node is running here";
+const nounOf = (job) => job.summary.noun;
 
 export function atStake(job) {
   const { at_stake: most } = job.uncollected;
@@ -18,12 +19,12 @@ function uncollected(job) {
   if (away) return `Unknown, because ${away}.`;
   if (halted) return collecting(job);
   if (rows) return `About ${count(rows, `finished ${noun}`)}, only at hosts or volunteers.`;
-  const unchecked = job.rows ? job.rows.computed - job.rows.settled : job.certified;
+  const unchecked = job.summary.done - job.summary.final;
   return unchecked ? `None. This machine has yet to check ${count(unchecked, `fetched ${noun}`)}.` : `No finished ${noun}, as far as other nodes have said.`;
 }
 
 function collecting(job) {
-  const [safe, most, noun] = [job.rows?.settled ?? job.settled, job.uncollected.at_stake, nounOf(job)];
+  const [safe, most, noun] = [job.summary.final, job.uncollected.at_stake, nounOf(job)];
   if (!most) return "Asking the other nodes what they hold.";
   const range = { role: "progressbar", "aria-label": "Results collected", "aria-valuemax": safe + most, "aria-valuenow": safe };
   return [`Collecting: ${count(safe, noun)} checked, about ${number(most)} to go.`, h("div.progress.thin", range, h("span.settled", { style: { width: `${(100 * safe) / Math.max(1, safe + most)}%` } }))];
@@ -51,22 +52,12 @@ function expiryNotice(job, remedy) {
   return notice(`It expires in ${duration(leftS)}, ${then}. ${remedy}`);
 }
 
-/** The facts and the notice for a job of a running node. */
-export function stakes(job) {
+/** The facts and the notice for an own job. `folder` is the option that names its data folder. */
+export function stakes(job, folder) {
   const later = job.steerable && !job.paused && !job.kept_ms ? " For more time, change its expiry on its page." : "";
-  return [terms(job, job.uncollected && uncollected(job)), expiresSoon(job) && expiryNotice(job, `This node collects them while it runs and reaches their holders.${later}`)];
+  const isStored = job.uncollected?.out_of_reach === NO_NODE;
+  const remedy = isStored ? "To collect them, start the node, or run:" : `This node collects them while it runs and reaches their holders.${later}`;
+  return [terms(job, job.uncollected && uncollected(job)), expiresSoon(job) && [expiryNotice(job, remedy), isStored && resultsCommand(job, folder)]];
 }
 
-/** The unfinished jobs in the data folder of a node that does not run. */
-export function storedTasksCard({ unfinished, folder_option: folder }) {
-  const task = (job) =>
-    h(
-      "article.job",
-      { "data-key": job.id },
-      h("div.spread", h("h3", foreign(job.name)), badge(job.state === "paused" ? "paused" : "idle", sentence(job.state).slice(0, -1))),
-      h("p.note.mono", job.id.slice(0, 12)),
-      terms(job, isHeld(job) && "Unknown, because no other node was asked."),
-      expiresSoon(job) && [expiryNotice(job, "To collect them, start the node, or run:"), command(`p2pfleet job results ${job.id.slice(0, 12)} --output results-${job.id.slice(0, 12)}${folder}`)],
-    );
-  return unfinished?.length > 0 && wideCard("Your unfinished jobs", note("As they were when a node last ran here."), unfinished.map(task));
-}
+export const resultsCommand = ({ id }, folder) => command(`p2pfleet job results ${id.slice(0, 12)} --output results-${id.slice(0, 12)}${folder}`);

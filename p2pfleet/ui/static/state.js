@@ -8,6 +8,12 @@ import { upgradeButton } from "./upkeep.js";
 
 const PAUSES = [["1 hour", 1], ["4 hours", 4], ["8 hours", 8], ["1 day", 24], ["1 week", 168]];
 
+const reword = (text) => text.replace("run 'p2pfleet resume'", "press Resume").replace("; run 'p2pfleet upgrade'", "");
+/** Whether the owner's pause is in force. */
+export const isHeld = ({ energy: { order } }, nowMs = Date.now()) => order && order.kind !== "auto" && (order.until_ms ?? Infinity) > nowMs;
+/** Limits that only wait for a source's data count as one. */
+const lacksData = ({ text }) => text.startsWith("no data on");
+
 /** The other limits that are against computing now. */
 const otherLimits = (status) => status.energy.limits.filter(({ preference }) => preference && preference !== status.state.setting);
 
@@ -21,7 +27,7 @@ export function heldBy(status, key) {
 }
 
 /** The state as a page's headline. */
-export function stateHero(status, more, reword = (text) => text) {
+export function stateHero(status, more) {
   if (!status.slots && !status.paused) return hero("idle", "This node does not compute for others.", more);
   const state = status.state;
   return hero(state.kind === "computing" ? "busy" : state.kind, foreign(sentence(reword(state.sentence))), more);
@@ -30,8 +36,7 @@ export function stateHero(status, more, reword = (text) => text) {
 export function stateCard(data) {
   const { status, works_on: [job, ...others] } = data;
   const state = status.state;
-  const reword = (text) => text.replace("run 'p2pfleet resume'", "press Resume").replace("; run 'p2pfleet upgrade'", "");
-  if (state.kind !== "computing" || !job) return stateHero(status, details(data), reword);
+  if (state.kind !== "computing" || !job) return stateHero(status, details(data));
   const publisher = [nameOf(job.publisher) ? "" : "publisher ", peerName(job.publisher)];
   return hero(
     "busy",
@@ -61,17 +66,18 @@ function details({ status, settings, timeline, warnings, doctor, upkeep, outdate
   if (!status.slots && !status.paused) return [notices, h("p", h("a", { href: link({ page: "jobs" }) }, "Show its jobs"))];
   const change = (selector, setting, text) => Object.hasOwn(settings?.values ?? {}, setting) && h(selector, { "data-key": setting, href: link({ page: "settings", setting }) }, text);
   const { kind, setting } = status.state;
-  const { order } = status.energy;
-  const held = order && order.kind !== "auto" && (order.until_ms ?? Infinity) > (timeline?.now_ms ?? Date.now());
+  const held = isHeld(status, timeline?.now_ms);
+  const silent = otherLimits(status).filter(lacksData).slice(1);
   const pauseFor = (event) => {
     event.preventDefault();
     act("pause", { for_ms: event.target.elements.hours.value * 3_600_000 });
   };
-  const main = change(kind === "computing" ? "a.button" : "a.button.primary", setting, "Change this limit");
+  const main = change(kind === "computing" || setting === "pause_on_drive" ? "a.button" : "a.button.primary", setting, "Change this limit");
   return [
     kind === "paused" && status.resumes_ms > 0 && note(`That is in ${duration(status.resumes_ms / 1000)}.`),
     kind === "paused" && remedies(status).map((text) => note(foreign(text))),
-    kind === "paused" && otherLimits(status).map(({ preference, text }) => note(`Also: ${text}. `, change("a", preference, "Change"))),
+    kind === "paused" && otherLimits(status).filter((one) => !silent.includes(one)).map(({ preference, text }) => note(`Also: ${text}. `, change("a", preference, "Change"))),
+    kind === "paused" && silent.length > 0 && note(`${count(silent.length, "more limit")} also lack${silent.length > 1 ? "" : "s"} data.`),
     notices,
     h(
       "div.buttons",

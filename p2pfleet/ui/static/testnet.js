@@ -2,18 +2,11 @@
 
 import { h } from "./dom.js";
 import { isGone } from "./peers.js";
-import { act, link, refresh } from "./session.js";
-
-let publishing = false;
+import { act, isUnderWay, link } from "./session.js";
 
 export function publishButton({ members }) {
-  const onclick = async (event) => {
-    if (publishing || event.detail > 1) return;
-    publishing = true;
-    refresh();
-    await act("publish");
-    publishing = false;
-  };
+  const publishing = isUnderWay("publish");
+  const onclick = (event) => event.detail > 1 || act("publish");
   return members[0].kind === "publisher" && h("button.primary", { "data-key": "publish", disabled: publishing, onclick }, publishing ? "Publishing…" : "Publish a job");
 }
 
@@ -22,8 +15,11 @@ export const nodeLink = (member) => h("a", { href: link({ page: member.kind === 
 export function controls({ members }) {
   const row = (member) => {
     const stopped = member.process === "stopped";
-    const button = (action, label, disabled) =>
-      h(`button.small.${action}`, { "aria-label": `${label} ${member.name}`, disabled, onclick: () => act(action, {}, member.key) }, label);
+    const button = (action, label, unfit) => {
+      const busy = isUnderWay(action, {}, member.key);
+      const onclick = (event) => event.detail > 1 || act(action, {}, member.key);
+      return h(`button.small.${action}`, { "aria-label": `${label} ${member.name}`, disabled: unfit || busy, onclick }, busy ? `${label}…` : label);
+    };
     return h(
       "li",
       { "data-key": member.key },

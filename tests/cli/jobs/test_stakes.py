@@ -12,18 +12,21 @@ from msgspec.structs import astuple, replace
 from p2pfleet.adapters.store import SqliteStore
 from p2pfleet.core.effects import CloseJob, SaveJob
 from p2pfleet.core.errors import ExitCode
+from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.core.wire.messages import KeptManifest, job_id
 from p2pfleet.jobs.group import JobGroup, Member
 from p2pfleet.jobs.job_note import SUBMITTED, JobNote, RetryOf
 from p2pfleet.jobs.task_record import VERSION, Origin, Part, Record, Segment
+from p2pfleet.node.data_dir import join_network
+from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.publisher.parts.view import retried_view, task_view
-from p2pfleet.runtime.crypto.signing import Signer
 from p2pfleet.tables.inputs.row_index import RowIndexWriter, row_index_path
 from tests.cli.conftest import document
 from tests.cli.fake_node import DONE, JOB, OTHER, job
 from tests.core.samples import manifest
 
 HOUR_MS = 3_600_000
+NETWORK = NetworkFile(NetworkParameters("lab"))
 NO_HOST = "the project's host cannot be reached"
 ROWS = {"total": 1_500_000, "computed": 1_200_000, "settled": 1_200_000}
 
@@ -45,8 +48,9 @@ def task(**changes):
 def stored_job(home, hours, state="active", kept=False):
     """Store an own job that lives for 14 days and expires in ``hours``, and return its id."""
     (home / SUBMITTED).mkdir(parents=True, exist_ok=True)
-    signer, expires_ms = Signer(bytes(32)), at(hours)
-    terms = manifest(publisher=signer.peer, name="digits")
+    join_network(home, NETWORK)
+    signer, expires_ms = folder_key(home), at(hours)
+    terms = manifest(publisher=signer.peer, network=NETWORK.id, name="digits")
     terms = KeptManifest(*astuple(terms)) if kept else terms
     sealed = signer.seal(
         replace(terms, issued_ms=expires_ms - 336 * HOUR_MS, expires_ms=expires_ms)
@@ -81,14 +85,15 @@ def test_status_without_a_node_lists_a_task_with_the_expiry_of_its_earliest_open
     assert "No node is running" in shown.stderr
     for phrase in (
         f"{short} embed model: active", "from /data/in.csv to /data/out.parquet",
-        "uncollected: unknown", "it expires in 2 d 2 h", f"p2pfleet job results {short} --output",
+        "because no node is running here", "it expires in 2 d 2 h",
+        f"p2pfleet job results {short} --output",
         f"p2pfleet job set {short} --expires-h", "p2pfleet job list --own",
     ):  # fmt: skip
         assert phrase in shown.stdout
     (one,) = found["unfinished"]
     assert (one["input"], one["output"]) == ("/data/in.csv", "/data/out.parquet")
     assert "it expires in 2 d 2 h" in one["notice"]
-    assert "uncollected" not in one
+    assert one["uncollected"]["out_of_reach"] == "no node is running here"
 
 
 @pytest.mark.parametrize(
@@ -146,13 +151,11 @@ def test_a_stored_retry_is_listed_as_the_job_that_it_retries(invoke, home):
     assert "job set" not in one["notice"]
 
 
-def test_a_task_without_a_recorded_input_has_the_name_in_its_row_index(invoke, home, node):
+def test_a_task_without_a_recorded_input_has_the_name_in_its_row_index(invoke, home):
     old = stored_task(home, stored_job(home, 200), input="")
     with RowIndexWriter(row_index_path(home, old)) as index:
         index.add(pa.record_batch({"text": ["a"]}), [0], [0], {}, source="old.csv")
-    node.answers["jobs"] = lambda _: [task(id=old)]
     assert unfinished(invoke)[0]["input"] == "old.csv"
-    assert document(invoke("job", "list", "--json"))[0]["input"] == "old.csv"
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,11 @@ const WAIT_MAX = 30;
 export class Connection {
   /** @type {WebSocket | null} */ #socket = null;
   /** @type {{order: Order, size: number, left: number, parts: Bytes[]} | null} */ #incoming = null;
+  /** @type {{model: string, parts: Bytes[]}} What has arrived of a model. It outlasts the connection. */
+  #begun = { model: "", parts: [] };
+  /** @type {Map<string, number>} The bytes that were ever received of each job's model. */
+  #received = new Map();
+  #job = "";
   #silent = 0;
   #wait = 0;
   #backoff = 1;
@@ -22,6 +27,11 @@ export class Connection {
   /** @param {Listener} listener */
   constructor(listener) {
     this.#listener = listener;
+  }
+
+  /** Return how many bytes of the model of the last `load` are here, and how many were received in all. */
+  downloaded() {
+    return { have: this.#begun.parts.reduce((sum, part) => sum + part.length, 0), received: this.#received.get(this.#job) ?? 0 };
   }
 
   tick() {
@@ -71,15 +81,23 @@ export class Connection {
       const order = JSON.parse(data);
       if (order.type === "beat") this.#backoff = 1;
       if (order.type === "drop") this.#incoming = null;
+      if (order.type === "load") this.#job = `${order.model} ${order.name}`;
+      if (order.type === "load" && order.model !== this.#begun.model) this.#begun = { model: order.model, parts: [] };
       if (!("sizes" in order)) return this.#listener.order(order, []);
       const size = order.sizes.reduce((sum, one) => sum + one);
-      this.#incoming = { order, size, left: size, parts: [] };
+      const isModel = order.type === "model";
+      if (isModel && !order.start) this.#begun.parts = [];
+      this.#incoming = { order, size: size + (isModel ? order.start : 0), left: size, parts: isModel ? this.#begun.parts : [] };
     } else if (this.#incoming) {
       const { order, size, parts } = this.#incoming;
       const left = (this.#incoming.left -= data.byteLength);
       parts.push(new Uint8Array(data));
-      if (order.type === "model") this.#listener.progress(1 - left / size);
+      if (order.type === "model") {
+        this.#received.set(this.#job, (this.#received.get(this.#job) ?? 0) + data.byteLength);
+        this.#listener.progress(1 - left / size);
+      }
       if (left > 0) return;
+      if (order.type === "model") this.#begun.parts = [];
       this.#incoming = null;
       this.#listener.order(order, parts);
     }

@@ -144,7 +144,7 @@ class Session {
       case "model":
         this.#answer(order.id, "Loading the model", async (job) => {
           const loaded = await job.load(order.type === "model" ? payload : undefined);
-          return [{ type: loaded ? "loaded" : "missing" }];
+          return [loaded ? { type: "loaded" } : this.#missing(job)];
         });
         break;
       case "run":
@@ -159,6 +159,17 @@ class Session {
         });
     }
     this.#render();
+  }
+
+  /**
+   * Ask for the rest of a job's model, unless that would exceed what the visitor has agreed to.
+   * @param {Job} job
+   */
+  #missing(job) {
+    const { download: agreed, visitor } = document.body.dataset;
+    const { have, received } = this.#connection.downloaded();
+    if (visitor && received + job.terms.size - have > Number(agreed)) throw new Error("downloading its model again would exceed the agreed size");
+    return { type: "missing", have };
   }
 
   /**

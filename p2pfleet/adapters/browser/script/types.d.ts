@@ -29,7 +29,7 @@ interface Script {
 
 type Order =
   | Load
-  | { type: "model"; id: number; sizes: number[] }
+  | { type: "model"; id: number; sizes: number[]; start: number }
   | { type: "weights"; id: number; sizes: number[]; offset: number }
   | { type: "adapter"; id: number }
   | { type: "run"; id: number; sizes: number[]; limit: number }

@@ -37,8 +37,10 @@ export function status(state, detail) {
 
 /** @param {boolean} on */
 export function running(on) {
+  const hadFocus = document.activeElement === part(on ? "start" : "stop");
   part("start").hidden = part("notice").hidden = on;
   part("stop").hidden = !on;
+  if (hadFocus) part(on ? "stop" : "start").focus();
   if (!on) part("job").hidden = true;
   part("totals").hidden = !on && !items;
 }
