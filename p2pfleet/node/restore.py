@@ -7,7 +7,7 @@ never prevents the start.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Container, Iterable, Mapping
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
@@ -92,11 +92,8 @@ async def restore(
                 note = await trio.to_thread.run_sync(JobNote.read, notes, stored.job.hex())
                 for event in await trio.to_thread.run_sync(_noted, note, stored.job):
                     await submit(event)
-    frames = store.frames() if with_frames else iter(())
-    while page := await trio.to_thread.run_sync(lambda: list(islice(frames, FRAMES_AT_ONCE))):
-        chunk = [frame for of, frame in page if of in jobs]
-        for frame in await trio.to_thread.run_sync(_verified, chunk, VerifiedFrame, "a frame"):
-            await submit(ev.FrameRestored(frame))
+    if with_frames:
+        await _frames(submit, store, jobs)
     for known, manifest in jobs.items():
         if manifest is not None and manifest.trust.ringers is not None:
             ringers = await trio.to_thread.run_sync(_ringers, notes, known, manifest)
@@ -137,6 +134,14 @@ async def _roster(submit: Submit, store: Store, network: NetworkFile, me: PeerId
     accepted = await _load(store.acceptances, VerifiedAcceptance, "a membership record")
     for one in sorted(accepted, key=acceptance_order):
         await submit(ev.AcceptanceReceived(me, one))
+
+
+async def _frames(submit: Submit, store: Store, jobs: Container[JobId]) -> None:
+    frames = store.frames()
+    while page := await trio.to_thread.run_sync(lambda: list(islice(frames, FRAMES_AT_ONCE))):
+        chunk = [frame for of, frame in page if of in jobs]
+        for frame in await trio.to_thread.run_sync(_verified, chunk, VerifiedFrame, "a frame"):
+            await submit(ev.FrameRestored(frame))
 
 
 def restored_roster(network: NetworkFile, stored: Iterable[Sealed], wall_ms: int) -> Roster:

@@ -6,7 +6,7 @@ import pytest
 from p2pfleet.cli.main import cli
 from tests.e2e.owner.commands import unaccounted, unknown
 from tests.e2e.owner.moves import MOVES
-from tests.e2e.owner.sequence import SEEDS, draw
+from tests.e2e.owner.sequence import SEEDS, TERMINAL, draw
 
 
 def test_every_command_and_option_is_drawn_or_marked_harmless():
@@ -34,3 +34,5 @@ def test_the_steps_depend_only_on_the_seed():
     assert plans == [str(draw(seed)) for seed in SEEDS]
     for drawn in ("several parts", "colleague", "asleep", "killed", "the host and", "--no-collect"):
         assert sum(drawn in plan for plan in plans) >= 3, drawn
+    for step in TERMINAL:
+        assert sum(step.name in plan for plan in plans) >= 5, step.name

@@ -67,6 +67,7 @@ class Program:
     def start(self, words: Sequence[str], folder: Path, log: Path, **flags: bool) -> Command:
         """Start a command in ``folder``, with the ``flags`` that ``small_scale.py`` reads."""
         variables = {f"XDG_{kind}_HOME": str(folder / "home") for kind in ("DATA", "CONFIG")}
+        variables["P2PFLEET_LOCAL_DIR"] = str(folder / "home" / "local")
         variables |= {f"P2PFLEET_TEST_{name.upper()}": "1" * on for name, on in flags.items()}
         wrapped = {
             "variables": variables,

@@ -67,7 +67,7 @@ class Project:
         log = self.folder / "logs" / f"{len(self.commands):02}-{Path(who).name}-{words[0]}"
         folders = self.folder / self.publisher, self.folder / self.host
         jobs = frozenset(job for folder in folders for job in stored_jobs(folder, "active"))
-        line = [*map(str, words), "--json", "--data-dir", who]
+        line = [*map(str, words), "--json", *(["--data-dir", who] if who else [])]
         flags = {"parts": self._parts, "host_down": self.host not in self.nodes}
         command = self.program.start(line, self.folder, log, **flags)
         self.commands.append((self.oracle.step, command, jobs))
@@ -100,7 +100,7 @@ class Project:
 
     def close(self) -> None:
         for _, command, _ in self.commands:
-            family = _family(command)
+            family = family_of(command)
             _signal(family, signal.SIGKILL)
             command.process.wait(PATIENCE_S)
             command.process.stdin.close()
@@ -240,7 +240,7 @@ class Project:
     def asleep(self) -> Iterator[None]:
         """Freeze all that runs on the publisher's machine."""
         commands = filter(None, [self.waiting, self.nodes.get(self.publisher)])
-        processes = [process for command in commands for process in _family(command)]
+        processes = [process for command in commands for process in family_of(command)]
         _signal(processes, signal.SIGSTOP)
         try:
             yield
@@ -328,7 +328,7 @@ def _tasks(folder: Path) -> dict[str, str]:
     return {one["preparer"]: one["task"] for one in records if not one["removed"]}
 
 
-def _family(command: Command) -> list[psutil.Process]:
+def family_of(command: Command) -> list[psutil.Process]:
     with suppress(psutil.NoSuchProcess):
         if not command.ended:
             process = psutil.Process(command.process.pid)

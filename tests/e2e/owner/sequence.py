@@ -7,11 +7,11 @@ import signal
 import time
 from collections.abc import Callable
 from contextlib import closing, nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from tests.e2e.owner import moves
+from tests.e2e.owner import moves, terminal
 from tests.e2e.owner.moves import DETACH, MOVES, NO_COLLECT, SAME_COMMAND, Move
 from tests.e2e.owner.oracle import Fault
 from tests.e2e.owner.program import Program
@@ -90,6 +90,12 @@ _EVENTS = (
     Step("the publisher is killed", lambda project: project.shut_down(signal.SIGKILL)),
     Step("the publisher starts a node", _run_node),
 )
+TERMINAL = (
+    Step("Ctrl-C in the task's command", terminal.interrupt),
+    Step("Ctrl-Z in the task's command, and fg", terminal.suspend),
+    Step("two commands start at once", terminal.start_two_commands),
+    Step("a local task on the same files", terminal.run_local_task),
+)
 
 
 # ---- drawing ---------------------------------------------------------------------------------
@@ -138,6 +144,15 @@ def _first_move(seed: int) -> tuple[Move, list[str]]:
 
 
 def draw(seed: int) -> Plan:
+    """Return the seed's moves, with one step of ``TERMINAL`` after the first results."""
+    plan, chance = draw_moves(seed), random.Random(f"terminal {seed}")
+    steps = list(plan.steps)
+    computed = next(at for at, one in enumerate(steps) if one.name.startswith("volunteers compute"))
+    steps.insert(chance.randint(computed + 2, len(steps)), chance.choice(TERMINAL))
+    return replace(plan, steps=tuple(steps))
+
+
+def draw_moves(seed: int) -> Plan:
     chance = random.Random(seed)
     first, circumstances = _first_move(seed)
     is_own = OWNER in first.publishers and (COLLEAGUE not in first.publishers or seed % 5 != 4)

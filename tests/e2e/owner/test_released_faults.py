@@ -4,7 +4,7 @@ import pytest
 
 from tests.compat.releases import RELEASES
 from tests.e2e.owner.program import open_program
-from tests.e2e.owner.sequence import SEEDS, draw, play
+from tests.e2e.owner.sequence import SEEDS, draw_moves, play
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
@@ -24,6 +24,6 @@ def released(tmp_path_factory):
 
 @pytest.mark.parametrize("move", FAULTS)
 def test_the_first_seed_that_begins_with_a_harmful_move_fails(move, released, tmp_path):
-    plan = next(plan for plan in map(draw, SEEDS) if str(plan.first) == move)
+    plan = next(plan for plan in map(draw_moves, SEEDS) if str(plan.first) == move)
     faults = play(plan, released, tmp_path)
     assert any(one.kind == FAULTS[move] and move in one.step for one in faults), (str(plan), faults)

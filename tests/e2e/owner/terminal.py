@@ -1,0 +1,68 @@
+"""What happens in the owner's terminal beside her moves. None of it may change her task."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from contextlib import suppress
+
+import psutil
+
+from tests.e2e.owner import moves
+from tests.e2e.owner.program import Command
+from tests.e2e.owner.project import EMBED, Project, family_of
+from tests.e2e.owner.rows import ALL_ROWS, read_table
+
+SUSPENDED_S = 12
+"""Longer than a command waits for the answer of a helper process."""
+
+
+def _press(command: Command, number: int) -> None:
+    """Signal the command and those of its children that a terminal's key would reach."""
+    for process in family_of(command):
+        with suppress(ProcessLookupError, psutil.NoSuchProcess):
+            if os.getpgid(process.pid) == os.getpgid(command.process.pid):
+                process.send_signal(number)
+
+
+def interrupt(project: Project) -> None:
+    moves.embed("", project)
+    command = project.waiting
+    with project.volunteers_working():
+        _press(command, signal.SIGINT)
+        project.wait("the end after Ctrl-C", lambda: command.ended)
+    assert command.code in (0, 130), command
+
+
+def suspend(project: Project) -> None:
+    moves.embed("", project)
+    command, since = project.waiting, time.monotonic()
+    _press(command, signal.SIGSTOP)
+    project.wait("a long pause", lambda: command.ended or time.monotonic() > since + SUSPENDED_S)
+    _press(command, signal.SIGCONT)
+    with project.volunteers_working():
+        project.await_rows(len({result.row for result in project.oracle.had}) + 1)
+    assert command.code in (None, 0), command
+
+
+def start_two_commands(project: Project) -> None:
+    """Both need a node, and none runs."""
+    moves.ensure_task(project)
+    project.shut_down()
+    words = project.folder_of_task(), "job", "results", project.task, "--so-far", "--output"
+    both = [project.start(*words, f"{name}.parquet") for name in ("one", "other")]
+    project.wait("the end of both", lambda: all(one.ended for one in both))
+    assert both[0].code == both[1].code, "\n".join(map(str, both))
+    assert not any("is using" in one.stderr for one in both), "\n".join(map(str, both))
+
+
+def run_local_task(project: Project) -> None:
+    """Compute the same rows here, and find that task from the publisher's folder."""
+    table = project.folder / "tried" / f"{len(project.commands)}.parquet"
+    table.parent.mkdir(exist_ok=True)
+    job = project.run("", *EMBED, "--local", "--output", table)["job"]["id"]
+    assert read_table(table).right == ALL_ROWS
+    listed = {one["id"]: one for one in project.run(project.publisher, "job", "list")}
+    assert (listed[job]["local"], listed[job]["summary"]["final"]) == (True, len(ALL_ROWS))
+    assert project.run("", "job", "show", job[:12])["summary"]["state"] == "completed"
