@@ -295,7 +295,7 @@ lock: $(VENV)/.tools
 	@$(MAKE) --no-print-directory check-wheels
 
 # Every pin of the release has a wheel for every system that install.py accepts.
-SYSTEMS := x86_64-pc-windows-msvc aarch64-apple-darwin x86_64-manylinux_2_36 aarch64-manylinux_2_36
+SYSTEMS := x86_64-pc-windows-msvc aarch64-apple-darwin x86_64-manylinux_2_28 aarch64-manylinux_2_28
 
 check-wheels: $(VENV)/.tools
 	@for system in $(SYSTEMS); do \

@@ -31,10 +31,10 @@ jobs:
     runs-on: ${{ matrix.os }}
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version-file: .python-version
 
@@ -88,10 +88,10 @@ jobs:
     runs-on: ${{ matrix.os }}
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version-file: .python-version
       - name: Allow user namespaces
@@ -100,10 +100,9 @@ jobs:
       - name: Install the pinned development packages
         run: |
           python -m pip install --require-hashes --no-deps -r requirements/build.txt
-          python -m uv pip install --require-hashes --no-deps --no-build-isolation -r requirements/dev.txt
-          python -m uv pip install --no-deps --no-build-isolation --editable .
+          python -m uv pip install --system --require-hashes --no-deps --no-build-isolation -r requirements/dev.txt
+          python -m uv pip install --system --no-deps --no-build-isolation --editable .
         env:
-          UV_SYSTEM_PYTHON: "1"
           UV_COMPILE_BYTECODE: "1"
       - name: Run the tests
         run: python -m tests.windows.suites
@@ -114,7 +113,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - name: Look for known vulnerabilities in the packages that the installer pins for Linux

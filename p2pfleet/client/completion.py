@@ -16,11 +16,11 @@ from msgspec.structs import replace
 
 from p2pfleet.client.preparation import Preparation
 from p2pfleet.core.errors import P2pfleetError, option
-from p2pfleet.core.rules.audit import is_too_sparse
 from p2pfleet.core.rules.terms import FIRST_PART_ANSWERS
 from p2pfleet.evidence.row_text import counted
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import CLOSED, JOB, JobView, SubmitReply, with_retries
+from p2pfleet.publisher.parts.course import has_sparse_reuse
 from p2pfleet.publisher.reuse.usable import SPARSE, cause_text
 from p2pfleet.publisher.submit.no_volunteer_timeout import done_units, is_over
 from p2pfleet.tasks.builder import PreparedTask
@@ -116,15 +116,11 @@ class Completion:
 
         Only now is the size of the table known.
         """
-        task, whole = self.task, with_retries(view)
-        basis = whole["basis"]
-        if task.table_rows or not task.request.has_usual_bound:
+        task, basis = self.task, with_retries(view)["basis"]
+        if task.table_rows or not (task.request.has_usual_bound and has_sparse_reuse(view)):
             return False
-        if whole["state"] != "completed" or not (view.get("reused") and basis and basis["rows"]):
-            return False
+        assert basis and basis["rows"]
         task.table_rows = basis["rows"]["settled"]
-        if not is_too_sparse(basis["block"], basis["rows"]["covered"], task.table_rows):
-            return False
         if _spent_limit(task, view) or not await task.can_read_again():
             return False
         self.note(f"some reused rows are computed again: {cause_text(SPARSE)}")

@@ -1,17 +1,21 @@
 """Tasks that reuse rows: their bound, their ways out, and what they must not reuse."""
 
+import threading
+from functools import partial
 from pathlib import Path
 
 import numpy as np
 import onnx
 import pyarrow.parquet as pq
 import pytest
+import trio
 
 from p2pfleet import Client
+from p2pfleet.client.preparation import Preparation
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.tasks.text.encoder import TextEncoder
 from tests.compat.interrupted import computed_units
-from tests.e2e.local import publisher, running_testnet
+from tests.e2e.local import document, publisher, running_testnet
 from tests.reuse.commands import TEXTS, assert_right, causes, command, embed, invoke, vectors
 from tests.support.e2e.jobs import paused, poison
 from tests.support.e2e.rationed_fleet import stalling
@@ -76,6 +80,34 @@ def test_by_default_no_excerpt_of_a_sampled_table_has_a_wide_bound():
     edited = embed([*TEXTS[900:920], "red red red green"], output="edited.parquet")
     assert (edited["basis"]["wrong_share_max"], edited.get("reused", 0)) == (0, 0)
     assert command("verify", "few.parquet")["basis"] == few["basis"]
+
+
+@pytest.mark.parametrize("word", ["pause", "cancel"])
+def test_a_task_is_stopped_before_it_computes_reused_rows_again(node, monkeypatch, word):
+    first, seen = embed(TEXTS[:1000])["job"]["id"], []
+    can_read_again = Preparation.can_read_again
+
+    def look():
+        (task,) = (one for one in node.client.call("jobs") if one["own"] and one["id"] != first)
+        return task
+
+    def resume():
+        seen.append(document("job", "show", look()["id"], fresh=True))  # time for a part to go out
+        node.client.call("job_resume", job=look()["id"])
+
+    async def steered_meanwhile(task):
+        await trio.to_thread.run_sync(partial(document, "job", word, look()["id"], fresh=True))
+        if word == "pause":
+            threading.Thread(target=resume).start()
+        return await can_read_again(task)
+
+    monkeypatch.setattr(Preparation, "can_read_again", steered_meanwhile)
+    done = embed(TEXTS[:100], output="few.parquet", code=int(word == "cancel"))
+    if word == "pause":
+        assert [(one["paused"], one["reused"]) for one in seen] == [(True, 100)]
+        assert done["basis"]["wrong_share_max"] == 0
+    else:
+        assert ("was cancelled" in str(done), look()["reused"]) == (True, 100)
 
 
 def test_stricter_terms_and_anew_compute_again():

@@ -45,8 +45,7 @@ def cancel(output: Output, place: DataDir, job_id: str, no_collect: bool) -> Non
 
     async def body(link: Link) -> JobView:
         before = await reattach.find_job(link, output, job_id)
-        has_long_rows = before.get("postponed") and with_retries(before)["state"] != "cancelled"
-        if is_over(with_retries(before)) and not ("uncollected" in before or has_long_rows):
+        if is_over(with_retries(before)) and not {"uncollected", "awaits_pass"} & before.keys():
             raise CommandFailed(
                 f"the job has already ended ({with_retries(before)['state']}).",
                 "There is nothing to cancel.",

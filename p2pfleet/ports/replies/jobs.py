@@ -349,7 +349,8 @@ class JobView(CoreView, total=False):
     has ``parts``. It is ``prepared`` once they have all rows of its input, and ``preparing`` while
     a client may publish more of them. Until then, ``unpublished`` counts the other rows, if the
     size of the input is known. ``reused`` counts the rows that had a result from an earlier run.
-    ``postponed`` counts the long rows that are published after all others have ended.
+    ``postponed`` counts the long rows that are published after all others have ended. A task
+    that ``awaits_pass`` is completed only so far: a further pass over its input may add parts.
 
     A retried job lists its ``retries``. Its counts stay its own, and ``with_retries`` has the
     fields that differ for all of them together.
@@ -380,6 +381,7 @@ class JobView(CoreView, total=False):
     outlook: OutlookView
     reused: int
     postponed: int
+    awaits_pass: bool
     weighted: bool
     withdrawn: int
     caught: list[str]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from p2pfleet.core.rules.audit import is_too_sparse
 from p2pfleet.evidence.row_text import ROW, at_stake_text
 from p2pfleet.ports.replies.jobs import JobView, UncollectedView, with_retries
 
@@ -35,7 +36,9 @@ def with_course(
         is_steered = record is not None and bool(record.redo)
         if left["halted"] and not left["obstacle"] and (is_stopped or is_steered):
             found["collecting"] = True
-    has_rows_left = record is not None and bool(record.redo or record.postponed)
+    if record is not None and _awaits_pass(view, record):
+        found["awaits_pass"] = True
+    has_rows_left = record is not None and bool(record.redo or found.get("awaits_pass"))
     if with_retries(view)["state"] == "completed" and not has_rows_left:
         found.pop("paused", None)
         return cast("JobView", {**view, **found})
@@ -44,6 +47,20 @@ def with_course(
         found["with_retries"] = {**view["with_retries"], **course}
         course = course if view["state"] == "active" else {}
     return cast("JobView", {**view, **found, **course})
+
+
+def has_sparse_reuse(view: JobView) -> bool:
+    """Whether all rows have a result, but the reused ones give the table too wide a bound."""
+    whole = with_retries(view)
+    basis = whole["basis"]
+    if whole["state"] != "completed" or not (view.get("reused") and basis and basis["rows"]):
+        return False
+    return is_too_sparse(basis["block"], basis["rows"]["covered"], basis["rows"]["settled"])
+
+
+def _awaits_pass(view: JobView, record: Record) -> bool:
+    has_more = record.postponed or (has_sparse_reuse(view) and record.is_held())
+    return bool(has_more) and not record.cancelled
 
 
 def _described(record: Record) -> dict[str, Any]:

@@ -87,8 +87,8 @@ class Steering:
         """
         record = self._steerable(task)
         await self.groups.refresh(task)
-        state = with_retries(self.groups.view(task))["state"]
-        goes_on = state in ("active", *also) or (state == "completed" and record.postponed)
+        state = with_retries(view := self.groups.view(task))["state"]
+        goes_on = state in ("active", *also) or (state == "completed" and "awaits_pass" in view)
         if record.cancelled or not goes_on:
             resume = suggest(
                 "To publish its missing rows again: {}", f"job resume {record.task[:12]}"

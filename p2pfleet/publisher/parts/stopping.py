@@ -63,8 +63,8 @@ class Stopper:
     async def cancel(self, job: JobId, collect: bool = True) -> None:
         """Stop the own parts and the retries of a job. For a task, hold ``groups.changing``."""
         records = self.groups.records
-        record = records.get(job)
-        if record and (record.postponed or self.groups.view(job)["state"] != "completed"):
+        record, view = records.get(job), self.groups.view(job)
+        if record and ("awaits_pass" in view or view["state"] != "completed"):
             await records.keep(replace(record, cancelled=True, paused=False, redo=()))
         await self.stop(self.groups.own_members(job), collect)
 

@@ -181,8 +181,9 @@ class RequestReader:
             self._note("the option for thinking replaces the switch in the requests")
         for key in (key for key in _NUMBERS if key in body):
             name = "max_tokens" if key in _LIMITS else key
-            check_decoding(name, body[key], f"{key} in {where}")
-            own.setdefault(name, int(body[key]) if RANGES[name][2] else body[key])
+            value = body[key] % 2**63 if key == "seed" and type(body[key]) is int else body[key]
+            check_decoding(name, value, f"{key} in {where}")
+            own.setdefault(name, int(value) if RANGES[name][2] else value)
             if self._given.get(key, body[key]) != body[key]:
                 self._note(f"{option(key)} replaces the value in the requests")
         self.stated.update(own)

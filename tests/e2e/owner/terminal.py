@@ -58,11 +58,11 @@ def start_two_commands(project: Project) -> None:
 
 
 def run_local_task(project: Project) -> None:
-    """Compute the same rows here, and find that task from the publisher's folder."""
+    """Compute the same rows here, and find that task without naming a folder."""
     table = project.folder / "tried" / f"{len(project.commands)}.parquet"
     table.parent.mkdir(exist_ok=True)
     job = project.run("", *EMBED, "--local", "--output", table)["job"]["id"]
     assert read_table(table).right == ALL_ROWS
-    listed = {one["id"]: one for one in project.run(project.publisher, "job", "list")}
+    listed = {one["id"]: one for one in project.run("", "job", "list")}
     assert (listed[job]["local"], listed[job]["summary"]["final"]) == (True, len(ALL_ROWS))
     assert project.run("", "job", "show", job[:12])["summary"]["state"] == "completed"
