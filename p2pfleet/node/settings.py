@@ -162,6 +162,8 @@ class Settings:
         try:
             return replace_if_valid(self._file, edited(text, changes, config), load)
         except ConfigError as error:
+            if self._file.exists():
+                load(self._file)  # a mistake that is in the file is reported with its line
             raise usage_error(" ".join(map(_of_field, error.mistakes)), error.advice) from error
 
 

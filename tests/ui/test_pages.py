@@ -1,5 +1,6 @@
 """Test the dashboard's merging of a node's answers: names, warnings and several projects."""
 
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -9,9 +10,10 @@ from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node.data_dir import join_network
 from p2pfleet.node.project.owner.records import folder_key, issued_file
 from p2pfleet.ui import members, pages
-from p2pfleet.ui.fleet import Member
+from p2pfleet.ui.fleet import Fleet, Member
 from p2pfleet.ui.pages import machine_page, peer_names
 from p2pfleet.ui.reader import Entry, NodeReader
+from tests.support.waiting import PATIENCE_S
 
 
 class Answers(NodeReader):
@@ -89,3 +91,19 @@ def test_a_page_that_shows_another_network_cannot_invite(tmp_path):
         members.invite(tmp_path, members.Invite("00" * 32))
     assert issued_file(tmp_path).load() == ()
     assert members.invite(tmp_path, members.Invite(lab.id.hex()))["uses"] == 1
+
+
+def test_the_views_do_not_wait_for_a_restart_in_the_testnet(tmp_path):
+    def restart(number, _):
+        view = threading.Thread(target=lambda: seen.extend(fleet.members()), daemon=True)
+        view.start()
+        view.join(PATIENCE_S)
+        assert [one.key for one in seen] == [str(number)]
+
+    seen, node = [], SimpleNamespace(number=1, label="node 1", publisher=False)
+    testnet = SimpleNamespace(
+        nodes=[node], reload=lambda: None, folder=lambda _: tmp_path, restart=restart
+    )
+    fleet = Fleet(None, testnet)
+    fleet.control("1", "restart")
+    assert seen

@@ -161,7 +161,7 @@ class FigureStore(LazyDatabase):
     def newest(self, publishers: Collection[PeerId], state: str, most: int) -> list[WorkStatement]:
         """Return the statements on the tasks in ``state`` that started last."""
         query = "SELECT body FROM statements WHERE state = ? AND "
-        query += self._counting() if state == "completed" else "publisher IN ({})"
+        query += "publisher IN ({})" if state == "active" else self._counting()
         query += f" ORDER BY started_ms DESC LIMIT {most:d}"
         return self._decoded(self._rows(query, state, among=publishers))
 

@@ -14,6 +14,7 @@ class Progress(msgspec.Struct, frozen=True):
     Attributes:
         exact: Otherwise at least ``done`` has a result or, if ``estimated``, about that much.
         size: How well ``items`` is known.
+        stopped: It has ended before it was completed.
     """
 
     name: str
@@ -25,6 +26,7 @@ class Progress(msgspec.Struct, frozen=True):
     kind: str = ITEMS
     size: Size = "exact"
     estimated: bool = False
+    stopped: bool = False
 
     @property
     def percent(self) -> int:

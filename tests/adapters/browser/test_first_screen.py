@@ -17,6 +17,7 @@ from p2pfleet.ui.public.render import render
 from tests.cli import fake_node
 from tests.sandbox import models
 from tests.sandbox.guarded import guarded
+from tests.support.browser.dashboard import check_looks
 from tests.support.browser.pages import BATTERY, MATMUL, computes_correctly, page_of
 from tests.support.browser.public_page import describe
 
@@ -70,6 +71,30 @@ def test_start_and_its_terms_are_on_the_first_screen(tmp_path: Path) -> None:
             assert on_first_screen(page, "#start"), (width, height)
             assert on_first_screen(page, "#terms"), (width, height)
             assert page.evaluate("document.documentElement.scrollWidth") == width
+
+
+def test_a_phone_gets_no_installer_and_a_page_says_that_its_server_is_gone(tmp_path: Path) -> None:
+    describe(tmp_path, purpose="Which birds sing here?")
+    figures = {
+        "online": 1,
+        "jobs": [],
+        "work": None,
+        "visitors": {"online": 2, "download_bytes": 1},
+    }
+    with tab_browser() as browser:
+        with fake_node.serving(tmp_path) as node, page_of(tmp_path) as place:
+            node.answers["public"] = lambda _: figures
+            url = f"http://127.0.0.1:{place[1]}/"
+            phone = open_tab(browser, url, user_agent="Mozilla/5.0 (iPhone)", **PHONE)
+            assert on_first_screen(phone, "#start")
+            assert not any(one.is_visible() for one in phone.locator("pre").all())
+            check_looks(phone, "public-phone")
+            page = open_tab(browser, url)
+            assert any(one.is_visible() for one in page.locator("pre").all())
+            assert "Machines online\n3" in page.inner_text("body")
+        page.locator("#gone").wait_for()
+        assert not page.is_visible("#start") and "right now" not in page.inner_text("body")
+        check_looks(page, "public-gone")
 
 
 @guarded(300)
@@ -197,5 +222,13 @@ async def test_a_tab_still_shows_what_it_computed_under_earlier_keys() -> None:
             tab.show_figures(TabFigures(did, "", 0))
             await browser.shows(page, "did", did)
             shown.append(await browser.call(page.inner_text, "#did"))
+        await browser.call(page.reload)
+        await browser.call(page.focus, "#start")
+        await browser.call(page.keyboard.press, "Enter")
+        tab = await there.tabs.receive()
+        tab.remember("after a restart")
+        tab.show_figures(TabFigures("4 texts", "", 0))
+        await browser.shows(page, "did", "5 texts, then 4 texts")
+        assert await browser.call(page.evaluate, "document.activeElement.id") == "stop"
     assert shown[:2] == ["9 texts", "9 texts, then 8 prompts"]
     assert shown[-1] == "8 prompts, then 7 texts, then 6 texts, then 5 texts, and more before that"

@@ -52,6 +52,12 @@ def test_the_screen_fits_twenty_lines(terminal, tmp_path, monkeypatch, profile) 
     assert [word for word in wanted if word not in " ".join(screen.split())] == []
 
 
+def test_the_purpose_is_shown_without_its_markdown(invoke, home, tmp_path, monkeypatch) -> None:
+    sandbox(monkeypatch, "A")
+    link = project(tmp_path, purpose="We count **birds** by [their calls](https://example.org).")
+    assert "We count birds by their calls." in invoke("join", link).stderr
+
+
 def test_one_key_shows_all_that_is_agreed_to(terminal, invoke, home, tmp_path, monkeypatch) -> None:
     sandbox(monkeypatch, "A")
     link = project(tmp_path, purpose="Birds.\n" * 9 + "The end.")

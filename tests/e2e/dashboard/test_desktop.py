@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import secrets
+import time
 from types import SimpleNamespace
 
 import httpx
@@ -24,7 +25,7 @@ from p2pfleet.ui.fleet import Fleet
 from p2pfleet.ui.server import serving
 from tests.e2e import local
 from tests.e2e.dashboard.conftest import MARKUP, headline, press
-from tests.support.browser.dashboard import check_layout, visit
+from tests.support.browser.dashboard import check_layout, check_looks, visit
 from tests.support.programs import copy_of_sleep, running
 from tests.support.waiting import wait_until
 from tests.ui.browser import MISSING, find_chromium
@@ -250,11 +251,30 @@ def test_a_refused_limit_goes_back_to_what_is_in_force(desk, page):
     (desk.home / "node.toml").write_text("no_such_key = 1\n")
     try:
         page.get_by_label("Memory", exact=True).select_option("256")
-        expect(page.get_by_role("status")).to_contain_text("no_such_key")
+        expect(page.get_by_role("status")).to_contain_text(
+            re.compile("node.toml.*no_such_key", re.S)
+        )
         expect(page.get_by_label("Memory", exact=True)).to_have_value("1024")
     finally:
         (desk.home / "kept.toml").replace(desk.home / "node.toml")
     assert "status of 400" in page.errors.pop()
+
+
+def test_a_refused_value_is_named_as_in_the_form(desk):
+    with pytest.raises(P2pfleetError) as refused:
+        desk.call("configure", max_others_cpu_pct=500)
+    assert refused.value.message.startswith("Other programs: ")
+    assert not re.search(r"node\.toml|line \d", str(refused.value))
+
+
+def test_settings_resume_a_paused_node_and_name_its_time_zone(desk, page):
+    desk.call("pause")
+    visit(page, f"{desk.url}#page=settings", 360)
+    expect(page.locator("main")).to_contain_text(f"clock ({time.strftime('%Z')})")
+    expect(page.locator("main")).not_to_contain_text("p2pfleet resume")
+    check_looks(page, "settings-paused")
+    press(page, "Resume")
+    expect(headline(page)).to_contain_text("Idle")
 
 
 def test_a_missing_sensor_is_hidden_until_a_limit_needs_it(desk, page):

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import expect
 
+from p2pfleet.evidence.task_summary import summary_of
 from p2pfleet.ui.fleet import Fleet
 from p2pfleet.ui.server import serving
 from tests.e2e.dashboard.conftest import MARKUP, headline, press
@@ -60,9 +61,8 @@ def buttons(page):
 def test_a_task_is_paused_changed_and_resumed_and_gets_all_its_rows(project, page):
     job, main = detached_task(project)["id"], page.locator("main")
     with dashboard(project, page, f"page=job&job={job}"):
-        stored = page.get_by_role("region", name="Your unfinished jobs")
-        expect(stored).to_contain_text(INPUT)
-        expect(stored).to_contain_text("Unknown, because no other node was asked")
+        expect(main).to_contain_text(INPUT)
+        expect(main).to_contain_text("Unknown, because no node is running here")
         check_widths(page, "stored-tasks")
 
         laptop = project.run(project.laptop)
@@ -120,7 +120,7 @@ def test_after_the_expiry_the_page_says_that_results_are_kept(project, page):
     job = detached_task(project)
     page.clock.set_system_time(job["expires_ms"] / 1000 + 7 * 86_400)
     with dashboard(project, page, "page=jobs"):
-        stored = page.get_by_role("region", name="Your unfinished jobs")
+        stored = page.get_by_role("region", name="Your jobs")
         expect(stored).to_contain_text("It has expired. Its finished results are kept")
         expect(stored).to_contain_text("Finished results are kept until")
         expect(stored).to_contain_text(f"job results {job['id'][:12]}")
@@ -134,7 +134,9 @@ def test_a_task_that_is_being_collected_or_has_expired_offers_only_what_it_allow
 
     def alter(route):
         found = route.fetch().json()
-        route.fulfill(json=found | {"job": found.get("job") and found["job"] | changes})
+        if job := found.get("job") and found["job"] | changes:
+            found["job"] = job | {"summary": summary_of(job)}
+        route.fulfill(json=found)
 
     left = {"rows": 150, "at_stake": 150, "out_of_reach": "", "halted": True, "obstacle": ""}
     rows = {"total": 200, "computed": 50, "settled": 50}

@@ -19,7 +19,7 @@ from tests.e2e.dashboard.conftest import headline, press
 from tests.e2e.hosted_locally import LocalProject
 from tests.e2e.local import COMMAND, document, p2pfleet
 from tests.generation.tiny_model import write_model
-from tests.support.browser.dashboard import check_layout, visit
+from tests.support.browser.dashboard import check_looks, visit
 from tests.support.waiting import PATIENCE_S, wait_until
 from tests.ui.browser import MISSING, find_chromium
 
@@ -68,12 +68,12 @@ class Views:
         (shown,) = (one["summary"] for one in view["jobs"] + view["local_jobs"] if one["id"] == job)
         text = f"{shown['done']:,} of {ROWS} rows"
         expect(line).to_contain_text(text)
-        self.look(f"jobs-{state}-{live}")
+        check_looks(page, f"jobs-{state}-{live}")
         line.get_by_role("link").click()
         expect(page.locator(".hero")).to_contain_text(text)
         expect(headline(page)).to_contain_text(WORDS.get(state, "").lower())
         expect(page.get_by_role("button", name="Download report")).to_have_count(live)
-        self.look(f"job-{state}-{live}")
+        check_looks(page, f"job-{state}-{live}")
 
         status = json.loads(p2pfleet("status", "--json").stdout).get("unfinished", [])
         found = [document("job", "show", job[:12]), *document("job", "list"), *status]
@@ -87,13 +87,6 @@ class Views:
         assert sum(not row["error"] for row in rows) == shown["final"]
         return shown
 
-    def look(self, name):
-        for scheme in ("dark", "light"):
-            self.page.emulate_media(color_scheme=scheme)
-            for width in (360, 1280):
-                self.page.set_viewport_size({"width": width, "height": 800})
-                check_layout(self.page, f"{name}-{scheme}")
-
 
 def task_of(client):
     return next((job for job in client.call("jobs") if job["state"] == "active"), None)
@@ -102,6 +95,14 @@ def task_of(client):
 def has_rows(client):
     job = client.alive() and task_of(client)
     return job and job["summary"]["done"] and job
+
+
+def public_page_agrees(project, page, summary, state):
+    with page.context.browser.new_page() as public:
+        public.goto(project.link.partition("#")[0])
+        expect(public.locator(".job")).to_contain_text(f"for {summary['final']} of {ROWS} prompts")
+        expect(public.locator(".job .state")).to_contain_text(state)
+        check_looks(public, f"public-{summary['state']}")
 
 
 def test_a_local_task(page):
@@ -130,7 +131,7 @@ def test_a_local_task(page):
 
 def test_a_published_task(page, tmp_path):
     with LocalProject(tmp_path) as project, serving(Fleet(project.laptop)) as served:
-        terms = "--own-cores", "0", "--audit", "0.1"
+        terms = "--own-cores", "0", "--audit", "0.1", "--public"
         views = Views(page, served.url, project.owner(*TASK[:-2], *terms, "--detach")["job"]["id"])
         views.agree("active", live=0)
         laptop = project.run(project.laptop)
@@ -140,12 +141,14 @@ def test_a_published_task(page, tmp_path):
         project.owner("job", "pause", views.job)
         paused = views.agree("paused", live=1)
         assert 0 < paused["final"] < ROWS
+        public_page_agrees(project, page, paused, "%")
         laptop.stop()
         assert counts(views.agree("paused", live=0)) == counts(paused)
         project.owner("job", "cancel", views.job)
         cancelled = views.agree("cancelled", live=0)
         laptop.start()
         assert views.agree("cancelled", live=1) == cancelled
+        public_page_agrees(project, page, cancelled, "Stopped")
 
         views.job = project.owner(*TASK, *terms)["job"]["id"]
         completed = views.agree("completed", live=1)
@@ -159,7 +162,9 @@ def test_a_published_task(page, tmp_path):
         expect(page.get_by_role("region", name="Reputation over time")).to_contain_text(
             "2 volunteers"
         )
-        views.look("stored-network")
+        check_looks(page, "stored-network")
         page.goto("about:blank")
         assert project.owner("project", "export", tmp_path / "site")["figures"]
-        assert f"{ROWS} " in (tmp_path / "site" / "index.html").read_text()
+        exported = (tmp_path / "site" / "index.html").read_text()
+        assert f"Results for {ROWS} prompts" in exported
+        assert f"Results for {cancelled['final']} of {ROWS} prompts" in exported

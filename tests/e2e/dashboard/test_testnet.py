@@ -258,15 +258,15 @@ def test_a_job_goes_from_zero_to_done_and_its_liar_is_marked(fleet, page, tmp_pa
 
 def test_results_that_wait_for_their_lot_are_counted_apart(fleet, page):
     page.goto(fleet.url)
-    job = {"state": "active", "units": 900, "done": 500, "settled": 100, "certified": 400}
+    summary = {"state": "active", "noun": "row", "total": 900, "exact": True, "left_s": 30}
     text, (_, state) = page.evaluate(
         """async (job) => {
             const { progressText, jobState } = await import("./jobs.js");
             return [progressText(job), jobState(job)];
         }""",
-        {**job, "expected": 900, "left_s": 30},
+        {"summary": summary | {"done": 500, "final": 100}},
     )
-    assert text == "500 of 900 units · 100 final, 400 not yet final"
+    assert text == "500 of 900 rows · 100 final"
     assert state.endswith("left, plus checks")
 
 

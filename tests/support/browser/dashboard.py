@@ -64,6 +64,15 @@ def check_layout(page, name):
         page.screenshot(path=Path(folder) / f"{name}-{width}.png", full_page=True)
 
 
+def check_looks(page, name):
+    """Check the layout on a phone and on a desktop, dark and light."""
+    for scheme in ("dark", "light"):
+        page.emulate_media(color_scheme=scheme)
+        for width in (360, 1280):
+            page.set_viewport_size({"width": width, "height": 800})
+            check_layout(page, f"{name}-{scheme}")
+
+
 @contextmanager
 def started(*arguments):
     """A command that serves until Ctrl-C, and then ends with exit code 0."""

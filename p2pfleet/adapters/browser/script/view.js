@@ -14,8 +14,12 @@ export function useOneCore() {
 
 let items = 0;
 let seconds = 0;
-/** The node's account of the work under each key that this tab has had. */
-const accounts = [""];
+/** The node's account of the work under each key that this tab has had. It outlasts a reload. */
+let accounts = [""];
+const ACCOUNTS_KEY = `accounts ${location.pathname}`;
+try {
+  accounts = JSON.parse(sessionStorage.getItem(ACCOUNTS_KEY) ?? '[""]');
+} catch {} // storage is blocked
 const ACCOUNTS_SHOWN = 4;
 
 /** Set a text unless it is there, since screen readers announce each change. */
@@ -59,6 +63,9 @@ export function newKey() {
  */
 export function figures({ did, progress, percent }) {
   accounts[accounts.length - 1] = did;
+  try {
+    sessionStorage.setItem(ACCOUNTS_KEY, JSON.stringify(accounts));
+  } catch {}
   const known = accounts.filter(Boolean);
   did = known.slice(-ACCOUNTS_SHOWN).join(", then ") + (known.length > ACCOUNTS_SHOWN ? ", and more before that" : "");
   write("did", did);

@@ -25,7 +25,7 @@ from p2pfleet.node.project.owner.names import Names
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.replies.public import Leader, Progress, PublicView, Tabs, Work
 
-ACTIVE_MAX, COMPLETED_MAX = 12, 5
+ACTIVE_MAX, ENDED_MAX = 12, 5
 LEADERS_MAX: Final = 20
 DESCRIBED_MAX: Final = 100
 """The most jobs that are looked at. The open ones have priority."""
@@ -55,21 +55,20 @@ class PublicFigures:
 
         Returns:
             ``online``, the volunteers here, and on a host at all hosts; ``jobs``, the open ones and
-            the last completed ones, each newest first; and ``work``, which is ``None`` if this node
+            the last ended ones, each newest first; and ``work``, which is ``None`` if this node
             neither gets statements nor is among ``publishers``.
         """
         node, now_ms = self._node, self._clock.wall_ms()
-        jobs = [
-            progress_of(node, one.publisher, one.figures)
-            for one in await trio.to_thread.run_sync(self._stated, publishers)
-            if one.figures.state == "completed" or one.figures.expires_ms > now_ms
+        stated = await trio.to_thread.run_sync(self._stated, publishers)
+        active = [
+            s for s in stated if s.figures.state == "active" and s.figures.expires_ms > now_ms
         ]
-        chosen = [job for job in jobs if not job.completed][:ACTIVE_MAX]
-        chosen += [job for job in jobs if job.completed][:COMPLETED_MAX]
+        ended = [s for s in stated if s.figures.state != "active" and s.figures.done]
+        chosen = active[:ACTIVE_MAX] + ended[:ENDED_MAX]
         counts = node.me in publishers or node.me in statement_readers(node)
         return {
             "online": len(placed(node)),
-            "jobs": tuple(chosen),
+            "jobs": tuple(progress_of(node, one.publisher, one.figures) for one in chosen),
             "work": await self._work(frozenset(publishers)) if counts else None,
             "visitors": visitors,
         }
@@ -77,7 +76,8 @@ class PublicFigures:
     def _stated(self, publishers: Collection[PeerId]) -> list[WorkStatement]:
         """Return the statements that may be shown, the newest first."""
         found = self._store.newest(publishers, "active", DESCRIBED_MAX)
-        found += self._store.newest(publishers, "completed", COMPLETED_MAX)
+        for state in ("completed", "ended"):
+            found += self._store.newest(publishers, state, ENDED_MAX)
         return sorted(found, key=lambda one: -one.figures.started_ms)
 
     async def _work(self, publishers: frozenset[PeerId]) -> Work:
@@ -103,12 +103,12 @@ class PublicFigures:
 
 def progress_of(node: Node, publisher: PeerId, task: TaskFigures) -> Progress:
     """Describe a task. While its publisher is away, the votes that ``node`` saw add an estimate."""
-    completed = task.state == "completed"
-    current = completed or publisher == node.me or node.membership.here(publisher)
+    completed, stopped = task.state == "completed", task.state == "ended"
+    current = completed or stopped or publisher == node.me or node.membership.here(publisher)
     more = 0 if current else sum(_since(node, publisher, part) for part in task.open)
     return Progress(
         task.name, task.purpose, completed, task.total, min(task.total, task.done + more), current,
-        known_kind(task.kind), task.size, estimated=more > 0,
+        known_kind(task.kind), task.size, estimated=more > 0, stopped=stopped,
     )  # fmt: skip
 
 
