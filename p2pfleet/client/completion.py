@@ -20,7 +20,7 @@ from p2pfleet.core.rules.terms import FIRST_PART_ANSWERS
 from p2pfleet.evidence.row_text import counted
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import CLOSED, JOB, JobView, SubmitReply, with_retries
-from p2pfleet.publisher.parts.course import has_sparse_reuse
+from p2pfleet.publisher.parts.course import rows_if_sparse
 from p2pfleet.publisher.reuse.usable import SPARSE, cause_text
 from p2pfleet.publisher.submit.no_volunteer_timeout import done_units, is_over
 from p2pfleet.tasks.builder import PreparedTask
@@ -116,12 +116,11 @@ class Completion:
 
         Only now is the size of the table known.
         """
-        task, basis = self.task, with_retries(view)["basis"]
-        if task.table_rows or not (task.request.has_usual_bound and has_sparse_reuse(view)):
+        task = self.task
+        if task.table_rows or not task.request.has_usual_bound:
             return False
-        assert basis and basis["rows"]
-        task.table_rows = basis["rows"]["settled"]
-        if _spent_limit(task, view) or not await task.can_read_again():
+        task.table_rows = rows_if_sparse(view)
+        if not task.table_rows or _spent_limit(task, view) or not await task.can_read_again():
             return False
         self.note(f"some reused rows are computed again: {cause_text(SPARSE)}")
         own = task.table_rows - view["reused"]

@@ -49,17 +49,18 @@ def with_course(
     return cast("JobView", {**view, **found, **course})
 
 
-def has_sparse_reuse(view: JobView) -> bool:
-    """Whether all rows have a result, but the reused ones give the table too wide a bound."""
+def rows_if_sparse(view: JobView) -> int:
+    """Return the rows of a complete table whose reused rows make its bound too wide, or else 0."""
     whole = with_retries(view)
     basis = whole["basis"]
     if whole["state"] != "completed" or not (view.get("reused") and basis and basis["rows"]):
-        return False
-    return is_too_sparse(basis["block"], basis["rows"]["covered"], basis["rows"]["settled"])
+        return 0
+    rows = basis["rows"]["settled"]
+    return rows if is_too_sparse(basis["block"], basis["rows"]["covered"], rows) else 0
 
 
 def _awaits_pass(view: JobView, record: Record) -> bool:
-    has_more = record.postponed or (has_sparse_reuse(view) and record.is_held())
+    has_more = record.postponed or (rows_if_sparse(view) and record.is_held())
     return bool(has_more) and not record.cancelled
 
 

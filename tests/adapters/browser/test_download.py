@@ -87,7 +87,8 @@ async def test_90_mb_take_under_100_mb_through_stalls_of_10_s(tmp_path):
         child = await loaded(await there.tabs.receive(), work_of(model, limits=LIMITS))
         await check_result(child, model, 4744)
     print(f"{line.traffic:,} bytes for a model of {len(model):,}")
-    assert line.troubles == 4 and line.traffic < 100 * MB
+    assert line.troubles == 4
+    assert line.traffic < 100 * MB
 
 
 @guarded(300)

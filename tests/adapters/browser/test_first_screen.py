@@ -93,7 +93,8 @@ def test_a_phone_gets_no_installer_and_a_page_says_that_its_server_is_gone(tmp_p
             assert any(one.is_visible() for one in page.locator("pre").all())
             assert "Machines online\n3" in page.inner_text("body")
         page.locator("#gone").wait_for()
-        assert not page.is_visible("#start") and "right now" not in page.inner_text("body")
+        assert not page.is_visible("#start")
+        assert "right now" not in page.inner_text("body")
         check_looks(page, "public-gone")
 
 
