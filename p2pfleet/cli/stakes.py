@@ -97,6 +97,11 @@ def stake_lines(job: JobView, uncollected: str, place: DataDir, wall_ms: int) ->
     expiry, notice = expiry_text(job, wall_ms), notice_lines(job, place, wall_ms)
     return [
         *file_lines(job),
+        *(
+            [job["reason"]]
+            if job.get("local") and job["state"] == "active" and job["reason"]
+            else []
+        ),
         *([f"uncollected: {uncollected}"] if uncollected else []),
         *([f"expiry: {expiry}"] if expiry else []),
         *(f"notice: {line}" for line in notice[:1]),

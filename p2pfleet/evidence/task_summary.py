@@ -20,7 +20,7 @@ def summary_of(view: JobView) -> Summary:
         done = min(total, job["certified"] + job["settled"] + job["failed"])
     else:
         total, done = job["units"], job["done"]
-    lasted_s = job.get("lasted_s")
+    lasted_s, computed = job.get("lasted_s"), max(0, (done or 0) - job.get("reused", 0))
     return {
         "state": _state(job),
         "activity": _activity(job, is_computed=done == total and not _awaits_rows(job)),
@@ -34,7 +34,7 @@ def summary_of(view: JobView) -> Summary:
         "output": job.get("output", ""),
         "volunteers": job.get("helpers", job["volunteers"]),
         "checks": job["basis"]["sentence"] if job["basis"] and job["settled"] else "",
-        "rate": (done or 0) / lasted_s if lasted_s else job.get("rate"),
+        "rate": computed / lasted_s if lasted_s and not job.get("paused") else job.get("rate"),
         "left_s": job.get("left_s"),
     }
 

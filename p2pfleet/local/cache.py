@@ -275,6 +275,11 @@ def local_publishers() -> list[Path]:
     return found
 
 
+def is_local(data_dir: Path) -> bool:
+    """Whether ``data_dir`` is one of :func:`local_publishers`."""
+    return data_dir in local_publishers()
+
+
 def local_publisher_of(job: str) -> Path | None:
     """Return the data folder of the local job whose id begins with ``job``, if there is one."""
     notes = f"{SUBMITTED}/{glob.escape(job)}*"

@@ -22,7 +22,8 @@ from starlette.routing import Route
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.installation.build import described
-from p2pfleet.ports.replies.jobs import JOBS
+from p2pfleet.local.own_jobs import as_local, why_idle
+from p2pfleet.ports.replies.jobs import JOBS, JobView
 from p2pfleet.ports.replies.node import Status
 from p2pfleet.ports.replies.sandbox import DEVICE_PAIR
 from p2pfleet.ui import members, pages
@@ -157,20 +158,26 @@ class Dashboard:
             error = reader and reader.entry(JOBS, math.inf).error
             if running and error and error.code != ExitCode.NO_NODE:
                 raise error.with_traceback(None)
-            readers = filter(None, (_live_or_stored(one) for one in self._fleet.local_readers()))
-            local = [job for one in readers for job in self._jobs.jobs(one) if job["own"]]
+            local = [job for one in self._fleet.local_readers() for job in self._local_jobs(one)]
             local.sort(key=lambda job: -job.get("published_ms", 0))
             return found | {"local_jobs": local}
         if local_reader := self._fleet.local_reader(query.job):
-            reader = _live_or_stored(local_reader)
-            running, found["folder_option"] = reader is local_reader, ""
+            reader, idle = _local_source(local_reader)
+            running, found["folder_option"] = not idle, ""
         if reader and query.page == "job":
             found |= self._jobs.job(reader, query.job, query.start, query.end)
+            if local_reader and found.get("job"):
+                found["job"] = as_local(found["job"], idle)
         elif reader:
             found["certificate"] = certificate(
                 reader, self._jobs.jobs(reader), query.job, query.unit
             )
         return found | {"live": running}
+
+    def _local_jobs(self, live: NodeReader) -> list[JobView]:
+        reader, idle = _local_source(live)
+        jobs = self._jobs.jobs(reader) if reader else []
+        return [as_local(job, idle) for job in jobs if job["own"]]
 
     async def _action(self, request: Request) -> Response:
         body = bytearray()
@@ -235,8 +242,10 @@ class Dashboard:
         return Response(exposition(self._fleet), media_type=CONTENT_TYPE_LATEST)
 
 
-def _live_or_stored(reader: NodeReader) -> NodeReader | None:
-    return reader.stored() if reader.entry(JOBS, pages.LIVE_S).error else reader
+def _local_source(live: NodeReader) -> tuple[NodeReader | None, str]:
+    """Return the reader for a folder of ``--local``, and why no command computes there."""
+    idle = why_idle(live.folder)
+    return live.stored() if idle else live, idle
 
 
 def _parsed[Parsed](given: bytes | dict[str, Any], kind: type[Parsed]) -> Parsed:

@@ -157,9 +157,9 @@ def test_a_batch_file_sets_limits_seeds_and_sampling():
     prepared = prepare(file)
     assert prepared.decoding == Decoding(1000, (END,), 500_000)
     assert (units(prepared, "max_tokens"), units(prepared, "stream")) == ([1000, 3], [0, 9])
-    assert units(prepare(batch_file({**warm, "seed": -1})), "stream") == [2**63 - 1]
     prepared = prepare(file, max_tokens=8, temperature=0)
     assert (prepared.decoding, units(prepared, "max_tokens")) == (Decoding(8, (END,)), [8, 3])
+    assert units(prepare(batch_file({**warm, "seed": -1})), "stream") == [2**63 - 1]
 
 
 @pytest.mark.parametrize(

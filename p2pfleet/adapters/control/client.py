@@ -149,7 +149,7 @@ class ControlClient:
                 ExitCode.NO_NODE,
             ) from error
         except (TimeoutError, BlockingIOError) as error:  # the second: its backlog is full
-            raise self._suspended() or NoAnswer(
+            raise self.suspended() or NoAnswer(
                 f"The node in {self._data_dir} did not answer in {self._timeout_s:.0f} s.",
                 "See its log, or stop it and start it again.",
                 ExitCode.NO_NODE,
@@ -203,7 +203,7 @@ class ControlClient:
             raise P2pfleetError(problem["message"], advice, ExitCode(problem.get("code", 1)))
         return answer["result"]
 
-    def _suspended(self) -> NoAnswer | None:
+    def suspended(self) -> NoAnswer | None:
         """Return the error for a node that Ctrl-Z or SIGSTOP has suspended, if that is the case."""
         import psutil
 
@@ -232,7 +232,7 @@ class ControlClient:
                 if trouble and waited_s > disk_wait_s:
                     advice = "The request may still take effect once there is room."
                     raise P2pfleetError(f"{trouble}.", advice) from None
-                if not self._detect_freeze or waited_s > self._timeout_s or self._suspended():
+                if not self._detect_freeze or waited_s > self._timeout_s or self.suspended():
                     raise
                 # A node that is working on a long request still answers a second one.
                 try:

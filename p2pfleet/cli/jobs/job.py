@@ -57,8 +57,9 @@ def list_jobs(output: Output, place: DataDir, own: bool, refresh: bool) -> None:
     """
     from p2pfleet.jobs.earlier_keys import earlier_folders
     from p2pfleet.jobs.job_note import SUBMITTED
+    from p2pfleet.local.own_jobs import local_jobs
 
-    local, jobs = _local_jobs(place), list[JobView]()
+    local, jobs = local_jobs(place), list[JobView]()
     if was_used(place.folder) or not local:
         jobs = with_job_node(output, place, lambda link: reattach.known_jobs(link, output, refresh))
     found = [one for one in jobs if one["own"] or not own] + local
@@ -73,15 +74,6 @@ def list_jobs(output: Output, place: DataDir, own: bool, refresh: bool) -> None:
         if any((folder / SUBMITTED).glob("*.json")):
             output.note(f"the jobs and results of an earlier key are in {folder}")
     output.result([_with_notice(one, place, now_ms) for one in found], lines)
-
-
-def _local_jobs(place: DataDir) -> list[JobView]:
-    from p2pfleet.local.cache import local_publishers
-    from p2pfleet.local.own_jobs import own_jobs
-
-    folders = local_publishers() if place.data_dir is place.network is None else []
-    jobs: list[JobView] = [{**job, "local": True} for one in folders for job in own_jobs(one)]
-    return sorted(jobs, key=lambda job: job.get("published_ms", 0))
 
 
 def _table(jobs: list[JobView], now_ms: int) -> list[str]:
@@ -139,10 +131,14 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
     """
     from p2pfleet.cli.jobs.summary_text import account_lines, job_lines, reader_lines
     from p2pfleet.evidence.summary import ACCOUNT, Account  # imports trio, which is slow
+    from p2pfleet.local.cache import is_local
+    from p2pfleet.local.own_jobs import ENDED, as_local
 
     async def body(link: Link) -> tuple[JobView, Account | None]:
         found = await reattach.current_job(link, output, job_id)
         _note_earlier_key(output, place, found)
+        if is_local(place.folder):
+            found = as_local(found, ENDED if is_embedded(link) else "")
         return found, await ACCOUNT.call(link, job=found["id"])
 
     view, account = with_job_node(output, place, body)

@@ -54,7 +54,7 @@ def row_summary(
         lines.append(f"votes: {text} (--quorum 2 asks for two)")
     if caught := job.get("caught"):
         who = counted(len(caught), "volunteer")
-        lines.append(f"caught: {who} gave wrong results (see 'p2pfleet reputation')")
+        lines.append(f"caught: {who} gave wrong results ('job show' names them)")
     reasons = [job["reason"], *(failure["reason"] for failure in job["failures"])]
     lines += [
         f"reason: {one}" for one in list(dict.fromkeys(filter(None, reasons)))[:REASONS_SHOWN]

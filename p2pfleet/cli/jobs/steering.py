@@ -76,7 +76,8 @@ def pause(output: Output, place: DataDir, job_id: str, no_collect: bool) -> None
     found = _steer(output, place, body, "job_pause")
     lines = row_summary(found, brief=True) or outcome(found)
     if found.get("paused"):
-        lines.append(f"paused; to go on: {command(place, 'job', 'resume', found['id'][:12])}")
+        resume = command(None if _is_local(place) else place, "job", "resume", found["id"][:12])
+        lines.append(f"paused; to go on: {resume}")
     output.result(found, lines)
 
 
@@ -91,6 +92,7 @@ def resume(output: Output, place: DataDir, job_id: str, no_collect: bool) -> Non
     """
 
     async def body(link: Link) -> JobView:
+        _require_local_command(link, place)
         before = await reattach.find_job(link, output, job_id)
         if no_collect and before.get("uncollected", {}).get("halted"):
             Stake.of([before], SKIPPED).warn(output, _DELETED)
@@ -116,12 +118,27 @@ def set_terms(output: Output, /, place: DataDir, job_id: str, **terms: Any) -> N
         raise usage_error("Nothing to change was given.", "Add --priority or --expires-h.")
 
     async def body(link: Link) -> JobView:
+        _require_local_command(link, place)
         job = (await reattach.find_job(link, output, job_id))["id"]
         await link.call("job_set", job=job, **terms)
         return await _republished(link, output, place, job)
 
     found = with_job_node(output, place, body, _INTERRUPTED)
     output.result(found, _course_lines(found, place))
+
+
+def _is_local(place: DataDir) -> bool:
+    from p2pfleet.local.cache import is_local
+
+    return is_local(place.folder)
+
+
+def _require_local_command(link: Link, place: DataDir) -> None:
+    if is_embedded(link) and _is_local(place):
+        raise usage_error(
+            "A task of --local is computed only while its command runs, and that has ended.",
+            "Run the command again. It keeps the finished rows.",
+        )
 
 
 def _steer(
@@ -162,7 +179,7 @@ async def _stop(
         Stake.of([job], SKIPPED).warn(output, _DELETED)
     await link.call(method, job=job["id"], collect=not no_collect, **more)
     (found,) = await collected(link, output, [job["id"]])
-    if is_embedded(link) and ("uncollected" in job or not is_over(job)):
+    if is_embedded(link) and not _is_local(place) and ("uncollected" in job or not is_over(job)):
         if await reattach.connected(link, 0.1 if "uncollected" in found else reattach.CONNECT_S):
             await trio.sleep(reattach.SETTLE_S)  # let the end spread before leaving
         else:

@@ -8,14 +8,14 @@ from typing import Any, NamedTuple
 from p2pfleet.cli import stakes
 from p2pfleet.cli.hints import command
 from p2pfleet.evidence.task_summary import count_text, summary_of
-from p2pfleet.local.own_jobs import own_jobs
+from p2pfleet.local.own_jobs import local_jobs, own_jobs
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.replies.jobs import INTERRUPTED, NO_NODE, JobView, fold_retries
 
 SHOWN = 10
 _FIELDS = (
     "id", "name", "input", "output", "expires_ms", "notice_ms", "kept_ms", "steerable",
-    "uncollected",
+    "uncollected", "local",
 )  # fmt: skip
 
 
@@ -30,7 +30,7 @@ def own_tasks(place: DataDir) -> OwnTasks:
     """Describe the unfinished ones, the first to expire first."""
     now_ms = time.time_ns() // 10**6
     jobs = sorted(
-        filter(_is_unfinished, fold_retries(own_jobs(place.folder))),
+        filter(_is_unfinished, fold_retries(own_jobs(place.folder) + local_jobs(place))),
         key=lambda job: (job.get("expires_ms", 2**63), job["id"]),
     )
     listed, blocks = [], []

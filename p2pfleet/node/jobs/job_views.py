@@ -177,7 +177,7 @@ class JobViews:
         lacks_input = view["own"] and "input" not in view
         if lacks_input and (name := _indexed_input(self._folder, view["id"])):
             view["input"] = name
-        if with_retries(view)["state"] == "active":
+        if with_retries(view)["state"] == "active" and not view.get("paused"):
             self._pace.add_to(view)
         else:
             self._pace.forget(view["id"])

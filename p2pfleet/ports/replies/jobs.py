@@ -316,7 +316,7 @@ class Summary(TypedDict):
         total: It includes what is not published yet. Unless ``exact``, it is extrapolated.
         more: An unknown number of further rows is being prepared.
         done: Those with a result, of which ``final`` are checked; ``None`` if that is unknown.
-        volunteers: Those at work, or once the job has ended, all with an accepted result.
+        volunteers: Those at work, or all with an accepted result if it is paused or has ended.
         checks: What the final results rest on, as a sentence.
         rate: The results a second: in the last minute, or of the whole job once it has ended.
     """

@@ -49,7 +49,7 @@ class Pace:
         job, summary, reused = with_retries(view), summary_of(view), view.get("reused", 0)
         done, total = summary["done"] or 0, summary["total"]
         # The time before the first result goes into loading the model, so it is left out.
-        if job.get("paused") or job.get("collecting") or done <= reused:
+        if job.get("collecting") or done <= reused:
             return self.forget(job["id"])
         seen = self._of.setdefault(job["id"], Throughput())
         if left_s := seen.update(done - reused, total - reused, time.monotonic()):

@@ -297,13 +297,12 @@ def _own_cores(job: Job) -> int:
 
 
 def _auditing(job: Job) -> bool:
-    """Whether the publisher is checking results. Retrying stranded units is no progress."""
+    """Whether the publisher is checking results. To wait for a part or an output is not that."""
     if job.publisher is None:
         return False
     judge = job.publisher.judge
-    sampling = judge.settling.drawn or (judge.settling.follows and judge.settling.listed)
     checking = judge.auditing if judge.share.taken else judge.busy
-    return bool(sampling) or (checking and not judge.stalls.stranded)
+    return bool(judge.settling.drawn) or (checking and not judge.stalls.stranded)
 
 
 def _stranded_reason(job: Job) -> str:

@@ -49,11 +49,15 @@ function stateCard({ job, account, live, folder_option: folder }) {
 
 /** Without a node, a command does what the buttons would. */
 function commands(job, folder) {
-  const canResume = job.steerable && (job.paused || job.state === "expired");
+  const line = (text, words) => [note(text), command(`p2pfleet job ${words} ${job.id.slice(0, 12)}${folder}`)];
+  const active = job.state === "active";
+  const mayGoOn = active && !job.local && !job.paused;
   return [
-    note("No node is running for this job, so this is what was stored. To write its results:"),
-    resultsCommand(job, folder),
-    canResume && [note("To go on:"), command(`p2pfleet job resume ${job.id.slice(0, 12)}${folder}`)],
+    note(`No node is running for this job, so this is what was stored.${mayGoOn ? " Volunteers may be further by now." : ""} To write its results:`),
+    resultsCommand(job, `${active && job.local ? " --so-far" : ""}${folder}`),
+    job.steerable && !job.local && (job.paused || job.state === "expired") && line("To go on:", "resume"),
+    job.steerable && mayGoOn && line("To pause it:", "pause"),
+    active && line("To cancel it:", "cancel"),
   ];
 }
 

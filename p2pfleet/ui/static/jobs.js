@@ -52,7 +52,7 @@ export function jobLine(job, ...more) {
     { "data-key": job.id },
     h("div.spread", h("h3", h("a", { href: link({ page: "job", job: job.id }) }, foreign(job.name))), badge(...jobState(job))),
     progressBar(job),
-    h("div.spread.note", h("span", progressText(job)), h("span", job.published_ms && `${clock(job.published_ms, Infinity)} · `, h("span.mono", job.id.slice(0, 12)))),
+    h("div.spread.note", h("span", progressText(job)), h("span", job.published_ms && clock(job.published_ms, Infinity), h("span.mono", ` ${job.id.slice(0, 12)}`))),
     job.reason && (job.state === "active" || job.uncollected) && notice(foreign(sentence(job.reason))),
     more,
   );

@@ -88,14 +88,14 @@ def test_a_phone_gets_no_installer_and_a_page_says_that_its_server_is_gone(tmp_p
             phone = open_tab(browser, url, user_agent="Mozilla/5.0 (iPhone)", **PHONE)
             assert on_first_screen(phone, "#start")
             assert not any(one.is_visible() for one in phone.locator("pre").all())
-            check_looks(phone, "public-phone")
+            check_looks(phone, "public-phone", injected="img")
             page = open_tab(browser, url)
             assert any(one.is_visible() for one in page.locator("pre").all())
             assert "Machines online\n3" in page.inner_text("body")
         page.locator("#gone").wait_for()
         assert not page.is_visible("#start")
         assert "right now" not in page.inner_text("body")
-        check_looks(page, "public-gone")
+        check_looks(page, "public-gone", injected="img")
 
 
 @guarded(300)

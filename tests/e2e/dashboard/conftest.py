@@ -25,6 +25,7 @@ def page(browser):
     opened.errors, hosts = [], set()
     opened.on("console", lambda said: said.type == "error" and opened.errors.append(said.text))
     opened.on("pageerror", lambda error: opened.errors.append(str(error)))
+    opened.on("response", lambda got: got.status == 400 and print(got.url, got.text()))
     opened.on("request", lambda request: hosts.add(httpx.URL(request.url).netloc))
     opened.on(
         "dialog",

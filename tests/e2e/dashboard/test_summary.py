@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 import subprocess
 from contextlib import contextmanager
 from pathlib import Path
@@ -17,7 +18,7 @@ from p2pfleet.ui.fleet import Fleet
 from p2pfleet.ui.server import serving
 from tests.e2e.dashboard.conftest import headline, press
 from tests.e2e.hosted_locally import LocalProject
-from tests.e2e.local import COMMAND, document, p2pfleet
+from tests.e2e.local import COMMAND, document, p2pfleet, sandboxes_stopped
 from tests.generation.tiny_model import write_model
 from tests.support.browser.dashboard import check_looks, visit
 from tests.support.waiting import PATIENCE_S, wait_until
@@ -78,7 +79,7 @@ class Views:
         status = json.loads(p2pfleet("status", "--json").stdout).get("unfinished", [])
         found = [document("job", "show", job[:12]), *document("job", "list"), *status]
         others = [one["summary"] for one in found if one["id"] == job]
-        assert len(others) >= 2
+        assert len(others) == (3 if state in ("active", "paused") else 2)
         assert [counts(one) for one in others] == [counts(shown)] * len(others)
         assert (shown["state"], shown["total"]) == (state, ROWS)
         table = Path(f"{state}-{live}.jsonl")
@@ -102,7 +103,7 @@ def public_page_agrees(project, page, summary, state):
         public.goto(project.link.partition("#")[0])
         expect(public.locator(".job")).to_contain_text(f"for {summary['final']} of {ROWS} prompts")
         expect(public.locator(".job .state")).to_contain_text(state)
-        check_looks(public, f"public-{summary['state']}")
+        check_looks(public, f"public-{summary['state']}", injected="img")
 
 
 def test_a_local_task(page):
@@ -110,35 +111,54 @@ def test_a_local_task(page):
         with running("--local", "--own-cores", "1") as command:
             client = ControlClient(wait_until("its folder", local_publishers)[0])
             views = Views(page, served.url, wait_until("rows", lambda: has_rows(client))["id"])
-            visit(page, f"{served.url}#page=job&job={views.job[:12]}", 1280)
-            expect(headline(page)).not_to_contain_text("waiting")
-            press(page, "Pause")
-            wait_until(
-                "a pause",
-                lambda: "collecting" not in (job := task_of(client)) and job.get("paused"),
-            )
+            with sandboxes_stopped(client):  # or it could end before the page has loaded
+                visit(page, f"{served.url}#page=job&job={views.job[:12]}", 1280)
+                expect(headline(page)).not_to_contain_text("waiting")
+                press(page, "Pause")
+                wait_until("a pause", lambda: task_of(client).get("paused"))
+            wait_until("its results", lambda: "collecting" not in task_of(client))
             paused = views.agree("paused", live=1)
             assert 0 < paused["final"] < ROWS
+            command.send_signal(signal.SIGSTOP)
+            try:
+                page.reload()
+                expect(page.locator(".hero")).to_contain_text("continue it with 'fg'")
+                assert "continue it with 'fg'" in p2pfleet("job", "list").stdout
+            finally:
+                command.send_signal(signal.SIGCONT)
             command.terminate()
             command.wait(PATIENCE_S)
         assert counts(views.agree("paused", live=0)) == counts(paused)
-        document("job", "cancel", views.job[:12])
+        expect(page.locator(".hero")).to_contain_text("run that again")
+        for words in (("list",), ("show", views.job)):
+            said = p2pfleet("job", *words).stdout
+            assert ("run that again" in said, "uncollected" in said) == (True, False)
+        assert "Run the command again" in p2pfleet("job", "resume", views.job).stderr
+        assert "volunteers" not in p2pfleet("job", "cancel", views.job[:12]).stderr
         assert views.agree("cancelled", live=0)["final"] == paused["final"]
         views.job = document(*TASK, "--local")["job"]["id"]
-        assert views.agree("completed", live=0)["final"] == ROWS
+        completed, lasted_s = (
+            views.agree("completed", live=0),
+            document("job", "show", views.job)["lasted_s"],
+        )
+        assert completed["final"] == ROWS
+        assert completed["rate"] * lasted_s == pytest.approx(ROWS - paused["final"]), (
+            "not reused rows"
+        )
         page.goto("about:blank")
 
 
 def test_a_published_task(page, tmp_path):
     with LocalProject(tmp_path) as project, serving(Fleet(project.laptop)) as served:
-        terms = "--own-cores", "0", "--audit", "0.1", "--public"
+        terms = "--own-cores", "0", "--audit", "0.1"
         views = Views(page, served.url, project.owner(*TASK[:-2], *terms, "--detach")["job"]["id"])
         views.agree("active", live=0)
         laptop = project.run(project.laptop)
         views.agree("active", live=1)
         helpers = [project.volunteer(name, cpu_percent=20) for name in ("ann", "bob")]
         wait_until("rows", lambda: has_rows(laptop.client))
-        project.owner("job", "pause", views.job)
+        with sandboxes_stopped(*(one.client for one in helpers)):
+            project.owner("job", "pause", views.job)
         paused = views.agree("paused", live=1)
         assert 0 < paused["final"] < ROWS
         public_page_agrees(project, page, paused, "%")

@@ -94,7 +94,7 @@ TERMINAL = (
     Step("Ctrl-C in the task's command", terminal.interrupt),
     Step("Ctrl-Z in the task's command, and fg", terminal.suspend),
     Step("two commands start at once", terminal.start_two_commands),
-    Step("a local task on the same files", terminal.run_local_task),
+    Step("a local task on the same input", terminal.run_local_task),
 )
 
 

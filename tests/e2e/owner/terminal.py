@@ -8,11 +8,13 @@ import time
 from contextlib import suppress
 
 import psutil
+import pyarrow.parquet as pq
 
 from tests.e2e.owner import moves
 from tests.e2e.owner.program import Command
-from tests.e2e.owner.project import EMBED, Project, family_of
-from tests.e2e.owner.rows import ALL_ROWS, read_table
+from tests.e2e.owner.project import Project, family_of
+from tests.e2e.owner.rows import ALL_ROWS
+from tests.tasks import tiny
 
 SUSPENDED_S = 12
 """Longer than a command waits for the answer of a helper process."""
@@ -58,11 +60,12 @@ def start_two_commands(project: Project) -> None:
 
 
 def run_local_task(project: Project) -> None:
-    """Compute the same rows here, and find that task without naming a folder."""
+    """Run another model here, so that no row is reused, and find that task without its folder."""
     table = project.folder / "tried" / f"{len(project.commands)}.parquet"
     table.parent.mkdir(exist_ok=True)
-    job = project.run("", *EMBED, "--local", "--output", table)["job"]["id"]
-    assert read_table(table).right == ALL_ROWS
+    model = tiny.text_model(table.with_suffix(""), pooled="logits")
+    job = project.run("", "classify", model, "in.txt", "--local", "--output", table)["job"]["id"]
+    assert pq.read_table(table)["label"].drop_null().length() == len(ALL_ROWS)
     listed = {one["id"]: one for one in project.run("", "job", "list")}
     assert (listed[job]["local"], listed[job]["summary"]["final"]) == (True, len(ALL_ROWS))
     assert project.run("", "job", "show", job[:12])["summary"]["state"] == "completed"

@@ -48,7 +48,7 @@ def visit(page, url, width):
     page.goto(url)
 
 
-def check_layout(page, name):
+def check_layout(page, name, injected="main img, main b"):
     """Nothing is wider than the window, no short word is broken, and no text became markup.
 
     The graph's nodes and names neither overlap nor leave their card.
@@ -59,18 +59,18 @@ def check_layout(page, name):
     assert page.evaluate("document.documentElement.scrollWidth") == width
     assert page.evaluate(BROKEN_WORDS) == []
     assert page.evaluate(CROWDED_LABELS) == []
-    assert page.locator("main img, main b").count() == 0
+    assert page.locator(injected).count() == 0
     if folder := os.environ.get("PICTURES"):
         page.screenshot(path=Path(folder) / f"{name}-{width}.png", full_page=True)
 
 
-def check_looks(page, name):
+def check_looks(page, name, **more):
     """Check the layout on a phone and on a desktop, dark and light."""
     for scheme in ("dark", "light"):
         page.emulate_media(color_scheme=scheme)
         for width in (360, 1280):
             page.set_viewport_size({"width": width, "height": 800})
-            check_layout(page, f"{name}-{scheme}")
+            check_layout(page, f"{name}-{scheme}", **more)
 
 
 @contextmanager

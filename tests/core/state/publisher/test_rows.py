@@ -138,6 +138,7 @@ def series(relaxes=False):
 def test_a_later_job_of_a_series_waits_and_takes_over_the_raised_rate(relaxes, level):
     bench, poll, second, told = series(relaxes)
     assert not any(check.items for check in only(ef.CheckItems, told))
+    assert not job_view(bench.node, bench.node.jobs[second], bench.now, {})["auditing"]
     vote(bench, poll, [3], said=lambda unit: BAD, check=lie("different"))
     next(iter(bench.node.jobs.values())).publisher.judge.settling.lots.level += 1
     told = vote(bench, poll, range(8), voters=(CAROL, DAVE))
