@@ -30,14 +30,12 @@ def with_course(
         view.pop("published_ms", None)
     open_ones = [one["uncollected"] for one in members if "uncollected" in one]
     is_stopped = all(one["halted"] for one in open_ones)
-    found: dict[str, Any] = {} if record is None else _described(record)
+    found: dict[str, Any] = {} if record is None else _described(record, view)
     if open_ones:
         found["uncollected"] = left = _joint(open_ones)
         is_steered = record is not None and bool(record.redo)
         if left["halted"] and not left["obstacle"] and (is_stopped or is_steered):
             found["collecting"] = True
-    if record is not None and _awaits_pass(view, record):
-        found["awaits_pass"] = True
     has_rows_left = record is not None and bool(record.redo or found.get("awaits_pass"))
     if with_retries(view)["state"] == "completed" and not has_rows_left:
         found.pop("paused", None)
@@ -64,13 +62,14 @@ def _awaits_pass(view: JobView, record: Record) -> bool:
     return bool(has_more) and not record.cancelled
 
 
-def _described(record: Record) -> dict[str, Any]:
+def _described(record: Record, view: JobView) -> dict[str, Any]:
     terms = {**record.asked, **record.steered}
     found = {
         "input": record.input,
         "output": record.origin.output,
         "paused": record.paused,
         "fetched": record.closed,
+        "awaits_pass": _awaits_pass(view, record),
         "republishing": bool(record.redo),
         "priority": terms.get("priority"),
         "expires_h": terms.get("expires_h"),
