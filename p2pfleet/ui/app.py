@@ -60,6 +60,7 @@ class _Query(msgspec.Struct):
     start: int = 0
     end: int | None = None
     unit: int | None = None
+    followed: bool = False
 
 
 class _Action(msgspec.Struct, forbid_unknown_fields=True):
@@ -170,7 +171,7 @@ class Dashboard:
                 found["job"] = as_local(found["job"], idle)
         elif reader:
             found["certificate"] = certificate(
-                reader, self._jobs.jobs(reader), query.job, query.unit
+                reader, self._jobs.jobs(reader), query.job, query.unit, query.followed
             )
         return found | {"live": running}
 

@@ -15,7 +15,7 @@ UNLISTED_S: Final = 30
 
 
 def certificate(
-    reader: NodeReader, jobs: Sequence[JobView], job_id: str, unit: int | None
+    reader: NodeReader, jobs: Sequence[JobView], job_id: str, unit: int | None, followed: bool
 ) -> dict[str, Any] | None:
     """Return the ``job``, and the certificate that was ``found`` or the ``problem``.
 
@@ -32,6 +32,7 @@ def certificate(
         version = job["state"], job["votes"], job["certified"], job["settled"], job["failed"]
     if not job_id:
         return None
-    fetch = partial(CERTIFICATE.call_sync, reader, job=job_id, unit=unit)
-    entry = reader.in_background((CERTIFICATE.name, job_id, unit), fetch, every_s, version, 0.3)
+    fetch = partial(CERTIFICATE.call_sync, reader, job=job_id, unit=unit, followed=followed)
+    key = CERTIFICATE.name, job_id, unit, followed
+    entry = reader.in_background(key, fetch, every_s, version, 0.3)
     return {"job": job_id, "found": entry.value, "problem": entry.error and entry.error.message}

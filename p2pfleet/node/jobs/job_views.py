@@ -153,11 +153,17 @@ class JobViews:
         return {**followed, "letters": letters.decode(), "job": self._groups.view(job)}
 
     @rpc
-    async def certificate(self, job: JobId, unit: Index | None = None) -> CertificateView:
-        """See :meth:`Certificates.of`."""
+    async def certificate(
+        self, job: JobId, unit: Index | None = None, followed: bool = False
+    ) -> CertificateView:
+        """See :meth:`Certificates.of`. A ``followed`` unit is counted as in :meth:`follow`."""
         await self.driver.durable_unless_stalled()
         groups, certificates = self._groups, Certificates(self.store, self._packs, self.outcomes)
-        return await certificates.of(groups.view(job), groups.group(job), groups.uses(job), unit)
+        uses = groups.uses(job)
+        if followed and unit is not None and uses is not None:
+            used = uses[:, 0].nonzero()[0]
+            unit = int(used[unit]) if unit < len(used) else len(uses)
+        return await certificates.of(groups.view(job), groups.group(job), uses, unit)
 
     def _known(self) -> list[JobId]:
         ended = (job for job, known in self._node.ended.items() if known.state != REMOVED)

@@ -33,7 +33,7 @@ function chooser(job, jobs, found) {
   };
   const listed = jobs.some(({ id }) => id === job) ? jobs : [{ id: job, name: found?.name ?? "" }, ...jobs];
   const option = ({ id, name }) => h("option", { value: id, selected: id === job }, `${name} ${id.slice(0, 8)}`);
-  const unit = route().unit ?? "";
+  const unit = route().followed ? "" : (route().unit ?? "");
   return h(
     "form.entry",
     { "data-key": `choice ${job} ${unit}`, onsubmit },

@@ -16,9 +16,9 @@ export function unitMapCard(job, map) {
     const end = Math.min(first + map.step, map.end);
     const [, certified, settled, contested, failed] = counts;
     const found = STATES.flatMap((state, at) => (counts[at] ? [`${map.step > 1 ? `${number(counts[at])} ` : ""}${NAMES[state].toLowerCase()}`] : []));
-    const reason = map.step === 1 && job.failures.find((one) => one.unit === first)?.reason;
+    const reason = map.step === 1 && failed && job.failures.find((one) => one.unit === first)?.reason;
     const label = `${map.step > 1 ? `Units ${number(first)} to ${number(end - 1)}` : `Unit ${number(first)}`}: ${found.join(", ")}${reason ? ` (${reason})` : ""}`;
-    const open = () => location.assign(link(map.step > 1 ? { page: "job", job: job.id, start: first, end } : { page: "network", job: job.id, unit: first }));
+    const open = () => location.assign(link(map.step > 1 ? { page: "job", job: job.id, start: first, end } : { page: "network", job: job.id, unit: first, followed: true }));
     const style = { "--settled": `${(100 * settled) / (end - first)}%`, "--agreed": `${(100 * (settled + certified)) / (end - first)}%` };
     const mark = failed ? "failed" : contested ? "contested" : "";
     return h(`button.cell.${mark}`, { "aria-label": label, title: label, tabindex: index ? -1 : 0, style, onclick: open });

@@ -178,7 +178,9 @@ def test_a_published_task(page, tmp_path):
         assert views.agree("completed", live=0) == completed
 
         page.locator(".map .cell").last.click()
-        expect(page.get_by_role("region", name="Certificate of a unit")).to_contain_text("Valid")
+        card = page.get_by_role("region", name="Certificate of a unit")
+        expect(card).to_contain_text(f"Unit {2 * ROWS - cancelled['final'] - 1}: Final")
+        expect(card).to_contain_text("Valid certificate")
         expect(page.get_by_role("region", name="Reputation over time")).to_contain_text(
             "2 volunteers"
         )
