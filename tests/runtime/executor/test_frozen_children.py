@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 import trio
-from trio.testing import MockClock
+from trio.testing import MockClock, wait_all_tasks_blocked
 
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.model.job import Limits
@@ -26,16 +26,23 @@ def test_a_model_may_take_its_wall_time_to_load_however_long_it_was_frozen() -> 
                 governor = Governor()
                 children = WorkerPool(sandbox, 1, governor)
                 nursery.start_soon(governor.run)
-                outputs = []
+                outputs, taken, take = [], trio.Event(), governor.take
+
+                def take_and_pause(child) -> None:
+                    """Freeze it before it has threads, which would stop only after a delay."""
+                    take(child)
+                    children.set_paused(True)
+                    taken.set()
+
+                governor.take = take_and_pause
 
                 async def unit() -> None:
                     async with children.child(JOB, models.doubling, LIMITS) as child:
                         outputs.append((await child.execute(ONE)).outputs)
 
                 async def pause_while_it_loads() -> None:
-                    while not governor._children:
-                        await trio.lowlevel.checkpoint()
-                    children.set_paused(True)
+                    await taken.wait()
+                    await wait_all_tasks_blocked()
                     clock.jump(900)
                     await trio.sleep(0.2)  # so that a timer that is due can fire
                     assert outputs == []
