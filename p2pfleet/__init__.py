@@ -7,11 +7,8 @@ is the reference.
 
 import os as _os
 
-from p2pfleet import _compat
-
 # onnxruntime reads this on import; by default recent wheels send telemetry and start threads.
 _os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
-_compat.install()
 
 __version__ = "0.8.0.dev0"
 

@@ -69,7 +69,6 @@ class Client(TaskMethods):
         network: Path of a ``network.toml``. The default is the same as on the command line.
         data_dir: Data folder of the publishing identity, with the command line's default.
         volunteer_timeout_s: Seconds to wait for a job's first volunteer; ``None`` waits forever.
-        patience_s: The 0.1.0 name of ``volunteer_timeout_s``.
         **terms: Default :class:`Terms` for every job.
 
     Raises:
@@ -82,11 +81,10 @@ class Client(TaskMethods):
         data_dir: str | os.PathLike[str] | None = None,
         *,
         volunteer_timeout_s: float | None = VOLUNTEER_TIMEOUT_S,
-        patience_s: float | None = VOLUNTEER_TIMEOUT_S,
         **terms: Unpack[Terms],
     ) -> None:
         opened = partial(open_client, network, data_dir, volunteer_timeout_s=volunteer_timeout_s)
-        self._begin(partial(opened, patience_s=patience_s), terms)
+        self._begin(opened, terms)
 
     @classmethod
     def local(cls, nodes: int | None = None, *, liars: int = 0, **terms: Unpack[Terms]) -> Self:

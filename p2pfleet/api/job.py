@@ -160,7 +160,7 @@ class TrioJob:
     """
 
     def __init__(
-        self, link: Link, answer: SubmitReply, patience_s: float | None, files: Files
+        self, link: Link, answer: SubmitReply, timeout_s: float | None, files: Files
     ) -> None:
         self.id: str = answer["job"]
         self.warnings: tuple[str, ...] = tuple(answer["warnings"])
@@ -168,7 +168,7 @@ class TrioJob:
         self.terms: Mapping[str, Any] = answer["terms"]
         self._resumed = answer["resumed"]
         self._link = link
-        self._timeout = NoVolunteerTimeout(patience_s)
+        self._timeout = NoVolunteerTimeout(timeout_s)
         self._files = files
         self._stalled = False
         self._host_trouble: set[str] = set()

@@ -169,13 +169,13 @@ class TrioClient:
         link: Link,
         nursery: trio.Nursery,
         files: Files,
-        patience_s: float | None,
+        timeout_s: float | None,
         terms: Mapping[str, Any],
     ) -> None:
         self._link = link
         self._nursery = nursery
         self._files = files
-        self._timeout_s = patience_s
+        self._timeout_s = timeout_s
         self._terms = terms
         self._token = trio.lowlevel.current_trio_token()
         self._looking = trio.Lock()
@@ -502,7 +502,6 @@ async def open_client(
     data_dir: str | os.PathLike[str] | None = None,
     *,
     volunteer_timeout_s: float | None = VOLUNTEER_TIMEOUT_S,
-    patience_s: float | None = VOLUNTEER_TIMEOUT_S,
     **terms: Unpack[Terms],
 ) -> AsyncIterator[TrioClient]:
     """Open a trio client, using the node in ``data_dir`` or starting a publisher node there.
@@ -511,7 +510,6 @@ async def open_client(
         network: Path of a ``network.toml``. The default is the same as on the command line.
         data_dir: Data folder of the publishing identity, with the command line's default.
         volunteer_timeout_s: Seconds to wait for a job's first volunteer; ``None`` waits forever.
-        patience_s: The 0.1.0 name of ``volunteer_timeout_s``.
         **terms: Default :class:`Terms` for every job.
 
     Yields:
@@ -521,14 +519,13 @@ async def open_client(
         P2pfleetError: The terms are invalid, or the node cannot start.
     """
     usual = checked_terms(terms)
-    timeout_s = patience_s if volunteer_timeout_s == VOLUNTEER_TIMEOUT_S else volunteer_timeout_s
     place = DataDir(_path(data_dir), _path(network))
     with for_caller(keywords=True):
         async with open_link(place) as link:
             files = await trio.to_thread.run_sync(Files, place.folder)
             try:
                 async with trio.open_nursery() as nursery:
-                    yield TrioClient(link, nursery, files, timeout_s, usual)
+                    yield TrioClient(link, nursery, files, volunteer_timeout_s, usual)
                     nursery.cancel_scope.cancel()
             finally:
                 files.close()

@@ -12,7 +12,6 @@ import os
 import sys
 import traceback
 from collections.abc import Iterator, Sequence
-from copy import copy
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -114,8 +113,6 @@ _COMMON = {
     "demo", "embed", "classify", "transcribe", "generate", "job", "project",
 }  # fmt: skip
 """The commands that ``--help`` lists."""
-_RENAMED = {"kept": "cache"}
-"""Released names, which work but are not shown."""
 _MEANT = {
     "start": ("run", "service start"),
     "stop": ("pause", "service stop"),
@@ -131,14 +128,9 @@ class Commands(click.Group):
     """Imports a command when it is asked for, and turns whatever it raises into an exit code."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return [*_COMMANDS, *_RENAMED]
+        return list(_COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        if cmd_name in _RENAMED:
-            alias = copy(self.get_command(ctx, _RENAMED[cmd_name]))
-            assert alias is not None
-            alias.hidden = True
-            return alias
         if cmd_name not in _COMMANDS:
             return super().get_command(ctx, cmd_name)
         module, name = _COMMANDS[cmd_name].split(":")

@@ -34,15 +34,6 @@ def stacked[Command: Callable[..., Any]](
     return decorate
 
 
-def renamed_option[Command: Callable[..., Any]](
-    flag: str, name: str, *, was: str, **settings: Any
-) -> Callable[[Command], Command]:
-    """Add an option and its released flag ``was``, which is hidden. Both set ``name``."""
-    return stacked(
-        click.option(flag, name, **settings), click.option(was, name, hidden=True, **settings)
-    )
-
-
 def _set_json(context: click.Context, _: click.Parameter, value: bool) -> None:
     if value:
         context.ensure_object(Output).as_json = True
@@ -54,7 +45,7 @@ def _set_debug(context: click.Context, _: click.Parameter, value: bool) -> None:
 
 
 def common[Command: Callable[..., Any]](command: Command) -> Command:
-    """Add ``--json`` and ``--debug``. The job scripts of release 0.1.0 import this."""
+    """Add ``--json`` and ``--debug``."""
     command = click.option(
         "--debug", is_flag=True, is_eager=True, expose_value=False, callback=_set_debug,
         help="Show the traceback of an error.",

@@ -53,7 +53,7 @@ def shards() -> Iterable[Case]:
                  not rule.crowded_out(SALT, 3, peer, [p for p in some if p != peer])]
                 for peer in some
             ],
-            "keepers": [peer.hex() for peer in rule.keepers(SALT, 3, some)],
+            "keepers": [peer.hex() for peer in rule.reporters(SALT, 3, some)],
         }  # fmt: skip
     for about, lacking, volunteers, doublings in (
         ("in a small network", 1, 4, 0),

@@ -36,9 +36,10 @@ if p2pfleet.__version__.startswith("0.5."):
     from p2pfleet.jobs.submit.generation import trial
     from p2pfleet.jobs.submit.generation.decoder import store_decoder
     from p2pfleet.jobs.submit.generation.packing import with_masks
-    from p2pfleet.jobs.tasks import prepare_task
     from p2pfleet.jobs.tasks.builder import PreparedTask
     from p2pfleet.jobs.tasks.generate import Generate
+
+    from p2pfleet.jobs.tasks import prepare_task
 else:
     from p2pfleet.models.generation.decoder import store_decoder
     from p2pfleet.models.generation.packing import with_masks

@@ -63,7 +63,7 @@ def test_the_commands_are_those_that_scripts_rely_on() -> None:
         "unit show",
         "job pause", "job resume", "job set",
         "cache list", "cache remove",
-        "kept list", "kept remove", "generate", "peers", "reputation", "credit",
+        "generate", "peers", "reputation", "credit",
         "energy", "policy preview", "policy programs", "privacy",
         "machines list", "machines add", "machines remove",
         "devices list", "devices pair", "devices remove",
@@ -102,7 +102,7 @@ def test_the_full_overview_lists_every_command_once_under_its_users(invoke: Invo
         ("Develop", "unit"),
     ]  # fmt: skip
     listed = [name for names in groups.values() for name in names]
-    assert sorted(listed) == sorted({path[0] for path in COMMANDS} - {"kept"} | set(cli.commands))
+    assert sorted(listed) == sorted({path[0] for path in COMMANDS} | set(cli.commands))
 
 
 def test_the_help_lists_the_common_commands_and_says_where_the_others_are(invoke: Invoke) -> None:
@@ -122,12 +122,8 @@ def test_the_shell_completes_every_name_but_the_replaced_ones() -> None:
         return {one.value for one in shell.get_completions(list(words[:-1]), words[-1])}
 
     assert completed("") == {path[0] for path in COMMANDS} - {"kept"}
-    assert completed("kept", "") == {"list", "remove"}
+    assert completed("cache", "") == {"list", "remove"}
     assert "--help-all" in completed("frobnicate", "--")
-    for command, flag in [("new", "add"), ("update", "remove"), ("recover", "keep")]:
-        flags = completed("project", command, "--")
-        assert f"--{flag}-host" in flags
-        assert not [one for one in flags if "server" in one]
 
 
 @pytest.mark.parametrize(

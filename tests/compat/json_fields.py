@@ -349,7 +349,7 @@ def host(run: Session) -> None:
     """Add a host to a project, and leave a task with it."""
     new_project(run)
     run.names |= {name: str(free_port()) for name in ("page", "port", "bulk")}
-    made = run("project update --server http://127.0.0.1:{page} --server-port {port}")
+    made = run("project update --add-host http://127.0.0.1:{page} --add-host-port {port}")
     run.names["token"] = made["server"]["command"].partition(" project host ")[2]
     line = "project host {token} --no-service --no-visitors --bulk-port {bulk} --data-dir host"
     run(line, typed=made["server"]["key"] + "\n")
@@ -366,7 +366,7 @@ def tasks(run: Session) -> None:
     """Run a transcription, labelling, ``--local``, a task in parts and a task with a retry."""
     run("embed embedder texts.csv --column text --local --output local.jsonl")
     run("embed embedder texts.csv --column text --local --limit 2 --output reused.jsonl")
-    for line in ("verify reused.jsonl", "kept list", "kept remove --all --yes"):
+    for line in ("verify reused.jsonl", "cache list", "cache remove --all --yes"):
         run(line)
     with run.testnet(), run.running("run"):
         run("transcribe whisper talks --subtitles srt --output said.jsonl")

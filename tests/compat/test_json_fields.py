@@ -1,4 +1,4 @@
-"""Every ``--json`` field that a release printed is still printed, with the same type."""
+"""Every ``--json`` field that the last release printed is still printed, with the same type."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ from pathlib import Path
 import pytest
 
 from tests.compat.json_fields import TRUSTED
+from tests.compat.releases import PREVIOUS
 
 HERE = Path(__file__).parent
+GONE = ".config.patience: number"
 OF_TRUSTED = (".weighted: boolean", ".terms.confidence: number", ".terms.assume_faulty: number")
 """These describe the rule ``trusted``, so a task with today's default rule lacks them."""
 
@@ -64,16 +66,13 @@ def test_no_released_field_is_missing(group: str, tmp_path: Path) -> None:
     variables = {"PYTHONPATH": path, "P2PFLEET_TEST_WIRED": "1"}
     subprocess.run(program, env=os.environ | variables, check=True)
     today = json.loads((tmp_path / "fields.json").read_text())[group]
-    files = {file: json.loads(file.read_text()) for file in HERE.glob("data/*/fields.json")}
-    groups = {file: found[group] for file, found in files.items() if group in found}
-    assert len(groups) >= {"host": 2, "tasks": 3, "project": 4}.get(group, 6)
+    released = json.loads((HERE / "data" / PREVIOUS / "fields.json").read_text())[group]
     if group == "quick":
         assert sum(one.endswith(OF_TRUSTED) for one in today[TRUSTED]) == len(OF_TRUSTED)
-    for file, released in sorted(groups.items()):
-        found = {
-            line: compare([one for one in fields if not one.endswith(OF_TRUSTED)], today[line])
-            for line, fields in released.items()
-        }
-        assert {line: missing for line, (missing, _) in found.items() if missing} == {}, file
-        unseen = {line: unseen for line, (_, unseen) in found.items() if unseen}
-        assert sum(map(len, unseen.values())) < sum(map(len, released.values())) / 10, unseen
+    found = {
+        line: compare([one for one in fields if not one.endswith((*OF_TRUSTED, GONE))], today[line])
+        for line, fields in released.items()
+    }
+    assert {line: missing for line, (missing, _) in found.items() if missing} == {}
+    unseen = {line: unseen for line, (_, unseen) in found.items() if unseen}
+    assert sum(map(len, unseen.values())) < sum(map(len, released.values())) / 10, unseen

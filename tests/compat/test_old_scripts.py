@@ -1,22 +1,21 @@
-"""Run the examples of 0.1.0 and the job scripts of later releases, unchanged, against this code."""
+"""Run the example scripts of the last release, unchanged, against this code."""
 
 from __future__ import annotations
 
 import json
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from tests.compat.releases import since
+from tests.compat.releases import PREVIOUS
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long]
 
 CHECKOUT = Path(__file__).parents[2]
-WITH_SCRIPTS = pytest.mark.parametrize("old", ["0.1.0", *since("0.3.0")], indirect=True)
+WITH_SCRIPTS = pytest.mark.parametrize("old", [PREVIOUS], indirect=True)
 
 
 def python(folder: Path, *arguments: object) -> str:
@@ -28,13 +27,6 @@ def python(folder: Path, *arguments: object) -> str:
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout
-
-
-@pytest.mark.parametrize(("number", "printed"), [(0, "1797 images, 99.7%"), (1, "1000 of 1000")])
-def test_readme_example(old: Path, tmp_path: Path, number: int, printed: str) -> None:
-    examples = re.findall(r"```python\n(.*?)```", (old / "README.md").read_text(), re.DOTALL)
-    assert len(examples) == 2
-    assert printed in python(tmp_path, "-c", examples[number])
 
 
 @WITH_SCRIPTS

@@ -92,7 +92,7 @@ def test_the_timeout_multiplier_is_read_under_either_name(folder: Path, key: str
     config = configured(folder, f"{key} = 7")
     assert config.timeout_multiplier == 7
     document = config_document(config)
-    assert document["timeout_multiplier"] == document["patience"] == 7
+    assert document["timeout_multiplier"] == 7
     (found,) = mistakes(folder, f"{key} = 21")
     assert found.startswith(f"line 1, {key}: ")
 

@@ -200,7 +200,7 @@ def test_without_volunteers_it_says_so(tmp_path: Path) -> None:
     network = tmp_path / "network.toml"
     nobody = f"/ip4/127.0.0.1/tcp/9/p2p/{PEER}"
     save_network(network, NetworkFile(NetworkParameters("lonely", testnet=True), (nobody,)))
-    with Client(network, tmp_path / "data", patience_s=2) as lonely:
+    with Client(network, tmp_path / "data", volunteer_timeout_s=2) as lonely:
         error = lonely.submit(DOUBLE, x=np.ones(1, F32)).exception(60)
         assert isinstance(error, P2pfleetError)
         assert str(error).startswith("no volunteer answered in 2 s.")

@@ -40,7 +40,6 @@ def test_what_is_encrypted_decrypts_to_the_same_and_is_the_same_every_time(
     assert lock.decrypt(purpose, ciphertext) == data
     assert UnitCipher(lock.key, SALT, unit).encrypt(purpose, data) == ciphertext, "for a key holder"
     assert len(ciphertext) == encrypted_length(len(data))
-    assert lock.open(purpose, lock.seal(purpose, data)) == data, "the names in releases"
 
 
 @given(SECRETS, UNITS, UNITS, DATA)

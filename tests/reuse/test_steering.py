@@ -94,7 +94,6 @@ def test_removing_a_job_takes_its_retries_along():
     command("job", "cancel", job)
     assert command("job", "remove", job)["removed"] == [job]
     assert command("job", "list", "--own") == []
-    command("job", "remove", retry)  # as scripts for earlier releases do
     assert not Path("data/submitted", f"{retry}.json").exists()
 
 

@@ -493,7 +493,9 @@ def test_shards_and_who_serves_them_follow_from_the_salt(case: Case) -> None:
             for one, (_, _, stays) in zip(everybody, case["members"], strict=True):
                 mates = [mate for mate in everybody if mate != one]
                 assert shards.crowded_out(salt, shard, one, mates) != stays
-            assert [one.hex() for one in shards.keepers(salt, shard, everybody)] == case["keepers"]
+            assert [one.hex() for one in shards.reporters(salt, shard, everybody)] == case[
+                "keepers"
+            ]
         case "called":
             given = (case["lacking"], case["volunteers"], case["doublings"])
             for text, rank, called in case["peers"]:

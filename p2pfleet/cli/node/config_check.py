@@ -51,7 +51,6 @@ def check(output: Output, place: DataDir, profile: str | None) -> None:
 def config_document(found: NodeConfig) -> dict[str, object]:
     """Convert a configuration for JSON. Raises if the network file's signatures are invalid."""
     document: dict[str, object] = msgspec.structs.asdict(found)
-    document["patience"] = found.timeout_multiplier  # a stable --json field
     document["data_dir"] = str(found.data_dir)
     document["energy"] = energy_document(found.energy, found.departures)
     for internal in (

@@ -18,7 +18,6 @@ from p2pfleet.cli.options import (
     FOLDER,
     in_folder,
     owners_folder,
-    renamed_option,
     stacked,
 )
 from p2pfleet.cli.output import Output, exit_codes
@@ -240,8 +239,8 @@ def new(
 @described(first=False)
 @terms_option
 @servers.server_options
-@renamed_option(
-    "--remove-host", "retired", was="--remove-server", multiple=True, metavar="NAME",
+@click.option(
+    "--remove-host", "retired", multiple=True, metavar="NAME",
     help="Remove the host with this name or URL; may be repeated.",
 )  # fmt: skip
 @source_option

@@ -13,7 +13,7 @@ from p2pfleet.cli.jobs.collection import collect_first, give_up_without_key, no_
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.node.init import agree_option, finish_setup, note_upnp
 from p2pfleet.cli.node.profiles.choice import require_profile
-from p2pfleet.cli.options import FILE, owners_folder, renamed_option
+from p2pfleet.cli.options import FILE, owners_folder
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.cli.project import describe
 from p2pfleet.cli.project.admission import restart_node
@@ -108,8 +108,8 @@ def replace_key(
 @click.option("--name", help="The project's name (default: as in the recovery file).")
 @describe.described(first=False)
 @describe.other_addresses
-@renamed_option(
-    "--keep-host", "vouched", was="--keep-server", multiple=True, metavar="NAME",
+@click.option(
+    "--keep-host", "vouched", multiple=True, metavar="NAME",
     help="Keep this host too; may be repeated. The host at LINK and those that were added from "
     "this data folder are kept anyway.",
 )  # fmt: skip

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from p2pfleet.adapters.control.client import ControlClient
-from p2pfleet.cli.options import renamed_option, stacked
+from p2pfleet.cli.options import stacked
 from p2pfleet.cli.output import Output, duration
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.config.node_file import load_config
@@ -38,13 +38,13 @@ if TYPE_CHECKING:
 DELIVER_S = 30.0
 
 server_options = stacked(
-    renamed_option(
-        "--add-host", "server", was="--server", metavar="NAME",
+    click.option(
+        "--add-host", "server", metavar="NAME",
         help="Make the server with this DNS name or public IP address a host of the project, and "
         "print the command to run there. Behind a proxy, it may be a URL with a port or a path.",
     ),
-    renamed_option(
-        "--add-host-port", "server_port", was="--server-port", type=click.IntRange(1024, 65534),
+    click.option(
+        "--add-host-port", "server_port", type=click.IntRange(1024, 65534),
         help=f"The TCP port at which nodes dial that host (default: {FIRST_PORT}).",
     ),
 )  # fmt: skip

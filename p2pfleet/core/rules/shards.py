@@ -120,9 +120,6 @@ def reporters(salt: bytes, shard: int, peers: Iterable[PeerId]) -> list[PeerId]:
     return sorted(peers, key=lambda peer: rank(salt, shard, peer))[:REPORTERS]
 
 
-keepers = reporters  # the name that the protocol scripts of 0.1.0 and 0.2.0 use
-
-
 def crowded_out(salt: bytes, shard: int, peer: PeerId, mates: Sequence[PeerId]) -> bool:
     """Whether lower-ranked ``mates`` fill the shard, so that ``peer`` must leave."""
     if len(mates) < MATES_MAX:

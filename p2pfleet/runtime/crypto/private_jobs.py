@@ -94,8 +94,6 @@ class UnitCipher:
             return decompress_all(data, most_bytes)
         return data
 
-    seal, open = encrypt, decrypt  # their names in releases (docs/compatibility.md)
-
 
 class JobCipher:
     """Derives the keys of all units from a job's secret, which may be ``for_members``.

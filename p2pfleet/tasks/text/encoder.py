@@ -309,9 +309,7 @@ def load_tokenizer(source: ModelSource, spec: dict[str, Any], truncation: Any) -
     from tokenizers import Tokenizer
 
     try:
-        found = Tokenizer.from_str(json.dumps({**spec, "padding": None, "truncation": truncation}))
-        # Since tokenizers 1.0, only a compiled tokenizer encodes. Users may have it installed.
-        return found.compile() if hasattr(found, "compile") else found
+        return Tokenizer.from_str(json.dumps({**spec, "padding": None, "truncation": truncation}))
     except Exception as error:  # the library raises plain Exception
         raise usage_error(
             f"the tokenizer of {source.name} cannot be loaded: {error!s:.200}.", ADVICE

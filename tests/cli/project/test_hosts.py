@@ -230,16 +230,13 @@ def test_a_closed_projects_host_is_a_member_and_its_swarm_key_is_not_in_the_comm
     assert host(again).exit_code == 0
 
 
-def test_the_released_flags_work_alone_and_beside_the_new_ones(invoke, home, delivered):
-    first = document(invoke(*NEW, "--server", NAME, "--server-port", 5001))
+def test_hosts_get_their_own_ports_and_are_removed_together(invoke, home, delivered):
+    first = document(invoke(*NEW, "--add-host", NAME, "--add-host-port", 5001))
     assert "/tcp/5001/" in first["addresses"][0]
-    old = document(invoke(*UPDATE, "--server", OTHER, "--add-host-port", 5002))
-    new = document(invoke(*UPDATE, "--add-host", "c.example.org", "--server-port", 5003))
-    assert (old.keys(), old["server"].keys()) == (new.keys(), new["server"].keys())
-    assert sorted(one.split("/")[4] for one in new["addresses"]) == ["5001", "5002", "5003"]
-    assert (
-        invoke(*UPDATE, "--remove-server", OTHER, "--remove-host", "c.example.org").exit_code == 0
-    )
+    document(invoke(*UPDATE, "--add-host", OTHER, "--add-host-port", 5002))
+    last = document(invoke(*UPDATE, "--add-host", "c.example.org", "--add-host-port", 5003))
+    assert sorted(one.split("/")[4] for one in last["addresses"]) == ["5001", "5002", "5003"]
+    assert invoke(*UPDATE, "--remove-host", OTHER, "--remove-host", "c.example.org").exit_code == 0
     assert pages(home) == [PAGE]
 
 
@@ -344,9 +341,7 @@ def test_a_new_key_drops_a_thiefs_host(invoke, home, made):
     assert pages(home) == [PAGE]
 
 
-@pytest.mark.parametrize(
-    ("flag", "vouched"), [("", ()), ("--keep-host", (OTHER,)), ("--keep-server", (OTHER,))]
-)
+@pytest.mark.parametrize(("flag", "vouched"), [("", ()), ("--keep-host", (OTHER,))])
 def test_recovery_elsewhere_keeps_the_links_host_and_the_named_ones(
     invoke, home, made, monkeypatch, flag, vouched
 ):

@@ -21,7 +21,7 @@ HARMLESS = {
         project show, project list, project bans, project volunteers, project export,
         project install-command,
         project serve, network show, network members list, service status, devices list,
-        machines list, cache list, kept list, work, agreement
+        machines list, cache list, work, agreement
     """,
     "It sets what this machine computes for others": """
         pause, finish, resume, work allow, work deny, work gpu, work reset, work share,
@@ -41,7 +41,7 @@ HARMLESS = {
     "It changes what kind of node this is, and keeps its keys and jobs": "profile",
     "It stops new work on some volunteers, and ends no job": "project require, network require",
     "It does not use the project's data folder": """
-        demo, convert, sim, cache remove, kept remove, testnet up, testnet down, testnet node,
+        demo, convert, sim, cache remove, testnet up, testnet down, testnet node,
         work beside,
         testnet run, testnet status, testnet drive, testnet park, testnet kill, testnet restart
     """,
@@ -93,7 +93,7 @@ HARMLESS_OPTIONS = {
     "project replace-key": {"It says where the key is": "--key-dir"},
     "project recover": {
         "It describes the project after the recovery": f"""
-            {_DESCRIPTION} --publisher --address --keep-host --keep-server --keep-before
+            {_DESCRIPTION} --publisher --address --keep-host --keep-before
         """,
         "It names a file to read, or sets the node up": """
             --recovery-file --port --page-port --upnp --no-upnp --profile --agree
@@ -105,7 +105,6 @@ HARMLESS_OPTIONS = {
         """,
         "It refuses a host's address": "--remove-address",
         "It goes with --add-host, or says where the key is": "--add-host-port --key-dir",
-        "It is the earlier name of an option for hosts": "--server --server-port --remove-server",
     },
 }  # fmt: skip
 
