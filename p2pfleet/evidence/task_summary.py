@@ -15,7 +15,7 @@ def summary_of(view: JobView) -> Summary:
     if rows:
         total = rows["total"] + (later["rows"] if later else 0)
         done: int | None = min(total, rows["computed"])
-    elif job["counted"]:
+    elif job["counted"] and job["state"] != "completed":
         total = job["units"]
         done = min(total, job["certified"] + job["settled"] + job["failed"])
     else:

@@ -51,6 +51,7 @@ def test_job_script(old: Path, tmp_path: Path, command: str, key: str, value: ob
     assert len(document.get("hits", ())) == (7 if "seti" in script else 0)
 
 
+@WITH_SCRIPTS
 @pytest.mark.parametrize("job", ["seti", "train-digits"])
 def test_make_script(old: Path, tmp_path: Path, job: str) -> None:
     python(tmp_path, old / "testnet/jobs" / job / "make.py", "--check")

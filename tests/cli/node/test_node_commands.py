@@ -221,7 +221,7 @@ def test_counts_that_this_node_cannot_know_are_not_shown_as_zero(
     node.answers["jobs"] = lambda _: [other, {**other, "state": "active", "done": None}, restored]
     node.answers["job"] = lambda _: other
     rows = [line.split()[4:7] for line in invoke("job", "list").stdout.splitlines()[1:]]
-    assert rows == [["36/36", "-", "3"], ["-/36", "-", "3"], ["36/36", "0", "-"]]
+    assert rows == [["36/36", "-", "3"], ["-/36", "-", "3"], ["36/36", "0", "1"]]
     watched = invoke("job", "watch", JOB)
     assert (watched.exit_code, watched.stdout) == (0, "36 units (completed)\n")
 
