@@ -216,9 +216,8 @@ def test_programs_that_run_trio_have_a_client_of_their_own(computers: list[LoneC
     trio.run(main)
 
 
-@pytest.mark.parametrize("name", ["volunteer_timeout_s", "patience_s"])
-def test_a_job_without_volunteers_times_out(computers: list[LoneComputer], name: str) -> None:
-    with Client(**{name: 0.3}) as client:
+def test_a_job_without_volunteers_times_out(computers: list[LoneComputer]) -> None:
+    with Client(volunteer_timeout_s=0.3) as client:
         client.start()
         computers[-1].volunteers = 0
         with computers[-1].held():

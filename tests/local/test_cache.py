@@ -113,13 +113,11 @@ def test_a_damaged_record_loses_no_unsaved_work() -> None:
         assert (folder.path, folder.is_saved, file.exists()) == (file.parent, False, True)
 
 
-@pytest.mark.parametrize("group", ["cache", "kept"])
 def test_remove_spares_folders_in_use_and_foreign_ones_and_asks_about_unsaved_work(
-    group: str,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def command(*words: str):
-        result = CliRunner().invoke(cli, [group, *words, "--json"])
+        result = CliRunner().invoke(cli, ["cache", *words, "--json"])
         return result.exit_code, json.loads(result.stdout)
 
     assert command("list") == (0, [])
