@@ -94,6 +94,7 @@ def test_removing_a_job_takes_its_retries_along():
     command("job", "cancel", job)
     assert command("job", "remove", job)["removed"] == [job]
     assert command("job", "list", "--own") == []
+    command("job", "remove", retry)  # as a loop over the listed ids does
     assert not Path("data/submitted", f"{retry}.json").exists()
 
 

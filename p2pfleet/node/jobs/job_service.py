@@ -55,6 +55,7 @@ from p2pfleet.ports.sandbox import ModelSignature
 from p2pfleet.publisher.parts.course import with_course
 from p2pfleet.publisher.parts.exporter import ResultsExporter
 from p2pfleet.publisher.parts.publisher import TaskPublisher
+from p2pfleet.publisher.parts.removed_retries import RemovedRetries
 from p2pfleet.publisher.parts.republisher import Republisher
 from p2pfleet.publisher.parts.steering import Steering
 from p2pfleet.publisher.parts.stopping import Stopper
@@ -534,7 +535,9 @@ class JobService(JobViews):
 
         An active or foreign job is an error. Results that were never fetched need ``unfetched``.
         """
-        found = list(dict.fromkeys(map(self.find_job, jobs)))
+        gone = RemovedRetries(self._records.notes)
+        earlier = await trio.to_thread.run_sync(gone.among, jobs)
+        found = list(dict.fromkeys(self.find_job(one) for one in jobs if one not in earlier))
         for job in found:
             self._groups.check_ended(job)
         await self.driver.durable_or_raise()
@@ -546,7 +549,7 @@ class JobService(JobViews):
         await self._give_up(found)
         retries = [one.id for job in found for one in self._groups.group(job).retries]
         parts = [*dict.fromkeys(part for job in found for part in self._groups.own_members(job))]
-        done["removed"] = [job.hex() for job in found]
+        done["removed"] = [*(job.hex() for job in found), *earlier.values()]
         found = [*dict.fromkeys((*found, *retries))]
         if self.before_removal is not None:
             await self.before_removal(parts)
@@ -562,6 +565,8 @@ class JobService(JobViews):
                 done["freed_bytes"] += await trio.to_thread.run_sync(self.finished.clear, job)
                 await self._groups.forget(job)
             await trio.to_thread.run_sync(self._groups.index.remove, free)
+        if unnamed := [job.hex() for job in retries if job.hex() not in done["removed"]]:
+            await trio.to_thread.run_sync(gone.add, unnamed)
         if users:
             done["kept_for"] = [task.hex() for task in users]
         return done
