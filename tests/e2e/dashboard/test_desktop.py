@@ -263,7 +263,7 @@ def test_a_refused_limit_goes_back_to_what_is_in_force(desk, page):
 def test_a_refused_value_is_named_as_in_the_form(desk):
     with pytest.raises(P2pfleetError) as refused:
         desk.call("configure", max_others_cpu_pct=500)
-    assert refused.value.message.startswith("Other programs: ")
+    assert refused.value.message.startswith('"Other programs": ')
     assert not re.search(r"node\.toml|line \d", str(refused.value))
 
 
