@@ -86,6 +86,10 @@ def desk(tmp_path_factory):
         yield SimpleNamespace(home=home, call=node.client.call, url=served.url)
 
 
+def said(desk):
+    return re.compile(re.escape(desk.call("status")["state"]["sentence"]), re.IGNORECASE)
+
+
 @WIDTHS
 def test_each_limit_changes_the_running_node(desk, page, width):
     before, pid = desk.call("settings"), desk.call("ping")["pid"]
@@ -103,9 +107,11 @@ def test_each_limit_changes_the_running_node(desk, page, width):
         choose("Heat", "65", lambda status: status["energy"]["code"] == "cpu_hot")
         expect(headline(page)).to_contain_text("Paused")
         choose("Heat", "false", lambda status: not status["paused"])
+        expect(headline(page)).not_to_contain_text("Paused")
 
         page.get_by_label("Only when I am away").check()
         wait_until("it waits", lambda: desk.call("status")["energy"]["code"] == "user_active")
+        expect(headline(page)).to_contain_text("Paused")  # which moves what is below it
         page.get_by_label("Keep awake").check()
         wait_until("it stays awake", lambda: desk.call("settings")["values"]["keep_awake"])
         page.get_by_label("Your name").fill(MARKUP)
@@ -127,18 +133,15 @@ def test_each_limit_changes_the_running_node(desk, page, width):
 
 
 def test_the_reason_for_a_pause_is_that_of_status_and_leads_to_its_limit(desk, page):
-    def said():
-        return re.compile(re.escape(desk.call("status")["state"]["sentence"]), re.IGNORECASE)
-
     visit(page, f"{desk.url}#page=machine", 360)
     try:
         desk.call("configure", max_others_cpu_pct=25, max_cpu_celsius=60)
         expect(headline(page)).to_contain_text("CPU temperature")
-        expect(headline(page)).to_contain_text(said())
+        expect(headline(page)).to_contain_text(said(desk))
         expect(page.get_by_text("Also: other programs use 80 %")).to_be_visible()
         desk.call("configure", max_cpu_celsius=False)
         expect(headline(page)).to_contain_text("other programs use 80 %")
-        expect(headline(page)).to_contain_text(said())
+        expect(headline(page)).to_contain_text(said(desk))
 
         page.get_by_role("link", name="Change this limit").click()
         expect(page.get_by_label("Other programs")).to_be_focused()
@@ -146,7 +149,7 @@ def test_the_reason_for_a_pause_is_that_of_status_and_leads_to_its_limit(desk, p
         page.get_by_label("Other programs").fill("90")
         page.keyboard.press("Enter")
         expect(headline(page)).to_contain_text("Idle")
-        expect(headline(page)).to_contain_text(said())
+        expect(headline(page)).to_contain_text(said(desk))
         assert desk.call("settings")["values"]["max_others_cpu_pct"] == 90
     finally:
         desk.call("configure", max_others_cpu_pct=False, max_cpu_celsius=False)
@@ -258,6 +261,19 @@ def test_a_refused_limit_goes_back_to_what_is_in_force(desk, page):
     finally:
         (desk.home / "kept.toml").replace(desk.home / "node.toml")
     assert "status of 400" in page.errors.pop()
+
+
+def test_a_control_keeps_its_new_value_while_that_is_being_saved(desk, page):
+    held, box = [], page.get_by_label("Keep awake")
+    page.goto(f"{desk.url}#page=settings")
+    page.route("**/api/actions/configure", lambda route: held.append(route))
+    box.click()
+    for _ in range(2):  # the first one is drawn before the second is asked for
+        with page.expect_response("**/api/view?*"):
+            pass
+    assert box.is_checked()
+    held.pop().fulfill(json=desk.call("settings"))  # as if nothing had changed
+    expect(box).not_to_be_checked()
 
 
 def test_a_refused_value_is_named_as_in_the_form(desk):
