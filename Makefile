@@ -125,7 +125,7 @@ QUICK := $(addprefix tests/,e2e/test_main_job.py api cli client config convert c
     jobs local node publisher runtime spec system tables tasks testnet training \
     adapters/meter adapters/store adapters/telemetry)
 SIMULATED := $(addprefix tests/,sim conformance properties core/test_chaos.py core/test_cluster.py \
-    sound/test_damage.py packaging/test_systems.py)
+    sound/test_damage.py)
 WAITING := $(addprefix tests/,e2e reuse windows adapters/network interop adapters/store/test_store_crash.py \
     cli/dev/test_testnet.py cli/jobs/test_interrupt_prompt.py node/test_in_browser.py \
     node/tabs/test_browser_on_demand.py native_gpu/test_nodes.py native_gpu/test_commands.py \

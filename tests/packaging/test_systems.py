@@ -48,7 +48,6 @@ def test_portable_code_makes_no_call_that_means_something_else_on_windows():
     assert matches(UNPORTABLE, lambda name: LINUX_ONLY.match(name) or name in standalone) == []
 
 
-@pytest.mark.timeout(1800)  # make runs it at the lowest priority
 @pytest.mark.parametrize("platform", ["win32", pytest.param("darwin", marks=pytest.mark.long)])
 def test_the_types_hold_on(platform):
     relaxed = ("--no-warn-unreachable", "--no-warn-unused-ignores")  # they suit one platform only
