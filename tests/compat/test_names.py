@@ -16,7 +16,7 @@ from tests.compat.releases import PREVIOUS
 RELEASED = json.loads((Path(__file__).parent / "data" / PREVIOUS / "names.json").read_text())
 EARLIER_NAMES = re.compile(r"^p2pfleet kept|--(keep-|remove-)?server(-port)?$|\(patience_s")
 """The release listed these only as earlier names. The changelog names their removal."""
-GONE = {"p2pfleet.core.model.needs:known_before_1_7"}
+GONE = {"p2pfleet.core.model.needs:known_before_1_7", "p2pfleet.core.rules:shards.keepers"}
 """Only the release's generator of protocol vectors imports these."""
 
 

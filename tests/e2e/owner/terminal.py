@@ -1,4 +1,4 @@
-"""What happens in the owner's terminal beside her moves. None of it may change her task."""
+"""Keys and further commands in the owner's terminal. None of them may change her task."""
 
 from __future__ import annotations
 
