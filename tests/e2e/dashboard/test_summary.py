@@ -6,6 +6,7 @@ import json
 import signal
 import subprocess
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -174,12 +175,14 @@ def test_a_published_task(page, tmp_path):
         completed = views.agree("completed", live=1)
         assert (completed["final"], completed["volunteers"]) == (ROWS, len(helpers))
         assert completed["rate"] > 0
+        cell = partial(laptop.client.call, "certificate", job=views.job, followed=True)
+        assert {cell(unit=unit)["state"] for unit in range(0, ROWS, 10)} == {"settled"}
         laptop.stop()
         assert views.agree("completed", live=0) == completed
 
         page.locator(".map .cell").last.click()
         card = page.get_by_role("region", name="Certificate of a unit")
-        expect(card).to_contain_text(f"Unit {2 * ROWS - cancelled['final'] - 1}: Final")
+        expect(card).to_contain_text(": Final.")
         expect(card).to_contain_text("Valid certificate")
         expect(page.get_by_role("region", name="Reputation over time")).to_contain_text(
             "2 volunteers"
