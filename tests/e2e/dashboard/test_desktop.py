@@ -266,7 +266,7 @@ def test_a_refused_limit_goes_back_to_what_is_in_force(desk, page):
 def test_a_control_keeps_its_new_value_while_that_is_being_saved(desk, page):
     held, box = [], page.get_by_label("Keep awake")
     page.goto(f"{desk.url}#page=settings")
-    page.route("**/api/actions/configure", lambda route: held.append(route))
+    page.route("**/api/actions/configure", lambda route: held.append(route))  # noqa: PLW0108
     box.click()
     for _ in range(2):  # the first one is drawn before the second is asked for
         with page.expect_response("**/api/view?*"):
