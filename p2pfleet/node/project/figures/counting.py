@@ -33,6 +33,7 @@ from p2pfleet.core.wire.messages import (
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.tables import START_BYTES, kind_of
 from p2pfleet.evidence.batches import Batching
+from p2pfleet.evidence.task_summary import summary_of
 from p2pfleet.jobs.group import Member, first_job
 from p2pfleet.jobs.job_note import SUBMITTED, JobNote, note_path
 from p2pfleet.ports.bulk import Packs
@@ -175,11 +176,12 @@ class TaskCounter:
                 open_parts.append(OpenPart(job, total, has))
         if not manifests:
             return None
-        total, size = _expected(view, sum(worth), sum(used or rows), kind in TIMED)
+        sound = (sum(worth), sum(compress(worth, done)), sum(used or rows))
+        total, size, finished = _in_sound(view, *sound) if kind in TIMED else _in_rows(view)
         figures = TaskFigures(
             task, view["name"], view["purpose"], min(one.issued_ms for one in manifests),
             max(one.expires_ms for one in manifests), _state(view), kind, total, size,
-            sum(compress(worth, done)), tuple(open_parts[:OPEN_PARTS_MAX]),
+            finished, tuple(open_parts[:OPEN_PARTS_MAX]),
         )  # fmt: skip
         public = all(table_is_public(self._packs, one) for one in manifests)
         added = sum(compress(map(max, worth, sizes, strict=True), settled))
@@ -222,15 +224,21 @@ def _earned(
     return units, amounts
 
 
-def _expected(view: JobView, amount: int, rows: int, timed: bool) -> tuple[int, Size]:
-    """Add the rows that are not published yet to a task's amount, and say how sure that is."""
-    if view.get("prepared", True):
-        return amount, "least" if view.get("postponed") else "exact"
-    later = view.get("unpublished")
-    if later is None or not rows:
-        return amount, "least"
-    total = amount + amount * later["rows"] // rows
-    return total, "exact" if later["exact"] and not timed else "about"
+def _in_rows(view: JobView) -> tuple[int, Size, int]:
+    """Return the summary's total, how sure that is, and how much of it has a result."""
+    summary = summary_of(view)
+    may_grow = view.get("postponed") or not (view.get("prepared", True) or "unpublished" in view)
+    size: Size = "least" if may_grow else "exact" if summary["exact"] else "about"
+    failed = 0 if view["rows"] else view["failed"]  # a summary counts failed units as done
+    return summary["total"], size, max(0, (summary["done"] or 0) - failed)
+
+
+def _in_sound(view: JobView, amount: int, done: int, rows: int) -> tuple[int, Size, int]:
+    """As :func:`_in_rows`, in the duration of which ``rows`` published ones have ``amount``."""
+    total, size, _ = _in_rows(view)
+    if view.get("prepared", True) or size == "least" or not rows:
+        return amount, size if rows else "least", done
+    return amount * total // rows, "about", done
 
 
 def _state(view: JobView) -> Literal["active", "completed", "ended"]:
