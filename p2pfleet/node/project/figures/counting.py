@@ -176,8 +176,8 @@ class TaskCounter:
                 open_parts.append(OpenPart(job, total, has))
         if not manifests:
             return None
-        sound = (sum(worth), sum(compress(worth, done)), sum(used or rows))
-        total, size, finished = _in_sound(view, *sound) if kind in TIMED else _in_rows(view)
+        counted = sum(worth), sum(compress(worth, done)), sum(used or rows)
+        total, size, finished = _progress(view, kind, *counted)
         figures = TaskFigures(
             task, view["name"], view["purpose"], min(one.issued_ms for one in manifests),
             max(one.expires_ms for one in manifests), _state(view), kind, total, size,
@@ -233,9 +233,11 @@ def _in_rows(view: JobView) -> tuple[int, Size, int]:
     return summary["total"], size, max(0, (summary["done"] or 0) - failed)
 
 
-def _in_sound(view: JobView, amount: int, done: int, rows: int) -> tuple[int, Size, int]:
-    """As :func:`_in_rows`, in the duration of which ``rows`` published ones have ``amount``."""
-    total, size, _ = _in_rows(view)
+def _progress(view: JobView, kind: str, amount: int, done: int, rows: int) -> tuple[int, Size, int]:
+    """As :func:`_in_rows`, but sound in its duration: ``rows`` published ones have ``amount``."""
+    total, size, finished = _in_rows(view)
+    if kind not in TIMED:
+        return total, size, finished
     if view.get("prepared", True) or size == "least" or not rows:
         return amount, size if rows else "least", done
     return amount * total // rows, "about", done
