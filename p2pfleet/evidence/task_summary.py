@@ -19,7 +19,7 @@ def summary_of(view: JobView) -> Summary:
         total = job["units"]
         done = min(total, job["certified"] + job["settled"] + job["failed"])
     else:
-        total, done = job["units"], job["done"]
+        total, done = job["units"], job["done"] and min(job["units"], job["done"])
     lasted_s, computed = job.get("lasted_s"), max(0, (done or 0) - job.get("reused", 0))
     return {
         "state": _state(job),

@@ -234,7 +234,11 @@ def _in_rows(view: JobView) -> tuple[int, Size, int]:
 
 
 def _progress(view: JobView, kind: str, amount: int, done: int, rows: int) -> tuple[int, Size, int]:
-    """As :func:`_in_rows`, but sound in its duration: ``rows`` published ones have ``amount``."""
+    """Return a task's total, how sure that is, and its finished part.
+
+    Recordings are measured by their duration instead of in rows. The ``rows`` that are published so
+    far last ``amount``, of which ``done`` has a result.
+    """
     total, size, finished = _in_rows(view)
     if kind not in TIMED:
         return total, size, finished
