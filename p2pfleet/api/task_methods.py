@@ -505,7 +505,9 @@ class TaskCall:
     def tries_voting(self) -> bool:
         """Whether a term means nothing without volunteers."""
         request = msgspec.structs.replace(request_from(self.terms), gpu=self.gpu)
-        return wants_volunteers(request) or bool(request.volunteers or request.key_delegate)
+        return wants_volunteers(request) or bool(
+            request.privacy.volunteers or request.privacy.key_delegate
+        )
 
     def report(self, bound: ErrorBound, concerns: Iterable[str]) -> None:
         """Give the caller the finished job's warnings and bound."""

@@ -59,6 +59,6 @@ async def run_task(
             lambda text: user.tell((), [Note(text)]), lambda text: user.tell([text], ()),
         ).run()  # fmt: skip
     if found is not None:
-        missed = missed_bound(with_retries(found), task.request.max_wrong)
+        missed = missed_bound(with_retries(found), task.request.checking.max_wrong)
         user.tell(missed + spoiled_lines(found), ())
     return found

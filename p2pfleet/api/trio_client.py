@@ -30,7 +30,6 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any, Unpack, cast
 
-import msgspec
 import numpy as np
 import trio
 
@@ -348,7 +347,7 @@ class TrioClient:
         scratch, data_dir = ExitStack(), self._files.data_dir
         gpu = await self._gpu_volunteer(converter, status) if asked.gpu else None
         if alone:
-            request = local_terms(msgspec.structs.replace(request, gpu=gpu is not None))
+            request = local_terms(request.changed(gpu=gpu is not None))
             alone = gpu is None
 
         def start() -> Preparation:
@@ -368,7 +367,9 @@ class TrioClient:
                 parts = await trio.to_thread.run_sync(start)
                 parts.when_ready(ready)
                 if gpu is not None:
-                    await scratch.enter_context(closing(gpu)).join(self._link, request.volunteers)
+                    await scratch.enter_context(closing(gpu)).join(
+                        self._link, request.privacy.volunteers
+                    )
                 answer = await parts.submit(self._link)
                 answer["warnings"][:0] = early
                 return TaskRows(asked, parts, answer, self._job(answer), scratch, alone, gpu)
@@ -471,7 +472,11 @@ class TrioClient:
         with self._plain():
             request = request_from(terms, **fields)
             check_complete(request)
-        if nodes and (votes := request.least_votes) > nodes and not (request.own_cores or estimate):
+        if (
+            nodes
+            and (votes := request.checking.least_votes) > nodes
+            and not (request.publisher_computes or estimate)
+        ):
             text = (
                 f"the job cannot finish: the quorum is {votes}, but this local network has only "
                 f"{counted(nodes, 'volunteer')}. "

@@ -12,7 +12,7 @@ from p2pfleet.cli.output import Output, duration
 from p2pfleet.client.host_room import LIMITS, lacking_text
 from p2pfleet.evidence.row_text import ROW, counted
 from p2pfleet.evidence.task_summary import count_text, summary_of
-from p2pfleet.ports.replies.jobs import JobView, Summary
+from p2pfleet.ports.replies.jobs import JobView, Summary, cores_here
 from p2pfleet.publisher.parts.course import PAUSED
 from p2pfleet.publisher.submit.no_volunteer_timeout import (
     NO_HOST,
@@ -171,7 +171,7 @@ def _ahead(job: JobView) -> str:
 
 
 def _here(job: JobView) -> str:
-    cores = job.get("own_cores")
+    cores = cores_here(job)
     return f"{counted(cores, 'core')} here" if cores else ""
 
 

@@ -12,8 +12,6 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from msgspec.structs import replace
-
 from p2pfleet.client.preparation import Preparation
 from p2pfleet.core.errors import P2pfleetError, option
 from p2pfleet.core.rules.terms import FIRST_PART_ANSWERS
@@ -77,7 +75,7 @@ class Completion:
             return not _spent_limit(self.task, view)
         if whole["state"] == "expired" and done_units(whole) < whole["units"]:
             request = self.task.request
-            is_limited = "expires_h" in view or request.deadline or request.budget
+            is_limited = "expires_h" in view or request.limits.deadline or request.limits.budget
             is_cancelled = any(part["state"] == "cancelled" for part in view.get("parts", ()))
             if not (is_limited or is_cancelled):
                 self.note(RENEWED)
@@ -155,10 +153,10 @@ class Completion:
 
 def _spent_limit(task: Preparation, view: JobView) -> str:
     """Name the user's limit that allows no further job, or else give the task the time left."""
-    if task.request.budget is not None:
+    if task.request.limits.budget is not None:
         return "budget"
-    if task.request.deadline is not None and view["deadline_ms"] is not None:
+    if task.request.limits.deadline is not None and view["deadline_ms"] is not None:
         if (left_s := int(view["deadline_ms"] / 1000 - time.time())) < 1:
             return "deadline"
-        task.request = replace(task.request, deadline=f"{left_s}s")
+        task.request = task.request.changed(deadline=f"{left_s}s")
     return ""

@@ -7,7 +7,7 @@ import dataclasses
 import os
 import queue
 import threading
-from collections.abc import Awaitable, Callable, Sized
+from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
@@ -15,12 +15,10 @@ from typing import Final
 
 import msgspec
 import trio
-from msgspec.structs import replace
 
 from p2pfleet.client.host_room import check_further_part
 from p2pfleet.client.reuse.earlier_rows import EarlierRows
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.model.notes import Note
 from p2pfleet.core.rules.terms import OPEN_PARTS
 from p2pfleet.jobs.input_files import input_paths
@@ -59,7 +57,7 @@ def with_task(request: SubmitRequest, files: PreparedTask) -> SubmitRequest:
     """Add the files of a task, or of one of its parts, to ``request``."""
     fields = {"rows": str(files.rows.absolute()), "decoding": files.decoding}
     if files.keys is None:  # there is nothing to publish
-        return replace(request, name=request.name or files.name, **fields)
+        return request.changed(name=request.name or files.name, **fields)
     fields["masks"] = str(files.masks.absolute()) if files.masks else None
     return with_files(request, files.model, [files.inputs], files.name, **fields)
 
@@ -101,7 +99,7 @@ class Preparation:
     ) -> None:
         self.earlier, self.long_rows, self.whole = earlier, LongRows(), False
         self.collect, self._input = True, _display_name(source)
-        self.request, self.source, self._preparer = request, _signature(source), folder / "lock"
+        self.request, self._preparer = request, folder / "lock"
         self._ready = queue.SimpleQueue[PreparedTask | BaseException | None]()
         self._taken, self._stopping = threading.Semaphore(0), False
         self.read, self.part_items, self.submitted = 0, 0, False
@@ -259,7 +257,7 @@ class Preparation:
     async def _submit(self, link: Link, part: PreparedTask, number: int, task: str) -> SubmitReply:
         lock, again = str(self._preparer.absolute()), self.passes > 1
         place = PartInfo(
-            number, part.last, part.count, self.source, lock, task, part.expected, self.origin,
+            number, part.last, part.count, lock, task, part.expected, self.origin,
             str(part.keys.absolute()) if part.keys else "", part.sources, part.repeats,
             min(max(0, part.reused - self._own), self._reused) if again else part.reused,
             self.long_rows.waiting if part.last else 0, self._input, self.collect, again,
@@ -366,12 +364,3 @@ def _display_name(source: object) -> str:
     """Name an input for lists of tasks; empty for rows from memory."""
     paths = [printable(os.path.abspath(path)) for path in input_paths(source)]
     return some(paths) if paths else ""
-
-
-def _signature(source: object) -> str:
-    """Return what tells an input from others with the same first rows, but survives an edit."""
-    if isinstance(source, str | os.PathLike):
-        return sha256(os.fsencode(os.path.realpath(os.path.expanduser(source)))).hex()
-    with suppress(TypeError):
-        return str(len(source)) if isinstance(source, Sized) else ""
-    return ""

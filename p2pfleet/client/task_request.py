@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from p2pfleet.client.preparation import Preparation
 from p2pfleet.client.reuse.earlier_rows import EarlierRows
+from p2pfleet.client.reuse.earlier_tasks import EarlierTasks
 from p2pfleet.client.reuse.history import Run, hashed
 from p2pfleet.convert import Converter, find_model
 from p2pfleet.core.errors import option, usage_error
@@ -26,9 +27,10 @@ from p2pfleet.jobs.input_files import check_exists
 from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.jobs.task_record import Origin
 from p2pfleet.jobs.usage import RowFolder
+from p2pfleet.models import ModelSource
 from p2pfleet.tables.inputs.formats.header import parse_header
 from p2pfleet.tables.inputs.row_index import printable
-from p2pfleet.tasks.builder import Cuts, PreparedTask, job_title
+from p2pfleet.tasks.builder import Cuts, PreparedTask
 from p2pfleet.tasks.input_state import InputState, copied
 from p2pfleet.tasks.options import TaskOptions, check_count
 from p2pfleet.tasks.row_keys import ModelKey, Reuse
@@ -68,14 +70,14 @@ class TaskSource:
 
 def in_parts(request: SubmitRequest) -> bool:
     """Whether a long input is cut. It is not if a term concerns all rows."""
-    given = request.deadline, request.max_wrong
-    return not (request.private or any(given) or _counts_all_rows(request))
+    given = request.limits.deadline, request.checking.max_wrong
+    return not (request.privacy.private or any(given) or _counts_all_rows(request))
 
 
 def _counts_all_rows(request: SubmitRequest) -> bool:
     """Whether a term can be checked only against all rows, and so not on a sample."""
-    given = request.budget, request.shards, request.ringers
-    return request.strict or any(term is not None for term in given)
+    given = request.limits.budget, request.schedule.shards, request.checking.ringers
+    return request.checking.strict or any(term is not None for term in given)
 
 
 def start_task(
@@ -101,86 +103,82 @@ def start_task(
     """
     # The store needs a POSIX system, and this module must import on any.
     from p2pfleet.adapters.store.blob_files import link_equal
-    from p2pfleet.client.unfinished import EarlierTasks, keyed_limits, nearest_mark
 
-    source.state.output, request = output, replace(request, kind=TASK_PREFIX + task.kind)
-    tokens, announce = (
-        task.check(source.items, source.sheet, source.header) or 0,
-        converter.announce,
-    )
-    converter = dataclasses.replace(
-        converter, announce=lambda model: announce(model._replace(tokens=tokens))
-    )
-    tower = cache(partial(source.encoder, task))
-    found = find_model(source.model, task, converter, source.precision, tower)
-    earlier, origin = EarlierTasks(data_dir), _origin(source, output)
-    title = request.name or job_title(task.kind, found)
-    if found.earlier and request.resume and earlier.has_longer_job(title, 0):
-        found = found.earlier
-    marks = earlier.resume_marks(origin.paths) if request.resume else set()
-    unfinished = earlier.first_unit_names() | marks
+    source.state.output = output
+    request = request.changed(kind=TASK_PREFIX + task.kind)
+    model = _find_model(task, source, converter)
+    origin = _origin(source, output)
+    earlier = EarlierTasks(data_dir, folders)
     if dry_run and request.resume and earlier.has_input(origin.paths):
         converter.note("the estimate counts all rows, although an earlier run may have some")
-    declared = task.declared() if isinstance(task, TaskOptions) else ()
-    options = {name: getattr(task, name) for name in declared} | {"precision": source.precision}
-    run = Run(task.kind, os.fsencode(data_dir), hashed(options))
+    run = Run(task.kind, os.fsencode(data_dir), _options_hash(task, source))
     reusable = EarlierRows(run, folders if request.resume else (), output)
     parts = Preparation(request, source.items, folder, progress, source.state, reusable)
     parts.long_rows.postpones = in_parts(request) and not (detached or origin.once)
     parts.long_rows.estimates = dry_run
-    searched = [data_dir, *(one.path for one in folders)]
-    dates, keyless = partial(nearest_mark, searched, origin.paths), False
-
-    def plan(name: str, model: ModelKey, rows: TaskInput, mark: str) -> Reuse:
-        nonlocal keyless
-        name, parts.model = request.name or name, model
-        parts.origin = replace(origin, model=parts.model.digest, mark=mark, any_limit=True)
-        again, asked = parts.passes > 1, replace(parts.request, name=name)
-        elsewhere = reusable.begin(asked, model.digest, folder, parts.ask)
-        if (
-            not again
-            and request.resume
-            and earlier.may_resume_keyless(name, parts.source, parts.origin)
-        ):
-            keyless = True  # only parts of the same sizes resume it
-            parts.long_rows.postpones = False
-            return Reuse()
-        once = request.max_wrong is None  # one wrong result could otherwise spoil many rows
-        if not (again or elsewhere or (request.resume and earlier.has_model(model.digest))):
-            return Reuse(once)
-        least = parts.table_rows if once or rows.size is None else rows.size.items
-        return Reuse(
-            once,
-            partial(reusable.find, least),
-            cache(partial(keyed_limits, searched, model.digest)),
-        )
-
-    def may_cut(name: str, units: int) -> bool:
-        """Keep the input whole if it may have been published so, which only that would resume."""
-        return not (request.resume and earlier.has_longer_job(name, units))
+    plan = None if dry_run else partial(_plan_reuse, parts, earlier, origin, folder)
+    marks = partial(earlier.nearest_mark, origin.paths) if request.resume and not dry_run else None
+    may_cut = in_parts(request) and not dry_run
 
     def build(count: Callable[[int], None], ready: Callable[[PreparedTask], None]) -> PreparedTask:
-        units = DETACHED_PART_UNITS if detached else 0
-        cuts = Cuts(
-            may_cut, ready, units, lambda: 0 if keyless else parts.part_items, lambda: not keyless
-        )
+        cuts = Cuts(ready, DETACHED_PART_UNITS if detached else 0, lambda: parts.part_items)
         into = folder if parts.passes == 1 else folder / f"pass-{parts.passes}"
         with os_errors_explained(into):
             into.mkdir(exist_ok=True)
         large = not (dry_run or source.limit)
         with source.state.copying(into, large, lambda: parts.long_rows.waiting):
             return prepare_task(
-                task, found, source.items, into, count, unfinished=unfinished, sheet=source.sheet,
+                task, model, source.items, into, count, sheet=source.sheet,
                 header=source.header, limit=source.limit, state=source.state,
                 sample=dry_run and not _counts_all_rows(request),
-                cuts=cuts if in_parts(request) and not (dry_run or parts.whole) else None,
-                long_rows=parts.long_rows,
-                plan=None if dry_run else plan, link=partial(link_equal, data_dir / "packs"),
-                marks=dates if request.resume and not dry_run else None,
+                cuts=cuts if may_cut and not parts.whole else None,
+                long_rows=parts.long_rows, plan=plan, marks=marks,
+                link=partial(link_equal, data_dir / "packs"),
             )  # fmt: skip
 
     parts.start(build)
     return parts
+
+
+def _find_model(task: Task, source: TaskSource, converter: Converter) -> ModelSource:
+    """Check the input as far as that needs no model, and then download or convert the model."""
+    tokens = task.check(source.items, source.sheet, source.header) or 0
+    sized = dataclasses.replace(
+        converter, announce=lambda model: converter.announce(model._replace(tokens=tokens))
+    )
+    encoder = cache(partial(source.encoder, task))
+    return find_model(source.model, task, sized, source.precision, encoder)
+
+
+def _options_hash(task: Task, source: TaskSource) -> dict[str, str]:
+    declared = task.declared() if isinstance(task, TaskOptions) else ()
+    options = {name: getattr(task, name) for name in declared}
+    return hashed(options | {"precision": source.precision})
+
+
+def _plan_reuse(
+    parts: Preparation,
+    earlier: EarlierTasks,
+    origin: Origin,
+    folder: Path,
+    name: str,
+    model: ModelKey,
+    rows: TaskInput,
+    mark: str,
+) -> Reuse:
+    """Decide where a pass looks for results. The last four arguments are ``PlanReuse``'s."""
+    request = parts.request
+    parts.model = model
+    parts.origin = replace(origin, model=model.digest, mark=mark, any_limit=True)
+    named = request.changed(name=request.name or name)
+    is_elsewhere = parts.earlier.begin(named, model.digest, folder, parts.ask)
+    is_here = parts.passes > 1 or (request.resume and earlier.has_model(model.digest))
+    once = request.checking.max_wrong is None  # one wrong result could otherwise spoil many rows
+    if not (is_here or is_elsewhere):
+        return Reuse(once)
+    least = parts.table_rows if once or rows.size is None else rows.size.items
+    limits = cache(partial(earlier.limits_in_keys, model.digest))
+    return Reuse(once, partial(parts.earlier.find, least), limits)
 
 
 def _origin(source: TaskSource, output: Path | None) -> Origin:

@@ -63,15 +63,13 @@ def find_model(
     check_precision(precision)
     found = _find(spec, task, converter, precision, tower)
     report_loss(record := _record(found), converter)
-    if record.get("precision") in _ROUNDED and record.get("rounding", 1) in range(ROUNDING):
-        _report_earlier_rounding(found.onnx.parent, record["precision"], converter)
     if record.get("precision") in _ROUNDED and found.onnx.is_relative_to(cache_folder()):
         _report_unrounded(found, record["precision"], converter)
     return found
 
 
 def _report_unrounded(model: ModelSource, precision: str, converter: Converter) -> None:
-    """Releases up to 0.5.0 left a model's experts in float32."""
+    """Warn if a conversion has left weights in float32, such as a model's experts."""
     need("models")
     from p2pfleet.convert.unrounded import left_in_float32
 
@@ -80,20 +78,6 @@ def _report_unrounded(model: ModelSource, precision: str, converter: Converter) 
             f"{model.name} is larger than {precision} implies: {left}. That does not harm its "
             "answers."
         )
-
-
-def _report_earlier_rounding(folder: Path, precision: str, converter: Converter) -> None:
-    is_cached = folder.is_relative_to(cache_folder())
-    remedy = "delete that folder and run this again" if is_cached else "convert the original again"
-    tell, gain = converter.note, "smaller"
-    if precision == "int4":
-        tell, gain = converter.warn, "smaller and more accurate"
-    tell(
-        f"The {precision} weights in {folder} are from an earlier release. They are used so that "
-        f"jobs that began with them can continue. A new conversion can be {gain}, and its weights "
-        "stay on a volunteer's GPU between calls, but it reuses no rows of those jobs. When they "
-        f"have ended, {remedy}."
-    )
 
 
 def _record(model: ModelSource) -> dict[str, Any]:
@@ -202,13 +186,7 @@ def _converted(checkpoint: Checkpoint, converter: Converter, precision: str | No
         )
     revision = _revision(checkpoint)
     config = json.loads(repository.fetch("config.json").read_bytes())
-    # Releases up to 0.3.0 converted YaRN's frequencies inexactly, which long texts show.
-    again = " yarn" if kind == LANGUAGE_MODEL and "'yarn'" in repr(config) else ""
-    earlier = None
-    if kind == "speech recogniser":  # release 0.4.0 wrote another graph
-        again, old = " 2", _folder(kind, revision)
-        earlier = ModelSource(old / "model.onnx", repository.name) if _is_whole(old) else None
-    variant = again if stored == "float32" else f" {stored}"
+    variant = _variant(kind, config) if stored == "float32" else f" {stored}"
     folder = _folder(kind + variant + (" with pictures" if checkpoint.sees else ""), revision)
     if not _is_whole(folder):
         need("models")
@@ -230,7 +208,14 @@ def _converted(checkpoint: Checkpoint, converter: Converter, precision: str | No
             record,
             partial(export_checked, checkpoint, stored, converter, python),
         )
-    return ModelSource(folder / "model.onnx", repository.name, earlier=earlier)
+    return ModelSource(folder / "model.onnx", repository.name)
+
+
+def _variant(kind: str, config: object) -> str:
+    """Name the cached conversions whose graph has changed, so that no outdated one is found."""
+    if kind == "speech recogniser":
+        return " 2"
+    return " yarn" if kind == LANGUAGE_MODEL and "'yarn'" in repr(config) else ""
 
 
 def _report_choices(checkpoint: Checkpoint, converter: Converter) -> None:
@@ -339,10 +324,15 @@ def _check_disk(name: str, size: int) -> None:
 
 
 def _is_whole(folder: Path) -> bool:
-    """Whether ``folder`` still has every file. A missing one would pass for an absent setting."""
+    """Whether ``folder`` has every file, and weights that are rounded by the current method.
+
+    A missing file would pass for an absent setting.
+    """
     try:
-        sizes = json.loads((folder / RECORD).read_bytes())["files"]
-        return all((folder / file).stat().st_size == size for file, size in sizes.items())
+        record = json.loads((folder / RECORD).read_bytes())
+        if record.get("precision") in _ROUNDED and record.get("rounding", 1) < ROUNDING:
+            return False
+        return all((folder / name).stat().st_size == size for name, size in record["files"].items())
     except OSError, ValueError:
         return False
 

@@ -79,7 +79,7 @@ class Preflight:
         remedy = f"Use {' or '.join(choices)}." if better else "Choose a smaller model."
         if not better and own.holds(model._replace(tokens=0)):
             remedy = "Choose a smaller model, or shorten the rows."
-        if not own.holds(model) and self.request.memory_mb is None:
+        if not own.holds(model) and self.request.limits.memory_mb is None:
             raise usage_error(
                 f"{name} needs about {_memory(model)}{_rows(model)}, and this machine, which "
                 f"tries the model and checks the results, can give {_gb(most)}.",

@@ -141,7 +141,7 @@ def clear_staging(folder: Path) -> None:
 
 
 def _is_cut_off(names: list[str]) -> bool:
-    """Whether these are outputs without their evidence, as releases up to 0.4.0 could leave."""
+    """Whether these are outputs without their evidence, as an interrupted export can leave."""
     from p2pfleet.evidence.writer import OWN_NAMES  # it is slow to import
 
     own = set(OWN_NAMES) - {"manifest.json", "report.json"}

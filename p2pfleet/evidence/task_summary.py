@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from p2pfleet.evidence.row_text import ROW, counted
-from p2pfleet.ports.replies.jobs import JobView, Summary, with_retries
+from p2pfleet.ports.replies.jobs import JobView, Summary, cores_here, with_retries
 
 UNIT = "unit"
 
@@ -58,7 +58,7 @@ def _activity(job: JobView, is_computed: bool) -> str:
         return ""
     if is_computed:
         return "checking"
-    is_busy = job["running"] or job.get("own_cores")
+    is_busy = job["running"] or cores_here(job)
     return "waiting" if job["reason"] and not is_busy else "computing"
 
 

@@ -57,7 +57,7 @@ def described(other: Mapping[str, object] | None = None) -> str:
     """Return ``VERSION (build ID)`` of this copy, or from a reply such as ``ping``."""
     if other is None:
         other = {"version": __version__, "build": build_id()}
-    version = other.get("version", "0.2.0 or earlier")
+    version = other.get("version", "an unknown version")
     return f"{version} (build {other['build']})" if other.get("build") else str(version)
 
 

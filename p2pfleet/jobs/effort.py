@@ -50,18 +50,18 @@ def deadline_at(text: str, wall_ms: int) -> int:
 
 def effort_of(request: SubmitRequest, wall_ms: int, expires_ms: int) -> Effort:
     """Return a job's effort. Raises :class:`P2pfleetError` if the deadline cannot be kept."""
-    at = None if request.deadline is None else deadline_at(request.deadline, wall_ms)
+    at = None if request.limits.deadline is None else deadline_at(request.deadline, wall_ms)
     if at is not None and at > expires_ms:
         raise usage_error(
             "The deadline is after the job expires.",
             f"Use an earlier deadline, or raise {option('expires_h')} (720 at most).",
         )
-    return Effort(PRIORITIES.index(request.priority), at, request.budget)
+    return Effort(PRIORITIES.index(request.schedule.priority), at, request.limits.budget)
 
 
-def too_little(effort: Effort, stop: StopRule, units: int, own_cores: int = 0) -> str:
+def too_little(effort: Effort, stop: StopRule, units: int, publisher_cores: int = 0) -> str:
     """Explain why the budget is too small for any volunteers; empty if it may be enough."""
-    least = stop.quorum if isinstance(stop, FixedQuorum) and not own_cores else 1
+    least = stop.quorum if isinstance(stop, FixedQuorum) and not publisher_cores else 1
     if effort.budget is None or effort.budget >= units * least:
         return ""
     return (

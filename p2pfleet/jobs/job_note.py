@@ -6,11 +6,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import msgspec
-from msgspec import UNSET, Meta, UnsetType
+from msgspec import Meta
 
 from p2pfleet.core.model.rows import StoredLayout
 from p2pfleet.durable_file import replace_file
 from p2pfleet.jobs.earlier_votes import EarlierVotes
+from p2pfleet.jobs.term_groups import LEAST_LIMITS
 
 if TYPE_CHECKING:
     from p2pfleet.core.wire.messages import Manifest
@@ -36,9 +37,9 @@ class JobNote(msgspec.Struct, frozen=True):
     """A publisher's note on one job. It is durable before any peer hears of the job.
 
     Attributes:
-        version: 0 for a note of the releases up to 0.3.0.
-        request: The fields of the ``SubmitRequest``, as ``comparable`` gives them.
-        fitted: The limits that the request left open. Release 0.1.0 did not record them.
+        version: That of the file. Releases up to 0.4.0 wrote none.
+        request: The fields of the ``SubmitRequest``, as ``noted`` gives them.
+        fitted: The limits that the request left open.
         fingerprint: Equal for equal requests; ``inputs`` is equal for equal inputs.
         retry: The job that retries this one.
         unit_names: What ``UnitNames.stored`` returned, as JSON. It can be large, and few need it.
@@ -53,7 +54,7 @@ class JobNote(msgspec.Struct, frozen=True):
         halted: Its work was stopped. It is closed once its results are collected.
     """
 
-    version: int = 0
+    version: int = VERSION
     request: dict[str, Any] = {}
     fitted: list[str] | None = None
     fingerprint: str = ""
@@ -66,7 +67,7 @@ class JobNote(msgspec.Struct, frozen=True):
     earlier_votes: EarlierVotes | None = None
     layout: StoredLayout | None = None
     own_cores: Annotated[int, Meta(ge=0)] | None = None
-    own_cores_asked: int | UnsetType | None = UNSET
+    own_cores_asked: int | None = None
     unit_ms: Annotated[int, Meta(ge=0, lt=2**40)] = 1_000
     started_ms: Annotated[int, Meta(ge=0, lt=2**53)] = 0
     follows: tuple[JobText, bool] | None = None
@@ -81,9 +82,15 @@ class JobNote(msgspec.Struct, frozen=True):
             note = msgspec.json.decode(note_path(notes, job).read_bytes(), type=cls)
         except OSError, UnicodeError, msgspec.MsgspecError:
             return cls()
-        if not note.version and note.own_cores_asked is not UNSET:  # 0.4.0 wrote no number
-            return msgspec.structs.replace(note, version=1)
+        if note.fitted is None:  # release 0.1.0 noted only their defaults
+            fitted = [name for name, low in LEAST_LIMITS.items() if note.request.get(name) == low]
+            return msgspec.structs.replace(note, fitted=fitted)
         return note
+
+    @property
+    def given(self) -> dict[str, Any]:
+        """The fields of the request as it was made, with its open limits as ``None``."""
+        return self.request | dict.fromkeys(self.fitted or ()) | {"own_cores": self.own_cores_asked}
 
     def save(self, notes: Path, job: str) -> None:
         """Write it durably."""

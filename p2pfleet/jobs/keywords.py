@@ -26,12 +26,11 @@ from p2pfleet.core.model.comparison import (
 from p2pfleet.core.rules.terms import QUORUM
 from p2pfleet.jobs.effort import deadline_at
 from p2pfleet.jobs.input_files import check_file, input_files
-from p2pfleet.jobs.request import (
+from p2pfleet.jobs.request import FIELDS, TERMS, SubmitRequest
+from p2pfleet.jobs.term_groups import (
     MAX_NAME_CHARS,
-    TERMS,
     TRUSTED,
     VOLUNTEER_CPU_S,
-    SubmitRequest,
     check_name,
     wrong_share,
 )
@@ -52,7 +51,6 @@ _REPLACES = {
     "audit": ("max_wrong",),
     "max_wrong": ("audit",),
 }
-_TYPES = {field.name: field.type for field in msgspec.structs.fields(SubmitRequest)}
 
 
 def request_from(terms: Mapping[str, Any], **fields: Any) -> SubmitRequest:
@@ -77,7 +75,7 @@ def request_from(terms: Mapping[str, Any], **fields: Any) -> SubmitRequest:
         values["max_wrong"] = parse_share(values["max_wrong"])
     for word, value in values.items():
         try:
-            values[word] = msgspec.convert(value, _TYPES[word], from_attributes=True)
+            values[word] = msgspec.convert(value, FIELDS[word].type, from_attributes=True)
         except msgspec.ValidationError as error:
             raise usage_error(
                 f"{word} cannot be {value!r:.80}: {error}.", "See help(p2pfleet.Terms)."
@@ -85,7 +83,7 @@ def request_from(terms: Mapping[str, Any], **fields: Any) -> SubmitRequest:
     if "name" in values:
         check_name(values["name"], "job name")
     _check_split(values.get("split"), values.get("unit_seconds"))
-    return SubmitRequest(**values)
+    return SubmitRequest().changed(**values)
 
 
 def merged(usual: Mapping[str, Any], own: Mapping[str, Any]) -> dict[str, Any]:
@@ -101,28 +99,33 @@ def check_complete(request: SubmitRequest) -> None:
         P2pfleetError: The terms cannot be met.
     """
     for word in ("key_delegate", "volunteers"):
-        if getattr(request, word) and not request.private:
+        if getattr(request.privacy, word) and not request.privacy.private:
             raise usage_error(
                 f"{option(word)} applies only to a private job.", f"Add {option('private', True)}."
             )
-    if request.private and request.shards not in (None, 1):
+    if request.privacy.private and request.schedule.shards not in (None, 1):
         raise usage_error(
             "A private job cannot be split into shards: every volunteer must be connected to the "
             "publisher.",
             f"Omit {option('shards')}.",
         )
-    if request.quorum == TRUSTED and not (request.weighted and request.audit != 0):
+    if request.checking.quorum == TRUSTED and not (
+        request.checking.weighted and request.checking.audit != 0
+    ):
         raise usage_error(
             f"{option('quorum', TRUSTED)} applies only to a task, such as embed, that is audited "
             "and not detached: this machine must test the volunteers while they work.",
             f"Omit it, and {QUORUM} volunteers must agree on each unit.",
         )
-    if request.deadline is not None:
-        deadline_at(request.deadline, round(time.time() * 1000))
-    cpu_s = request.cpu_s or VOLUNTEER_CPU_S
-    if request.unit_seconds is not None and not 0.01 <= request.unit_seconds <= cpu_s / HEADROOM:
+    if request.limits.deadline is not None:
+        deadline_at(request.limits.deadline, round(time.time() * 1000))
+    cpu_s = request.limits.cpu_s or VOLUNTEER_CPU_S
+    if (
+        request.reading.unit_seconds is not None
+        and not 0.01 <= request.unit_seconds <= cpu_s / HEADROOM
+    ):
         raise usage_error(
-            f"Units of {request.unit_seconds:g} s do not fit a CPU limit of {cpu_s:g} s: another "
+            f"Units of {request.reading.unit_seconds:g} s do not fit a CPU limit of {cpu_s:g} s: another "
             f"machine may be {HEADROOM} times slower.",
             f"Set {option('unit_seconds')} to a number from 0.01 to {cpu_s / HEADROOM:g}, or raise "
             f"{option('cpu_s')}.",
@@ -152,9 +155,7 @@ def with_files(
     paths = tuple(str(one.absolute()) for one in (files if len(files) <= INPUTS_NAMED else inputs))
     name = "".join(char if char.isprintable() else "_" for char in name or model.stem)
     name = request.name or name[:MAX_NAME_CHARS] or "job"
-    return msgspec.structs.replace(
-        request, model=str(model.absolute()), inputs=paths, name=name, **fields
-    )
+    return request.changed(model=str(model.absolute()), inputs=paths, name=name, **fields)
 
 
 def parse_share(text: str) -> float:

@@ -10,8 +10,8 @@ import msgspec
 from p2pfleet.core.rules.terms import PART_LABEL
 from p2pfleet.jobs.group import ExpectedRows
 from p2pfleet.jobs.job_note import JobText
-from p2pfleet.jobs.request import MAX_NAME_CHARS
 from p2pfleet.jobs.task_record import Origin
+from p2pfleet.jobs.term_groups import MAX_NAME_CHARS
 from p2pfleet.jobs.usage import Found
 from p2pfleet.ports.control import ControlMethod
 from p2pfleet.ports.replies.jobs import SubmitReply
@@ -28,7 +28,6 @@ class PartInfo(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
         number: Its position, from 0.
         last: No rows follow.
         rows: The rows of this segment and of those before it.
-        source: Tells inputs apart that begin with the same rows, as release 0.4.0 did.
         preparer: A folder that the client keeps locked while it publishes and awaits the task.
         task: The task's id, in hexadecimal; empty for the first segment.
         expected: The rows of the whole task, if the size of its input is known.
@@ -45,7 +44,6 @@ class PartInfo(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     number: Annotated[int, msgspec.Meta(ge=0)]
     last: bool
     rows: int
-    source: str
     preparer: str
     task: str = ""
     expected: ExpectedRows | None = None

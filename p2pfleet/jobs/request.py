@@ -1,71 +1,28 @@
-"""The request to publish a job, and the one declaration of its terms.
+"""The request to publish a job.
 
-A field that is annotated with a :class:`Term` becomes an option of ``submit`` and a keyword of the
-Python API. After changing one, run ``python -m tests.docs.reference``.
+In the code it is a few values, such as its checking and its limits. Keywords, the control socket
+and the notes on jobs have the same fields without that nesting: the flat form.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from typing import Annotated, Any, Final, Literal, get_args
+from collections.abc import Iterable, Mapping
+from typing import Annotated, Any, Final, Self
 
 import msgspec
+from msgspec.structs import asdict, fields, replace
 
 from p2pfleet.core.errors import P2pfleetError, option, usage_error
-from p2pfleet.core.model import job
-from p2pfleet.core.model.comparison import OutputTolerance
 from p2pfleet.core.model.decoding import Decoding
-from p2pfleet.core.model.labels import OTHER, PURPOSE_MAX, SUBJECTS, Labels
-from p2pfleet.core.rules.shards import CROWD
-from p2pfleet.core.rules.terms import QUORUM, REPLICAS_MAX
-from p2pfleet.core.wire.messages import RINGERS_MAX
+from p2pfleet.jobs.term_groups import (
+    Checking,
+    Description,
+    JobLimits,
+    Privacy,
+    Schedule,
+    Term,
+    declared_terms,
+)
 
-MAX_NAME_CHARS = 64
-TRUSTED: Final = "trusted"
-OWN_CORES_MAX = 4_096
-VOLUNTEER_MEMORY_MB, VOLUNTEER_CPU_S = 2048, 3600
-"""What a volunteer with the default configuration gives one unit."""
-
-
-@dataclass(frozen=True)
-class Term:
-    """An option of a job.
-
-    Attributes:
-        help: Its description. ``{name}`` stands for another term.
-        low: The least value of a number, which is itself excluded if ``above``.
-        high: The greatest value of a number, which is itself excluded if ``below``.
-        choices: The words that it takes, besides any numbers.
-        keyword: Its name, if that is not the field's.
-        type: The Python type that callers give, if that is not the field's.
-    """
-
-    help: str
-    low: float | None = None
-    high: float | None = None
-    metavar: str | None = None
-    above: bool = False
-    below: bool = False
-    choices: Sequence[str] = ()
-    keyword: str = ""
-    type: Any = None
-    default: Any = None
-
-    def check(self, value: Any) -> None:
-        """Raise :class:`P2pfleetError` if ``value`` is out of range or not among the choices."""
-        if isinstance(value, str) and self.choices and value not in self.choices:
-            raise usage_error(
-                f"unknown {self.keyword} {value[:80]!r}.",
-                f"Choose one of {', '.join(self.choices)}.",
-            )
-        if not isinstance(value, int | float) or self.low is None or self.high is None:
-            return
-        ends = (self.above and value == self.low) or (self.below and value == self.high)
-        if ends or not self.low <= value <= self.high:
-            raise usage_error(
-                f"{option(self.keyword, value)} is out of range.",
-                f"Give a number from {'above ' if self.above else ''}{self.low:,} to "
-                f"{'below ' if self.below else ''}{self.high:,}.",
-            )
+Flat = dict[str, Any]
 
 
 class Series(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -92,222 +49,94 @@ class Series(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     open_ended: bool = False
 
 
-class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """A job as a researcher asks for it. Creating one checks its terms.
+class Reading(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """How the node turns input files into units. A task's command has done that already.
 
     Attributes:
-        model: The absolute path of the ONNX file.
-        inputs: Absolute paths or patterns. Each file is one unit unless it is split.
         split: ``AXIS`` or ``AXIS:SIZE``.
         unit_seconds: Split the inputs so that a unit takes about this long here.
         columns: The columns of input tables, as a list or in the syntax of ``--columns``.
         sheet: The sheet of input workbooks.
         header: The line of the column names in input tables, as ``--header`` gives it.
+    """
+
+    split: str | None = None
+    unit_seconds: float | None = None
+    columns: str | tuple[str, ...] | None = None
+    sheet: str | None = None
+    header: int | str | None = None
+
+
+class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A job as a researcher asks for it.
+
+    Attributes:
+        model: The absolute path of the ONNX file.
+        inputs: Absolute paths or patterns. Each file is one unit unless it is split.
         rows: The path of a row index that the client made; the node copies it.
         units: For a retry, the units to keep, in ascending order.
         decoding: Makes this a generation job, whose inputs are prompts.
         masks: The path of a file with the masks that such prompts name by number.
-        tolerances: Tolerances for single outputs.
         full_optimization: Whether the job may use onnxruntime's highest optimisation level.
-        resume_completed: ``resume`` also finds a completed job whose results were never fetched.
-            It always does for a task, which has ``rows``.
+        is_local: It is of ``--local``. ``resume`` then also finds a completed job whose results
+            were never fetched.
         series: Set if the job is one of several that share an error bound.
-        weighted: It is a task whose publisher stays, so some single votes can suffice. It is no
-            term, so a job is resumed whichever default it has.
-        kind: The class of a task's kind. It takes the place of the default ``model_class``.
         gpu: In a local network, a volunteer with this machine's GPU computes too. One volunteer
             cannot decide the units of a job without it, so only that job's rows are reused.
-
-    Raises:
-        P2pfleetError: A term is out of range, or two contradict each other.
     """
 
     model: str = ""
     inputs: tuple[str, ...] = ()
     name: str = ""
-    split: str | None = None
-    unit_seconds: float | None = None
-    columns: str | tuple[str, ...] | None = None
     rows: str | None = None
     units: tuple[int, ...] = ()
     decoding: Decoding | None = None
-    tolerances: tuple[OutputTolerance, ...] = ()
-    full_optimization: bool = True
-    sheet: str | None = None
-    resume_completed: bool = False
-    series: Series | None = None
     masks: str | None = None
-    header: int | str | None = None
-    weighted: bool = False
-    kind: str = ""
+    full_optimization: bool = True
+    is_local: bool = False
+    series: Series | None = None
     gpu: bool = False
-
+    reading: Reading = Reading()
+    checking: Checking = Checking()
+    privacy: Privacy = Privacy()
+    description: Description = Description()
+    limits: JobLimits = JobLimits()
+    schedule: Schedule = Schedule()
     # fmt: off
-    quorum: Annotated[int | Literal["trusted"] | None, Term(
-        f"Number of volunteers that must agree on a unit (default: {QUORUM}; in a task that is "
-        "audited and not detached, one of your own machines also suffices). In such a task, "
-        "'trusted' accepts one volunteer that has passed your checks. With that or with 1, one "
-        "machine's errors get through up to the error bound.", 1, 32, "N|trusted",
-        choices=(TRUSTED,), type='int | Literal["trusted"]',
-    )] = None
-    confidence: Annotated[float | None, Term(
-        "Instead of {quorum}: the required probability that a unit is right, e.g. 0.999.",
-        0.5, 1, "THETA", below=True,
-    )] = None
-    assume_faulty: Annotated[float | None, Term(
-        "With {confidence}: the assumed fraction of faulty volunteers (default: 0.1).",
-        0, 0.5, "SHARE", above=True,
-    )] = None
-    replicas_max: Annotated[int | None, Term(
-        "The most executions of a unit by volunteers (default: twice the votes needed, plus 3).",
-        1, REPLICAS_MAX,
-    )] = None
-    tolerance: Annotated[bool | None, Term(
-        "Compare outputs byte for byte (default: floats within a tolerance, integers exactly). "
-        "Floats then need volunteers of this machine's numeric class.", keyword="exact", type=bool,
-    ), Term(
-        'Tolerances by output, as in ``{{"y": (absolute, relative)}}``. ``True`` is the default; '
-        "``False`` means {exact}.", type="bool | Mapping[str, tuple[float, float]]",
-    )] = None
-    audit: Annotated[float | None, Term(
-        "Fraction of the rows (of arrays: units) that the publisher re-executes to check the "
-        "results (default: all of fewer than 600, else at least 300 or the square root of the "
-        "job, for an error bound of 1 %). With 0, there is no error bound and volunteers of every "
-        "numeric class take part.", 0, 1, "SHARE",
-    )] = None
-    max_wrong: Annotated[float | None, Term(
-        "Instead of {audit}: audit enough results for an error bound of at most this share, e.g. "
-        "0.1% or 0.001. That takes 4.3 / share audits in a large job, and up to twice as many in "
-        "a small one.",
-        metavar="SHARE", type="float | str",
-    )] = None
-    ringers: Annotated[int | None, Term(
-        "Precompute this many hidden units here to test volunteers (default with {confidence}: 2 % "
-        "of the units, at most 30 s of work; otherwise none).", 0, RINGERS_MAX, "N",
-    )] = None
-    model_class: Annotated[str, Term(
-        "Category of work. Volunteers' reputation is tracked per class. In a task, 'any' "
-        "stands for the task's kind, such as 'task:embed'.", metavar="NAME",
-    )] = "any"
-    purpose: Annotated[str, Term(
-        "One short sentence on what the job is for. Volunteers see it and may choose by it.",
-        metavar="TEXT",
-    )] = ""
-    subject: Annotated[str, Term("The job's field of research.", choices=SUBJECTS)] = OTHER
-    licence: Annotated[str, Term(
-        "SPDX licence of the model and the results, e.g. CC-BY-4.0.", metavar="SPDX",
-    )] = ""
-    own_cores: Annotated[int | None, Term(
-        "Cores of this machine that compute the job beside the volunteers (default: all; 0 on a "
-        "testnet, and for a job that is detached or has a {budget}). 0 leaves it to volunteers.",
-        0, OWN_CORES_MAX, "N",
-    )] = None
-    memory_mb: Annotated[int | None, Term(
-        "Memory limit per unit, in MiB (default: fitted from a trial run, at least 512).", 1, 2**20,
-    )] = None
-    cpu_s: Annotated[float | None, Term(
-        "CPU time limit per unit, in seconds (default: fitted, at least 60).", 0.001, 86400,
-    )] = None
-    output_mb: Annotated[int | None, Term(
-        "Output size limit per unit, in MiB (default: fitted, at least 64).", 1, 4096,
-    )] = None
-    lease_s: Annotated[float | None, Term(
-        "Seconds a volunteer may hold a unit without returning a result (default: fitted, at "
-        "least 30).", 1, 86400,
-    )] = None
-    window_s: Annotated[float | None, Term(
-        "Seconds a volunteer waits for other commitments before revealing its result. Raise it if "
-        f"volunteers differ in speed (default: {job.Trust().window_ms / 1000:g}, or the time of "
-        "a longer batch; in text generation at most 20).",
-        job.WINDOW_MIN_MS / 1000, job.WINDOW_MAX_MS // 1000, "SECONDS",
-    )] = None
-    shards: Annotated[int | None, Term(
-        f"Number of shards, each computed by its own volunteers (default: one per {CROWD} "
-        "connected volunteers, more for a long job, two if the upload limits it). Raise it if the "
-        "network is larger than this node sees.", 1, job.MAX_SHARDS, "NUMBER",
-    )] = None
-    batch: Annotated[int | None, Term(
-        "Number of units that are scheduled and sent together; each keeps its own result "
-        "(default: up to 2 s of work, 20 s in a long job, 8 minutes in long text generation). "
-        "1 turns batches off.",
-        1, job.MAX_BATCH, "N",
-    )] = None
-    expires_h: Annotated[float | None, Term(
-        "Hours until the job ends, and its uncollected results are deleted. By default its work "
-        "ends after 14 days or more, and results are kept for 180 days.",
-        0, job.MAX_EXPIRY_MS // 3_600_000, above=True,
-    )] = None
-    priority: Annotated[str, Term(
-        "Priority among your own jobs. It does not affect other publishers' jobs.",
-        choices=job.PRIORITIES,
-    )] = job.PRIORITIES[job.NORMAL]
-    deadline: Annotated[str | None, Term(
-        "Stop computing at this time and fail unfinished units: 6h, or 2027-03-01T18:00.",
-        metavar="WHEN",
-    )] = None
-    budget: Annotated[int | None, Term(
-        "Stop after this many unit executions in the whole job; the remaining units then fail. "
-        "Volunteers that start units at the same time can exceed it.",
-        1, job.BUDGET_MAX, "N",
-    )] = None
-    strict: Annotated[bool, Term(
-        "Treat the trial run's warnings as errors, such as sensitivity to rounding. A command also "
-        "refuses input with warnings, such as a doubtful header.",
-    )] = False
-    private: Annotated[bool, Term(
-        "Encrypt inputs and outputs (not the model) so that only a unit's volunteers can read "
-        "them. This machine distributes the keys, so units wait while it is offline.",
-    )] = False
-    volunteers: Annotated[tuple[str, ...], Term(
-        "With {private}: give keys only to these peer ids.", type="Sequence[str]",
-    )] = ()
-    key_delegate: Annotated[str | None, Term(
-        "With {private}: a volunteer that distributes keys while this machine is offline, and can "
-        "read all data. Its owner must run: p2pfleet work allow YOUR-PEER.", metavar="PEER",
-    )] = None
     resume: Annotated[bool, Term(
         "In ``publish``, continue an identical unfinished job instead of starting a new one. "
         "Tasks reuse earlier rows unless it is ``False``.",
     )] = False
     # fmt: on
 
-    def __post_init__(self) -> None:
-        for name, term in TERMS.items():
-            term.check(getattr(self, name))
-        if self.quorum is not None and self.confidence is not None:
+    @classmethod
+    def from_flat(cls, flat: Mapping[str, Any]) -> Self:
+        """Convert and check fields that were stored or received. Raises :class:`P2pfleetError`."""
+        try:
+            return msgspec.convert(_nested(flat), cls)
+        except msgspec.ValidationError as error:
             raise usage_error(
-                f"{option('confidence')} and {option('quorum')} cannot be combined.",
-                "Use only one of them.",
-            )
-        if self.max_wrong is not None and self.audit is not None:
-            raise usage_error(
-                f"{option('max_wrong')} and {option('audit')} cannot be combined: the bound sets "
-                "the share of audits.",
-                "Use only one of them.",
-            )
-        if self.assume_faulty is not None and self.confidence is None:
-            raise usage_error(
-                f"{option('assume_faulty')} requires {option('confidence')}.", "Give both."
-            )
-        if self.replicas_max is not None and self.replicas_max < self.least_votes:
-            raise usage_error(
-                f"At most {self.replicas_max} replicas cannot reach a quorum of "
-                f"{self.least_votes}.",
-                f"Raise {option('replicas_max')} or lower {option('quorum')}.",
-            )
-        if self.confidence is not None and self.confidence > 0.999999999:
-            raise usage_error(
-                f"A confidence of {self.confidence!r} is too high.", "The maximum is 0.999999999."
-            )
-        if self.max_wrong is not None and not 0 < self.max_wrong < 1:
-            raise wrong_share(self.max_wrong)
-        check_name(self.model_class, "model class")
-        _check_labels(self.purpose, self.licence)
+                f"The job cannot be published: {error}.", "See p2pfleet submit --help."
+            ) from error
 
-    @property
-    def exact(self) -> bool:
-        """Whether outputs are compared byte for byte."""
-        return self.tolerance is False and not self.tolerances
+    def changed(self, **flat: Any) -> Self:
+        """Return it with other values. Raises :class:`P2pfleetError` if they are not allowed."""
+        changes = _nested(flat)
+        for group in changes.keys() & _GROUPS:
+            changes[group] = replace(getattr(self, group), **changes[group])
+        return replace(self, **changes)
+
+    def flat(self) -> Flat:
+        """Return all fields."""
+        found = asdict(self)
+        for group in _GROUPS:
+            found |= asdict(found.pop(group))
+        return found
+
+    def params(self) -> Flat:
+        """Return the fields that differ from their defaults, as JSON values."""
+        given = {name: one for name, one in self.flat().items() if one != FIELDS[name].default}
+        return dict(msgspec.to_builtins(given))
 
     @property
     def scale(self) -> float:
@@ -315,77 +144,54 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
         return 1.0 if self.series is None else self.series.scale
 
     @property
-    def trust_class(self) -> str:
-        """The class of the records that weigh the job's votes."""
-        return self.kind if self.kind and self.model_class == "any" else self.model_class
-
-    @property
-    def accepts_own(self) -> bool:
-        """Whether the default rule of tasks applies. Without audits, nobody tests single votes."""
-        return self.weighted and self.audit != 0 and not (self.quorum or self.confidence)
-
-    @property
-    def least_votes(self) -> int:
-        """The fewest votes that can decide a unit; in a task, of volunteers without a record."""
-        if isinstance(self.quorum, int):
-            return self.quorum
-        return QUORUM if self.confidence is None else 1
-
-    @property
     def has_only_own_gpu(self) -> bool:
-        """Whether it is of ``--gpu --local``, since only local commands resume completed jobs."""
-        return self.gpu and self.resume_completed
+        """Whether it is of ``--gpu --local``."""
+        return self.gpu and self.is_local
 
     @property
     def has_usual_bound(self) -> bool:
         """Whether its table is to have the default bound. A local one has no stranger's rows."""
-        return self.audit is None and self.max_wrong is None and not self.resume_completed
+        return self.checking.audit is None and self.checking.max_wrong is None and not self.is_local
+
+    @property
+    def publisher_computes(self) -> bool:
+        """Whether it asks for some of the publisher's cores."""
+        return bool(self.schedule.own_cores)
 
     def cores_here(self, usable: int, testnet: bool) -> int:
         """Return on how many of its ``usable`` cores the publisher computes the job."""
-        if self.own_cores is not None:
-            return min(self.own_cores, usable)
+        if self.schedule.own_cores is not None:
+            return min(self.schedule.own_cores, usable)
         # Volunteers cannot count the publisher's executions, so they would overdraw a budget.
-        return 0 if testnet or self.budget is not None else usable
-
-    def params(self) -> dict[str, Any]:
-        """Return the parameters of the control methods ``submit`` and ``estimate``."""
-        return dict(msgspec.to_builtins(self))
+        return 0 if testnet or self.limits.budget is not None else usable
 
 
-def _declared_terms() -> dict[str, Term]:
-    """Collect the terms, and fill in each one's name, type and default from its field."""
-    terms: dict[str, Term] = {}
-    defaults = zip(SubmitRequest.__struct_fields__, SubmitRequest.__struct_defaults__, strict=True)
-    for name, default in defaults:
-        annotation = SubmitRequest.__annotations__[name]
-        for term in getattr(annotation, "__metadata__", ()):
-            kind = term.type or (*get_args(annotation.__origin__), annotation.__origin__)[0]
-            keyword = term.keyword or name
-            terms[keyword] = replace(term, keyword=keyword, type=kind, default=default)
-    return terms
+_GROUPS: Final = {
+    field.name: field.type
+    for field in fields(SubmitRequest)
+    if isinstance(field.default, msgspec.Struct)
+}
+_GROUP_OF: Final = {one.name: name for name, group in _GROUPS.items() for one in fields(group)}
+FIELDS: Final = {
+    field.name: field
+    for holder in (*_GROUPS.values(), SubmitRequest)
+    for field in fields(holder)
+    if field.name not in _GROUPS
+}
+"""The fields of the flat form."""
+TERMS: Final = {
+    keyword: term
+    for holder in (*_GROUPS.values(), SubmitRequest)
+    for keyword, term in declared_terms(holder).items()
+}
 
 
-TERMS: Final = _declared_terms()
-
-
-def rule_terms(stop: job.StopRule, stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the fields that give a request the rule ``stop`` of the ``stored`` one.
-
-    Up to release 0.7.0, a task had the rule ``TRUSTED`` without asking for it.
-    """
-    if isinstance(stop, job.Confidence) and not stored.get("confidence"):
-        return {"weighted": True, "quorum": TRUSTED}
-    return {"weighted": isinstance(stop, job.QuorumOrOwn)}
-
-
-def wrong_share(given: float | str) -> P2pfleetError:
-    """Return the error for a ``max_wrong`` that is no share."""
-    return usage_error(
-        f"{option('max_wrong')} must be a share above 0 and below 100 %, not {str(given)[:80]!r}.",
-        "Write a percentage such as '0.1%' or a fraction such as 0.001. To check every result, "
-        f"use {option('audit', 1)}.",
-    )
+def _nested(flat: Mapping[str, Any]) -> dict[str, Any]:
+    nested: dict[str, Any] = {}
+    for name, value in flat.items():
+        holder = nested.setdefault(_GROUP_OF[name], {}) if name in _GROUP_OF else nested
+        holder[name] = value
+    return nested
 
 
 def refused_by_strict(warnings: Iterable[str]) -> P2pfleetError:
@@ -393,29 +199,3 @@ def refused_by_strict(warnings: Iterable[str]) -> P2pfleetError:
     return P2pfleetError(
         " ".join(warnings), f"Nothing was published, because of {option('strict')}."
     )
-
-
-def check_name(name: str, what: str) -> None:
-    """Raise :class:`P2pfleetError` unless ``name`` can stand in a manifest."""
-    if not 1 <= len(name) <= MAX_NAME_CHARS or not name.isprintable():
-        raise usage_error(
-            f"{name[:80]!r} is not a valid {what}.",
-            f"Give 1 to {MAX_NAME_CHARS} printable characters.",
-        )
-
-
-def _check_labels(purpose: str, licence: str) -> None:
-    try:
-        msgspec.convert((purpose, OTHER, ""), Labels)
-    except msgspec.ValidationError as error:
-        raise usage_error(
-            f"{purpose[:80]!a} is not a valid purpose.",
-            f"Use one line of at most {PURPOSE_MAX} characters.",
-        ) from error
-    try:
-        msgspec.convert(("", OTHER, licence), Labels)
-    except msgspec.ValidationError as error:
-        raise usage_error(
-            f"{licence[:80]!a} is not an SPDX licence expression.",
-            "Write one such as CC-BY-4.0 or 'MIT OR Apache-2.0'.",
-        ) from error

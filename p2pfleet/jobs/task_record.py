@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
+from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.durable_file import make_folder, os_errors_explained, replace_file
 from p2pfleet.jobs.group import ExpectedRows
+from p2pfleet.jobs.job_note import JobNote
+from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.jobs.stored_terms import kept_terms, terms_hash
 from p2pfleet.jobs.usage import Usage
 from p2pfleet.system.files import locked
+from p2pfleet.tables.inputs.row_index import read_row_index, row_index_path
 
 VERSION: Final = 3
 _SUFFIX: Final = ".parts"
@@ -100,7 +106,8 @@ class Record(msgspec.Struct, frozen=True):
 
     Attributes:
         name: The task's name, without the number of a part.
-        source: As in ``PartInfo``, like ``preparer``, ``expected`` and ``repeats``.
+        source: Not used. The format requires it.
+        preparer: As in ``PartInfo``, like ``expected`` and ``repeats``.
         preparing: That client has not submitted the last segment.
         prepared: The segments have all rows of the input.
         cancelled: It was cancelled, or replaced by another task.
@@ -120,7 +127,7 @@ class Record(msgspec.Struct, frozen=True):
     """
 
     name: str
-    source: str
+    source: str = ""
     parts: tuple[Part, ...] = ()
     preparer: str = ""
     preparing: bool = False
@@ -157,10 +164,26 @@ class Record(msgspec.Struct, frozen=True):
             return None
         except OSError, msgspec.MsgspecError:
             record = cls("", "", (Part(task, 0),), closed=True)
-        if record.version > 1:  # version 3 only adds fields
-            return replace(record, version=max(VERSION, record.version))
-        segments = tuple(Segment(part.job, part.job, part.rows) for part in record.parts)
-        return replace(record, version=VERSION, task=task, segments=segments)
+        if record.version == 1:
+            segments = tuple(Segment(part.job, part.job, part.rows) for part in record.parts)
+            record = replace(record, task=task, segments=segments)
+        elif record.own_jobs and not (record.asked or record.removed):
+            record = _with_terms_of_first_job(record, notes)
+        return replace(record, version=max(VERSION, record.version))
+
+    def limits_in_keys(self, notes: Path) -> set[int]:
+        """Return the token limits of its answers whose only key includes the limit."""
+        if self.origin.any_limit or self.removed:
+            return set()
+        requests = (JobNote.read(notes, part.job).request for part in self.parts)
+        return {one["decoding"][0] for one in requests if one.get("decoding")}
+
+    def indexed_input(self, data_dir: Path) -> str:
+        """Name the first table that it has read, for a record of 0.6.0, which has no ``input``."""
+        if self.origin.paths and self.segments:
+            with suppress(P2pfleetError, StopIteration):
+                return next(read_row_index(row_index_path(data_dir, self.segments[0].index))).source
+        return ""
 
     @property
     def id(self) -> JobId:
@@ -192,7 +215,7 @@ class Record(msgspec.Struct, frozen=True):
 
     @property
     def has_keys(self) -> bool:
-        """Whether its rows can be found by their keys, or only a whole part by its fingerprint."""
+        """Whether its rows can be found by their keys. Only then can it be continued."""
         return bool(self.runs and self.prepared) or all(one.run or one.reused for one in self.parts)
 
     @property
@@ -222,6 +245,15 @@ class Record(msgspec.Struct, frozen=True):
         """Undo :meth:`save`."""
         with os_errors_explained(notes):
             (notes / f"{self.task}{_SUFFIX}").unlink(missing_ok=True)
+
+
+def _with_terms_of_first_job(record: Record, notes: Path) -> Record:
+    """Complete a record of version 2. It lacks ``asked``, and hashed its terms in another way."""
+    note = JobNote.read(notes, record.own_jobs[0].hex())
+    if not note.request:
+        return record
+    request = SubmitRequest.from_flat(note.given | {"name": record.name})
+    return replace(record, asked=kept_terms(request), terms=terms_hash(request))
 
 
 def is_locked(preparer: str) -> bool:

@@ -39,7 +39,7 @@ HOME_VARIABLE = "P2PFLEET_LOCAL_DIR"
 
 _RECORD = "kept.json"
 _MARK = "unfinished-job"
-"""All that releases up to 0.4.0 wrote. They delete any folder that lacks it."""
+"""Names the last unsaved job, so that a folder whose record is damaged or missing is kept."""
 _NAME = re.compile(r"[0-9a-f]{12}-[0-9]+")
 
 
@@ -58,7 +58,7 @@ class Purpose(msgspec.Struct, frozen=True):
 
     Attributes:
         key: Equal for all commands that may share a folder.
-        command: Equal for a repeated command. Releases up to 0.4.0 named their folders after it.
+        command: Equal for a repeated command.
         inputs: Equal for commands that read the same files.
         title: Describes the folder to the user.
     """
@@ -106,11 +106,6 @@ class KeptFolder:
         self.client_network = path / "network"
         self.purpose = purpose or Purpose("", "")
         self.record = _read(path)
-
-    @property
-    def is_of_release(self) -> bool:
-        """Whether it has an unsaved job of 0.4.0 or earlier, which only its command can use."""
-        return not self.record.key
 
     @property
     def is_saved(self) -> bool:
@@ -189,7 +184,6 @@ class KeptFolder:
         record.jobs[job] = Use(purpose.command, purpose.inputs, time.time())
         record.title = purpose.title.encode(errors="replace").decode()
         if saved:
-            record.key = purpose.key
             for use in self._uses():
                 use.saved = True
         self.save()
@@ -370,8 +364,7 @@ def _claim(home: Path, purpose: Purpose, held: ExitStack) -> KeptFolder:
 
 
 def _suits(folder: KeptFolder, purpose: Purpose) -> bool:
-    named = folder.path.name.startswith(f"{purpose.command}-")
-    return bool(folder.record.jobs) and (named or folder.record.key == purpose.key)
+    return bool(folder.record.jobs) and folder.record.key == purpose.key
 
 
 def _rank(folder: KeptFolder, purpose: Purpose) -> tuple[float, ...]:

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import math
 
-from msgspec.structs import replace
-
 from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.config.toml_file import write_file
-from p2pfleet.jobs.request import VOLUNTEER_MEMORY_MB, SubmitRequest
+from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.jobs.term_groups import LEAST_LIMITS, VOLUNTEER_MEMORY_MB
 from p2pfleet.local.cluster import LocalNetwork
-from p2pfleet.publisher.submit.submission import LEAST_LIMITS
 from p2pfleet.system import usable_cores, usable_memory
 
 MAX_VOLUNTEERS = 4
@@ -28,8 +26,17 @@ BESIDE_GPU = 'listen = ["/ip4/127.0.0.1/tcp/0"]\nheard_days = 0\n'
 
 def wants_volunteers(request: SubmitRequest) -> bool:
     """Return whether a request has an option that means nothing without volunteers."""
-    asked = (request.quorum, request.confidence, request.replicas_max, request.shards)
-    return any(asked) or bool(request.ringers) or (request.own_cores == 0 and not request.gpu)
+    asked = (
+        request.checking.quorum,
+        request.checking.confidence,
+        request.checking.replicas_max,
+        request.schedule.shards,
+    )
+    return (
+        any(asked)
+        or bool(request.checking.ringers)
+        or (request.schedule.own_cores == 0 and not request.gpu)
+    )
 
 
 def network_size(request: SubmitRequest, cores: int, memory_mb: int) -> tuple[int, int]:
@@ -40,10 +47,10 @@ def network_size(request: SubmitRequest, cores: int, memory_mb: int) -> tuple[in
     have no pool in common, so each slot of theirs counts as the largest usual unit.
     """
     if not wants_volunteers(request):
-        fit = memory_mb // (request.memory_mb or int(LEAST_LIMITS["memory_mb"]))
-        return 1, max(1, min(request.own_cores or cores, cores, fit))
-    votes = CONFIDENCE_VOLUNTEERS if request.confidence else request.least_votes
-    fit = memory_mb // (request.memory_mb or VOLUNTEER_MEMORY_MB)
+        fit = memory_mb // (request.limits.memory_mb or int(LEAST_LIMITS["memory_mb"]))
+        return 1, max(1, min(request.schedule.own_cores or cores, cores, fit))
+    votes = CONFIDENCE_VOLUNTEERS if request.checking.confidence else request.checking.least_votes
+    fit = memory_mb // (request.limits.memory_mb or VOLUNTEER_MEMORY_MB)
     volunteers = max(votes, min(math.ceil(min(cores, fit) / SLOTS_A_VOLUNTEER), MAX_VOLUNTEERS))
     return volunteers, max(1, min(math.ceil(cores / volunteers), fit // volunteers))
 
@@ -74,9 +81,9 @@ def set_up_alone(network: LocalNetwork, memory_mb: int | None = None, gpu: bool 
 def local_terms(request: SubmitRequest) -> SubmitRequest:
     """Adapt a request to the nodes that suit it."""
     if wants_volunteers(request):
-        return replace(request, own_cores=request.own_cores or 0, resume_completed=True)
+        return request.changed(own_cores=request.schedule.own_cores or 0, is_local=True)
     if request.gpu:  # the default rule of tasks accepts its volunteer's vote alone
-        cores = 0 if request.own_cores == 0 else size_here(request)[1]
-        return replace(request, own_cores=cores, resume_completed=True)
+        cores = 0 if request.schedule.own_cores == 0 else size_here(request)[1]
+        return request.changed(own_cores=cores, is_local=True)
     # Nobody votes, so no trust snapshot is needed.
-    return replace(request, own_cores=size_here(request)[1], weighted=False, resume_completed=True)
+    return request.changed(own_cores=size_here(request)[1], weighted=False, is_local=True)

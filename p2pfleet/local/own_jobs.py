@@ -13,7 +13,7 @@ from p2pfleet.evidence.task_summary import summary_of
 from p2pfleet.jobs.job_note import SUBMITTED
 from p2pfleet.local.cache import local_publishers
 from p2pfleet.node.data_dir import DataDir
-from p2pfleet.ports.replies.jobs import JOBS, JobView
+from p2pfleet.ports.replies.jobs import JOBS, JobView, stopped
 
 ENDED = "its command has ended; run that again for the remaining rows"
 SUSPENDED = "its command is suspended (Ctrl-Z); continue it with 'fg'"
@@ -34,7 +34,7 @@ def as_local(job: JobView, idle: str) -> JobView:
     found = cast("JobView", {name: one for name, one in job.items() if name not in _OF_NETWORKS})
     found |= {"local": True, "custody": None}
     if job["state"] == "active" and idle:
-        found |= {"reason": idle, "waiting": None, "running": 0, "own_cores": 0}
+        found = stopped(found, idle)
     elif job.get("alone"):
         found |= {"reason": "", "waiting": None}
     return {**found, "summary": summary_of(found)}

@@ -47,7 +47,6 @@ class ModelSource:
         name: A short name, suitable for a job.
         root: The top folder of the model, if it is not the folder of the ONNX file.
         repository: The files that it was chosen from, unless it was named by its path.
-        earlier: An earlier release's conversion, which that release's unfinished jobs need.
         has_new_head: It is a classifier whose adapter does not name the classes that it learnt.
         label_layer: For the picture encoder of a model like CLIP: given texts, returns the matrix
             that turns a picture's unit vector into their logits, and the bias if each is scored
@@ -59,7 +58,6 @@ class ModelSource:
     name: str
     root: Path | None = None
     repository: Repository | None = field(default=None, compare=False)
-    earlier: ModelSource | None = field(default=None, compare=False)
     has_new_head: bool = field(default=False, compare=False)
     label_layer: Callable[[Sequence[str]], tuple[Any, float | None]] | None = field(
         default=None, compare=False

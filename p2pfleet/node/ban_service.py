@@ -132,7 +132,7 @@ class BanService:
             await self._driver.carry_out(ev.BlocksReceived(node.me, blocks))
 
     def _begin_history(self, saved: VerifiedBanList) -> None:
-        """Release 0.5.0 kept only the last list, whose file tells when it arrived."""
+        """Begin an empty history with the saved list, whose file tells when it arrived."""
         with suppress(OSError, P2pfleetError):
             if not self.kept.times():
                 self.kept.record(

@@ -152,7 +152,7 @@ class Cluster:
             machine.disk.rows[job] = ev.RowsKnown(job, plan.layout, plan.batch)
         if plan.own_cores:
             unit_ms = sum(machine.kind.unit_ms) // 2 * (plan.batch or 1)
-            machine.disk.own_cores[job] = ev.OwnCoresSet(job, plan.own_cores, unit_ms)
+            machine.disk.cores_set[job] = ev.OwnCoresSet(job, plan.own_cores, unit_ms)
         self.world.divergent[job] = plan.divergent
         self.world.salts[job] = salt
         if ringers is not None:
@@ -215,8 +215,8 @@ class Cluster:
         known = machine.disk.ringers.get(verified.job)
         if known is not None:
             machine.tell(ev.RingersKnown(verified.job, *known))
-        if verified.job in machine.disk.own_cores:
-            machine.tell(machine.disk.own_cores[verified.job])
+        if verified.job in machine.disk.cores_set:
+            machine.tell(machine.disk.cores_set[verified.job])
 
     def _republish(self, job: JobId, verified: VerifiedManifest, plan: JobPlan) -> None:
         """Submit the job again if a crash lost it before it was durable."""

@@ -97,7 +97,7 @@ class Disk:
         self.ringers: dict[JobId, tuple[bytes, tuple[Ringer, ...]]] = {}
         self.caught: dict[tuple[str, PeerId], tuple[int, int]] = {}
         self.rows: dict[JobId, ev.RowsKnown] = {}
-        self.own_cores: dict[JobId, ev.OwnCoresSet] = {}
+        self.cores_set: dict[JobId, ev.OwnCoresSet] = {}
         self.models: dict[JobId, bool] = {}
         self.inputs: dict[JobId, dict[int, bool]] = {}
         self.packs: dict[JobId, dict[Digest, bool]] = {}
@@ -277,8 +277,8 @@ class Disk:
             if known in self.jobs and self.jobs[known].state == "active":
                 if known in self.rows:
                     yield self.rows[known]
-                if known in self.own_cores:
-                    yield self.own_cores[known]
+                if known in self.cores_set:
+                    yield self.cores_set[known]
                 yield self.inputs_known(known)
         for known, (secret, ringers) in self.ringers.items():
             if known in self.jobs and self.jobs[known].state == "active":

@@ -19,9 +19,8 @@ from p2pfleet.core.model.job import MAX_UNITS
 from p2pfleet.core.rules.terms import LAST_PART_SIZE, leaves_last_part, part_is_full
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.group import ExpectedRows
-from p2pfleet.jobs.request import MAX_NAME_CHARS
+from p2pfleet.jobs.term_groups import MAX_NAME_CHARS
 from p2pfleet.models import ModelSource
-from p2pfleet.publisher.submit import legacy
 from p2pfleet.tables.inputs import Array, bundle_from_arrays
 from p2pfleet.tables.inputs.bundle_file import SUFFIX, BundleWriter
 from p2pfleet.tables.inputs.carried import expanded
@@ -42,9 +41,6 @@ SMALL_UNITS_MAX = MAX_UNITS // 2
 """Further units are large ones, so that the rows of a very large job fit into ``MAX_UNITS``."""
 WINDOW_BYTES = 64 * 2**20
 TRUNCATED = "truncated"
-
-SAME_INPUT = "same-input"
-"""Stands for the first word of a ``resume_mark`` that an earlier task on this input has left."""
 
 PlanReuse = Callable[[str, ModelKey, TaskInput, str], Reuse]
 """Decides what is reused, given the task's name, finished model, input and ``resume_mark``."""
@@ -112,18 +108,14 @@ class Cuts(NamedTuple):
     """How a long input becomes several jobs, its parts.
 
     Attributes:
-        allowed: Asked once, with the task's name and the units of what would be the first part.
         ready: Receives each part but the last. It may block.
         units: The size of every part; 0 if they grow.
         most: Returns the size at which they stop growing; 0 for the usual one.
-        small_end: Returns whether a task of prompts gets a small last part.
     """
 
-    allowed: Callable[[str, int], bool]
     ready: Callable[[PreparedTask], None]
     units: int = 0
     most: Callable[[], int] = int
-    small_end: Callable[[], bool] = bool
 
 
 class Truncated(np.ndarray):
@@ -152,8 +144,7 @@ class Encoder(Protocol):
     def rows_per_unit(self, longest: Array, large: bool) -> int:
         """Return how many rows a unit may have if ``longest`` is its longest.
 
-        A unit is sized for the processor's cache. A ``large`` one takes a few seconds; it must keep
-        the size that it had in release 0.2.0, or the jobs of that release cannot be resumed.
+        A unit is sized for the processor's cache. A ``large`` one takes a few seconds.
         """
         ...
 
@@ -162,7 +153,7 @@ class Encoder(Protocol):
         return True
 
     def narrow(self, graph: Graph) -> None:
-        """Give the finished ``graph`` smaller inputs. Not called for a job of a release."""
+        """Give the finished ``graph`` smaller inputs."""
         return
 
     def batch(self, rows: Sequence[Array]) -> dict[str, Array]:
@@ -176,9 +167,6 @@ class Encoder(Protocol):
 
 class JobBuilder:
     """What :meth:`Task.prepare` reads from and writes to. It writes into ``folder``.
-
-    ``unfinished`` has the name of the first unit of each job that this one may resume, and what
-    that job put into ``about["resume_mark"]``.
 
     Attributes:
         model: The published model and its configuration files.
@@ -201,7 +189,6 @@ class JobBuilder:
         rows: TaskInput,
         folder: Path,
         progress: Callable[[int], None],
-        unfinished: Collection[str] = (),
         cuts: Cuts | None = None,
         plan: PlanReuse | None = None,
         link: LinkStored | None = None,
@@ -218,7 +205,6 @@ class JobBuilder:
         self.count = self._failed = self._units = 0
         self._input, self._folder, self.progress = rows, folder, progress
         self._onnx, self._sha256, self._link = model.onnx, b"", link
-        self.unfinished, self._word = unfinished, "item"
         self._first_fault = ""
         self._faulty: set[int] = set()
         self._cuts, self._part = cuts, 0
@@ -300,9 +286,6 @@ class JobBuilder:
         full = full or self._leaves_last_part(size, first_part, read, rows)
         if not self._cuts or not (units >= self._cuts.units if self._cuts.units else full):
             return
-        if not self._part and not self._cuts.allowed(self._title, self._units):
-            self._cuts = None
-            return
         self._files.close()
         describe()
         expected, exact = None, rows == read.items == read.weight
@@ -316,7 +299,7 @@ class JobBuilder:
         self._begin_part()
 
     def _leaves_last_part(self, size: float, first_part: int, read: Size, rows: int) -> bool:
-        if not (self._cuts and self.decoding and size >= LAST_PART_SIZE and self._cuts.small_end()):
+        if not (self._cuts and self.decoding and size >= LAST_PART_SIZE):
             return False
         whole = self._input.size
         after = rows * whole.weight // read.weight - rows if whole else 0
@@ -452,9 +435,11 @@ class JobBuilder:
         places: list[RowLocation] = [row if isinstance(row, BadItem) else (0, 0) for row in rows]
         if usable and self.count == self._failed:
             began = time.monotonic()
-            self._write_model(graph, encoder, usable)
+            encoder.narrow(graph)
+            self._onnx, self._sha256 = self._published.write(graph, self._folder, self._link)
+            del self._published
             self._input.task_s -= time.monotonic() - began  # it does not grow with the input
-        large = self._word == legacy.LARGE_UNITS or self._part_units >= SMALL_UNITS_MAX
+        large = self._part_units >= SMALL_UNITS_MAX
         hashed = input_keys([*usable.values()], encoder.batch)
         hashed, order = self.look_up(hashed, sum(map(len, usable.values()))), list(usable)
         keys = dict(zip(order, hashed, strict=True))
@@ -468,7 +453,7 @@ class JobBuilder:
                 filler = group[-1:] * (-len(group) % (graph.batch or 1))
                 arrays = encoder.batch([usable[at] for at in group + filler])
                 bundle = bundle_from_arrays(arrays, graph.signature)
-                self.places.add(own, self.add_unit(bundle, self._name(self._word, group)))
+                self.places.add(own, self.add_unit(bundle, self._name(group)))
         for at, key in keys.items():
             places[at] = later.get(key) or self.places.use(key)
         start = 0
@@ -488,21 +473,9 @@ class JobBuilder:
         faults = ((keys[at], long.fault(len(rows[at]), uses[keys[at]])) for at in new)
         return {key: fault for key, fault in faults if fault}
 
-    def _write_model(self, graph: Graph, encoder: Encoder, rows: Mapping[int, Array]) -> None:
-        """Write the model, in the form of a release if that began the job with these ``rows``."""
-        for word in legacy.UNIT_WORDS:
-            first = next(_groups(rows, graph, encoder, large=word == legacy.LARGE_UNITS))
-            if self._name(word, first) in self.unfinished:
-                self._word = word
-                break
-        else:
-            encoder.narrow(graph)
-        self._onnx, self._sha256 = self._published.write(graph, self._folder, self._link)
-        del self._published
-
-    def _name(self, word: str, group: Sequence[int]) -> str:
-        """Name the next unit. Messages show the name, and the job's fingerprint includes it."""
-        name = f"{word} {self._units:06d}, row {self.count + min(group) + 1}"
+    def _name(self, group: Sequence[int]) -> str:
+        """Name the next unit. Messages show the name."""
+        name = f"item {self._units:06d}, row {self.count + min(group) + 1}"
         return f"{name} and {len(group) - 1} more" if len(group) > 1 else name
 
 

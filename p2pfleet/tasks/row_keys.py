@@ -66,7 +66,7 @@ class ModelKey:
     """The ``digest`` of the model at ``path``, of its weights and of ``RULES``.
 
     A model without side files is not hashed if the ``sha256`` of its file is given.
-    The digest differs from that of 0.5.0 only if that release may compute the model otherwise.
+    A file that ``as_written`` changes gets another digest, since its results change too.
     """
 
     def __init__(self, path: Path, sha256: bytes = b"") -> None:

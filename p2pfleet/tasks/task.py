@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import pkgutil
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from importlib import import_module
 from pathlib import Path
 from typing import Any, ClassVar, Protocol
@@ -95,7 +95,6 @@ def prepare_task(
     folder: Path,
     progress: Callable[[int], None] = lambda rows: None,
     *,
-    unfinished: Collection[str] = (),
     sheet: str | None = None,
     header: int | str | None = None,
     cuts: Cuts | None = None,
@@ -116,8 +115,6 @@ def prepare_task(
             of texts, paths, PIL images or arrays.
         folder: An empty folder to write into.
         progress: Called with the number of rows read so far.
-        unfinished: The name of the first unit of each of the publisher's unfinished jobs. If
-            release 0.2.0 started this one, it gets that release's units, so that it is resumed.
         sheet: The sheet to read, if ``source`` is an Excel workbook.
         header: Where a table's header is, as for ``open_table``.
         cuts: Cut a long input into parts. The last one is then returned.
@@ -126,7 +123,7 @@ def prepare_task(
         state: Keeps the input as it is, and records what was read.
         plan: Without it, every row gets a place in a unit.
         link: Without it, the model is written even if an earlier task has stored it.
-        marks: Without it, a chat template gets today's date, unless ``unfinished`` has another.
+        marks: Without it, a chat template gets today's date.
         long_rows: Without it, no row is left to a later pass.
 
     Returns:
@@ -138,7 +135,5 @@ def prepare_task(
     """
     found = model if isinstance(model, ModelSource) else resolve_model(model)
     rows = TaskInput(source, sheet, header, sample, limit=limit, state=state or InputState())
-    builder = JobBuilder(
-        found, rows, folder, progress, unfinished, cuts, plan, link, marks, long_rows
-    )
+    builder = JobBuilder(found, rows, folder, progress, cuts, plan, link, marks, long_rows)
     return builder.build(task.kind, task.prepare)

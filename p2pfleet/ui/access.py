@@ -91,7 +91,6 @@ class Access:
     def __init__(
         self,
         token: str,
-        port: int,
         names: Collection[str],
         any_address: bool,
         public: PublicUrl | None = None,
@@ -99,8 +98,6 @@ class Access:
         self.token = token
         self.public = public
         self._launch_tokens: deque[str] = deque(maxlen=8)
-        # Releases up to 0.6.0 set it, and a page that is open during an upgrade has nothing else.
-        self.old_cookie = f"p2pfleet-{port}"
         self._names = {"localhost", *(name.lower() for name in names)}
         self._any_address = any_address
 
@@ -143,11 +140,7 @@ class Access:
     def authorises(self, request: Request) -> bool:
         """Whether the request has the token in a header."""
         scheme, _, bearer = request.headers.get("authorization", "").partition(" ")
-        given = (
-            bearer if scheme.lower() == "bearer" else "",
-            request.headers.get(PAGE_HEADER, ""),
-            request.cookies.get(self.old_cookie, ""),
-        )
+        given = bearer if scheme.lower() == "bearer" else "", request.headers.get(PAGE_HEADER, "")
         return any(_equal(one, self.token) for one in given)
 
 
@@ -193,9 +186,6 @@ class Guard:
                 headers.update(HEADERS)
                 if request.method != "GET" and message["status"] >= 400:
                     headers["Connection"] = "close"  # the server ends it if the body is unread
-                if scope["path"] == "/" and access.old_cookie in request.cookies:
-                    # Without a Path, as it was set.
-                    headers.append("Set-Cookie", f"{access.old_cookie}=; Max-Age=0")
             await send(message)
 
         await (refusal or self._app)(scope, receive, send_with_headers)

@@ -41,10 +41,10 @@ def example_request(volunteers: Sequence[NodeRecord], cores: int) -> SubmitReque
     offered = layout.nodes * layout.slots / (STEADY_UNIT_S + layout.slow_s)
     executions = LASTS_S * min(offered, cores / STEADY_UNIT_S)
     units = min(STEADY_UNITS, max(len(volunteers), round(executions / QUORUM)))
-    return SubmitRequest(
-        str(STEADY / "steady.onnx"), (str(STEADY / "steady.npz"),), "Matrix products", split="0:1",
-        units=tuple(range(units)), purpose="keeps a testnet busy", quorum=QUORUM, tolerance=False,
-        batch=1, own_cores=0,
+    files = SubmitRequest(str(STEADY / "steady.onnx"), (str(STEADY / "steady.npz"),))
+    return files.changed(
+        name="Matrix products", purpose="keeps a testnet busy", split="0:1",
+        units=tuple(range(units)), quorum=QUORUM, tolerance=False, batch=1, own_cores=0,
     )  # fmt: skip
 
 

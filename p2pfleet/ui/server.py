@@ -80,7 +80,7 @@ def serving(
     exposed = not address.is_loopback
     machine = socket.gethostname()
     names = (host, machine, f"{machine}.local") if exposed else (host,)
-    access = Access(token, port, names, any_address=exposed, public=public)
+    access = Access(token, names, any_address=exposed, public=public)
     shared = exposed or public or os.environ.get(TOKEN_VARIABLE) or fleet.testnet
     dashboard = Dashboard(fleet, None if shared else upkeep, access.launch_token)
     config = Config()

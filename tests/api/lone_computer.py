@@ -114,7 +114,7 @@ class LoneComputer:
 
     async def _signature(self, **params: Any) -> Any:
         asked = request_of({"inputs": [], "name": "model", **params})
-        return await read_signature(asked.model, limits_of(asked), self._sandbox)
+        return await read_signature(asked.model, limits_of(asked.limits), self._sandbox)
 
     async def _estimate(self, **params: Any) -> Any:
         draft = await self._draft(params)

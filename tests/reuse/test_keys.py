@@ -151,9 +151,9 @@ def test_a_strangers_single_vote_is_reused_only_where_it_was_asked_for():
 def test_the_default_rule_is_no_term_and_needs_audits():
     plain, weighted = SubmitRequest(), SubmitRequest(weighted=True)
     assert (terms_hash(plain), comparable(plain)) == (terms_hash(weighted), comparable(weighted))
-    assert stop_of(weighted) == TASK_STOP
-    assert stop_of(SubmitRequest(weighted=True, quorum="trusted")) == TRUSTED_STOP
-    assert stop_of(SubmitRequest(weighted=True, audit=0)) == stop_of(plain)
+    assert stop_of(weighted.checking) == TASK_STOP
+    assert stop_of(SubmitRequest(weighted=True, quorum="trusted").checking) == TRUSTED_STOP
+    assert stop_of(SubmitRequest(weighted=True, audit=0).checking) == stop_of(plain.checking)
 
 
 def test_more_audits_than_the_default_meet_it():

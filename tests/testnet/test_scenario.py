@@ -130,7 +130,7 @@ def test_every_shipped_real_process_scenario_loads_and_has_a_description() -> No
 
 def test_liars_third_lets_liars_certify_and_so_needs_audits_and_ringers() -> None:
     scenario = load_network_scenario(find_scenario("liars-third"))
-    stop = stop_of(scenario.request())
+    stop = stop_of(scenario.request().checking)
     assert isinstance(stop, Confidence)
     assert (stop.error_ppb, stop.faulty_ppm) == (10_000_000, 350_000)
     assert scenario.liars / scenario.nodes < 0.35

@@ -174,7 +174,7 @@ def test_a_bad_public_url_is_refused(text):
 
 
 def test_an_exposed_server_answers_to_addresses_and_its_own_names_only():
-    access = Access("token", 80, ["Garage", "garage.local"], any_address=True)
+    access = Access("token", ["Garage", "garage.local"], any_address=True)
 
     assert all(map(access.knows_host, ["192.0.2.1:80", "[::1]", "[2001:db8::1]:80", "garage:80"]))
     assert not any(map(access.knows_host, ["attacker.example", "garage.attacker.example", ""]))

@@ -13,10 +13,8 @@ Members are keyed by hash, so each insert would write a different page. New memb
 
 from __future__ import annotations
 
-import sqlite3
 import struct
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, suppress
 from functools import cache
 from operator import itemgetter
 from pathlib import Path
@@ -26,7 +24,6 @@ from p2pfleet.adapters.store.database import (
     Database,
     DatabaseKind,
     insert_rows,
-    read_only,
     statements,
 )
 from p2pfleet.core.model.ids import Cid, cid_from_sha256
@@ -132,13 +129,6 @@ def _places_query(count: int) -> str:
         " SELECT pack, members.cid, blobs.cid, members.offset, members.length, blobs.length"
         f" FROM members JOIN blobs ON blobs.number = pack WHERE members.cid IN ({named})"
     )
-
-
-def spare_owners(path: Path) -> set[bytes]:
-    """Return the owners of spare pins, without opening the index at ``path`` for writing."""
-    with suppress(sqlite3.Error), closing(read_only(path)) as connection:
-        return {one for (one,) in connection.execute("SELECT DISTINCT owner FROM pins WHERE spare")}
-    return set()
 
 
 class PackIndex:

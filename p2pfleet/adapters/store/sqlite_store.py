@@ -74,15 +74,14 @@ class StoredVolunteer(NamedTuple):
     last_result_ms: int | None
 
 
-def active_own_jobs(path: Path, state: str = "active") -> list[JobId]:
+def active_own_jobs(path: Path) -> list[JobId]:
     """Return the unfinished jobs that the store's node published, whether or not it is running.
 
-    With another ``state``, return the jobs that ended in it.
     A missing or unreadable store has none: the node reports what is wrong when it opens the store.
     """
     if path.is_file():
         with suppress(sqlite3.Error), closing(read_only(path)) as connection:
-            rows = connection.execute("SELECT job FROM jobs WHERE own AND state = ?", (state,))
+            rows = connection.execute("SELECT job FROM jobs WHERE own AND state = 'active'")
             return [JobId(job) for (job,) in rows]
     return []
 

@@ -194,7 +194,7 @@ def _dashboard(output: Output, network: LocalNetwork, no_open: bool) -> Iterator
 
 def _request(name: str, quorum: int | None = None) -> SubmitRequest:
     model, images = str(DIGITS / "digits.onnx"), str(DIGITS / "digits.npz")
-    return SubmitRequest(model, (images,), name, split=f"0:{UNIT_IMAGES}", quorum=quorum)
+    return SubmitRequest(model, (images,), name).changed(split=f"0:{UNIT_IMAGES}", quorum=quorum)
 
 
 def _publish(

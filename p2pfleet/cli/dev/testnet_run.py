@@ -180,7 +180,7 @@ def _perform(
     if plan.model_mb:
         model = data_dir / "model.onnx"
         enlarge_model(Path(request.model), model, plan.model_mb * 10**6, plan.seed)
-        request = msgspec.structs.replace(request, model=str(model))
+        request = request.changed(model=str(model))
     before: list[int] = []
 
     def note_bytes() -> None:

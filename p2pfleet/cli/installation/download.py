@@ -214,7 +214,7 @@ def _copied(clone: Path, scratch: Path) -> Offer:
                 target.write_bytes(content := (clone / name).read_bytes())
                 digest.update(b"%s %d %s" % (os.fsencode(name), len(content), content))
     except FileNotFoundError as error:
-        advice = "Use a complete clone of release 0.6.0 or later."
+        advice = "Use a complete and recent clone."
         raise usage_error(f"{error.filename} is missing.", advice) from error
     return Offer(str(clone), scratch, digest.hexdigest())
 

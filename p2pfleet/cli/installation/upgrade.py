@@ -120,7 +120,7 @@ def _installed(ours: Installation) -> dict[str, str]:
 def _is_wanted(output: Output, offer: Offer, change: str, yes: bool, allow_downgrade: bool) -> bool:
     if change == "older" and not (offer.tree / "p2pfleet" / "installation").is_dir():
         raise usage_error(
-            "The source offers a release before 0.6.0, which cannot replace this one.",
+            "The source offers a release that is too old to replace this one.",
             "Name a newer one with --source. To go back all the same, uninstall p2pfleet first.",
         )
     if change == "older" and not allow_downgrade:

@@ -32,6 +32,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.model.notes import OTHER_JOB, STOPPED_JOB, Note
 from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.jobs.stored_terms import local_options
 from p2pfleet.local.cache import UNSAVED_DAYS, KeptFolder, Purpose, kept_folder, key_of
 from p2pfleet.local.cached_jobs import cancel_others, is_finished, trim
 from p2pfleet.local.cluster import LocalNetwork
@@ -41,25 +42,10 @@ from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import JobView, SubmitReply, with_retries
-from p2pfleet.publisher.submit import legacy
 from p2pfleet.system.signals import KILL
 
 EXPIRES_H = 14 * 24.0
-"""The lifetime for ``submit``, and for tasks up to 0.4.0. Only an equal one resumes their jobs."""
-_NOT_THE_JOB = (
-    "to",
-    "anew",
-    "yes",
-    "verbose",
-    "wait",
-    "wait_for_peers",
-    "own_cores",
-    "gpu",
-    "upload_mbit",
-    # The fingerprint of the units tells whether these change the job.
-    "header",
-    "pixel_range",
-)
+"""The lifetime for ``submit``. Only an equal one resumes its job."""
 
 
 @dataclass(frozen=True)
@@ -82,8 +68,7 @@ class LocalRun:
 
     def terms(self, request: SubmitRequest) -> SubmitRequest:
         """Adapt a request to this network."""
-        fixed = not self.is_task or self.folder.is_of_release
-        hours = request.expires_h or (EXPIRES_H if fixed else None)
+        hours = request.schedule.expires_h or (None if self.is_task else EXPIRES_H)
         return replace(local_terms(request), expires_h=hours)
 
     def publish(
@@ -168,7 +153,7 @@ def local_run(
             place = DataDir(network.folder(0), None)
             if wants_volunteers(request):
                 nodes, slots = size_here(request)
-                limits = node_limits(nodes, request.memory_mb)
+                limits = node_limits(nodes, request.limits.memory_mb)
                 with _running(network, interruptions, nodes, slots, limits) as wait:
                     yield LocalRun(place, folder, wait, False, is_task)
                 if is_task and folder.is_latest_saved:  # the publisher has all results
@@ -176,7 +161,7 @@ def local_run(
                         shutil.rmtree(volunteer, ignore_errors=True)
                     folder.forget_volunteers()
             else:
-                set_up_alone(network, request.memory_mb, request.gpu)
+                set_up_alone(network, request.limits.memory_mb, request.gpu)
                 with caching_in(place.folder):  # a task reads the model before its node starts
                     yield LocalRun(place, folder, lambda _: None, not request.gpu, is_task)
         except (P2pfleetError, KeyboardInterrupt) as caught:
@@ -218,8 +203,7 @@ def _command_key() -> str:
     context = click.get_current_context()
     source = context.get_parameter_source
     typed = [name for name in context.params if source(name) != ParameterSource.DEFAULT]
-    options = legacy.local_options(context.params, typed)
-    given = sorted(one for one in options.items() if one[0] not in _NOT_THE_JOB)
+    given = local_options(context.params, typed)
     return sha256(ascii((os.getcwd(), context.command.name, given)).encode()).hex()[:12]
 
 

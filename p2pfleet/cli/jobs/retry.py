@@ -66,7 +66,7 @@ def retry(
     if "max_wrong" in changes:
         changes["max_wrong"] = request_from(
             {w: limits[w] for w in ("max_wrong", "audit")}
-        ).max_wrong
+        ).checking.max_wrong
     target = None if to is None else checked_destination(to, job="", transcript=True)
     check_used(place)
     made = Outcome()

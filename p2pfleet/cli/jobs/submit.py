@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
-import msgspec
 
 from p2pfleet.adapters.control.socket_path import SOCKET_NAME
 from p2pfleet.cli.convert import converter, yes_option
@@ -196,7 +195,7 @@ def launch(
 
     with interruptions.raised(), staying_awake(output.note), ExitStack() as held:
         gpus = find_gpus(output, place.folder, yes, detach, warn) if gpu and not dry_run else None
-        request = msgspec.structs.replace(request, gpu=local and gpus is not None)
+        request = request.changed(gpu=local and gpus is not None)
         held.enter_context(_claim(output, source, None if dry_run else target, chosen=to))
         run = None
         if local:
@@ -221,7 +220,7 @@ def launch(
             return show_estimate(output, place, job, prepared_s, detach, target, **known)
         if gpus is not None:
             start = held.enter_context(
-                with_gpus(output, place.folder, gpus, request.volunteers, warn, start)
+                with_gpus(output, place.folder, gpus, request.privacy.volunteers, warn, start)
             )
         timeout_s = LOCAL_TIMEOUT_S if local else VOLUNTEER_TIMEOUT_S
         asked = Submission(
@@ -324,7 +323,7 @@ def _check_detach(request: SubmitRequest, detach: bool, waits: bool) -> None:
             "--detach returns before there are results, so it conflicts with --wait and --output.",
             "Remove one of these options. After --detach, 'job results' saves the results.",
         )
-    if detach and request.private and request.key_delegate is None:
+    if detach and request.privacy.private and request.privacy.key_delegate is None:
         raise usage_error(
             "a private job cannot use --detach without --key-delegate: nobody else has the keys.",
             "Name a peer you trust with all the data, or omit --detach and keep this machine on.",

@@ -7,7 +7,7 @@ from p2pfleet.evidence.report.markup import moment, span
 from p2pfleet.evidence.row_text import ROW, counted, spoiled_lines, unit_states_text
 from p2pfleet.evidence.summary import Account, Course
 from p2pfleet.evidence.task_summary import summary_of
-from p2pfleet.ports.replies.jobs import DelegateView, HeardView, JobView
+from p2pfleet.ports.replies.jobs import DelegateView, HeardView, JobView, cores_here
 
 OWN = "only the publisher's"
 SHOWN = 20
@@ -56,7 +56,7 @@ def job_lines(job: JobView, live: bool) -> list[str]:
         "claimed": works and counted(job["running"], "execution"),
         "votes": live and f"{job['votes']:,}",
         "volunteers": (live or job["own"]) and f"{summary['volunteers']:,}",
-        "own share": job.get("own_cores") and f"{counted(job['own_cores'], 'core')} here",
+        "own share": cores_here(job) and f"{counted(cores_here(job), 'core')} here",
         "upload": upload and upload["summary"],
         "browser tabs": job.get("not_for_tabs") and f"skip it, because {job['not_for_tabs']}",
         "key delegate": _delegate_text(job["key_delegate"]),

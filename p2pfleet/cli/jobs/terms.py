@@ -17,7 +17,8 @@ from p2pfleet.cli.output import exit_codes
 from p2pfleet.core.errors import ExitCode, option, suggest, usage_error
 from p2pfleet.jobs.input_files import check_file
 from p2pfleet.jobs.keywords import NUMBER
-from p2pfleet.jobs.request import TERMS, Term
+from p2pfleet.jobs.request import TERMS
+from p2pfleet.jobs.term_groups import Checking, Description, JobLimits, Privacy, Schedule, Term
 from p2pfleet.tasks.options import GROUPS, INPUT
 
 EXIT_CODES = exit_codes(ExitCode.NO_PEERS, ExitCode.DAMAGED, ExitCode.UNKEPT)
@@ -39,15 +40,17 @@ _GROUPS = {
     INPUT: "to columns sheet header limit split unit_seconds",
     "Model": "precision yes",
     "Where to run": "local gpu own_cores detach dry_run upload_mbit network data_dir",
-    "Checking": "quorum confidence assume_faulty audit max_wrong ringers exact tolerance strict",
-    "Privacy": "private volunteers key_delegate",
-    "What volunteers are told": "name purpose subject licence model_class",
-    "Limits": "deadline budget replicas_max memory_mb cpu_s output_mb",
-    "Scheduling": "anew no_collect wait wait_for_peers priority batch shards lease_s window_s "
-    "expires_h",
+    Checking.heading: "",
+    Privacy.heading: "",
+    Description.heading: "name",
+    JobLimits.heading: "",
+    Schedule.heading: "anew no_collect wait wait_for_peers",
     "Other options": "verbose json debug help_all",
 }
-"""The headings of ``--help``, each with the names of its parameters. The last takes the rest."""
+"""The headings of ``--help``, each with the parameters that it has besides its group's terms.
+
+The last takes the rest.
+"""
 _BRIEF_TERMS = ("quorum", "own_cores", "strict", "private")
 _FLAG_WIDTH = 20
 
@@ -190,7 +193,8 @@ class PublishingCommand(click.Command):
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         shared = {name: title for title, names in _GROUPS.items() for name in names.split()}
-        titles = {**self.groups, **shared}
+        terms = {word: term.heading for word, term in TERMS.items() if word not in shared}
+        titles = {**self.groups, **shared, **terms}
         options = {str(x.name): x for x in self.get_params(ctx) if isinstance(x, click.Option)}
         sections: dict[str, list[tuple[str, str]]] = {title: [] for title in (*GROUPS, *_GROUPS)}
         for name in filter(options.get, titles | options):

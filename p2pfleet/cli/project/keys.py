@@ -46,7 +46,7 @@ _HOSTS_DELETE = "Hosts and volunteers delete them when they hear of the new key.
 def add_recovery(
     output: Output, folder: Path, recovery_file: Path | None, key_dir: Path | None
 ) -> None:
-    """Give a project of release 0.3.0 a recovery key, which overrides a stolen key.
+    """Add a recovery key, which overrides a stolen key, to a project without one.
 
     Keep the file away from this machine. A project has one recovery key for good. It protects the
     members that learn of it before the project's key is stolen.

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, get_args
 
 import click
-import msgspec
 
 from p2pfleet import system
 from p2pfleet.cli.convert import yes_option
@@ -196,8 +195,8 @@ def _run(
 
         def check(prepared: PreparedTask) -> None:
             if own.get("window") and prepared.noun != "window":  # its meaning in submit
-                parts.request = msgspec.structs.replace(request, window_s=own["window"])
-            if request.strict and prepared.warnings:
+                parts.request = request.changed(window_s=own["window"])
+            if request.checking.strict and prepared.warnings:
                 raise refused_by_strict(prepared.warnings)
             if options["verbose"]:
                 first = "" if prepared.last else "the first "

@@ -59,7 +59,9 @@ class EarlierRows:
         found: dict[bytes, Found | str] = {}
         for start in range(0, len(keys), KEYS_A_CALL):
             some = keys[start : start + KEYS_A_CALL]
-            reply = self._ask(FIND_ROWS, request=self._request, rows=rows, keys=b"".join(some))
+            reply = self._ask(
+                FIND_ROWS, request=self._request.params(), rows=rows, keys=b"".join(some)
+            )
             found.update(zip(some, reply, strict=True))
         missing = {key: one for key, one in found.items() if isinstance(one, str)}
         for hit in self._others.find(missing):

@@ -161,7 +161,7 @@ class OtherFolders:
         stored, note = reader.store.job(job), JobNote.read(reader.data_dir / SUBMITTED, job.hex())
         if stored is None or note.layout is None:
             return ""
-        if term := weaker_own_term(msgspec.convert(note.request, SubmitRequest), self._request):
+        if term := weaker_own_term(SubmitRequest.from_flat(note.request), self._request):
             return term
         manifest = stored_manifest(stored.manifest)
         table = decode_table(reader.read(manifest.table)[0])

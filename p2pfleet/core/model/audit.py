@@ -69,8 +69,8 @@ class AuditTally(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         executed: Settled results that the publisher executed.
         wrong: Certified results that such an execution overturned.
-        near: Results beyond the tolerance that release 0.2.0 let pass, because their voters
-            declared another numeric class. Such a result now counts as ``wrong``.
+        near: Results beyond the tolerance that were accepted from another numeric class. Only
+            stored tallies have any: the core counts such a result as ``wrong``.
         findings: Those of ``wrong`` that the random sample found.
         covered: Units not executed here that were settled in a lot whose sample passed.
         level: How many times the sampling rate is doubled at present.
@@ -83,7 +83,7 @@ class AuditTally(msgspec.Struct, frozen=True, array_like=True):
         rows: The same in rows, if the job counts them.
         own: Those of ``executed`` that the publisher computed in place of volunteers. No votes
             decided them.
-        history: ``None`` before the first lot or finding, and in jobs of releases up to 0.4.0.
+        history: ``None`` before the first lot or finding, or if none was stored.
     """
 
     executed: int = 0

@@ -169,10 +169,7 @@ Needs = Annotated[tuple[Need, ...], Meta(min_length=1, max_length=NEEDS_MAX)]
 
 
 class NeedsTable(UnitTable, frozen=True, tag="needs"):
-    """The unit table of a job that only volunteers who accept all its ``needs`` may run.
-
-    Nodes before protocol 1.2 cannot decode it, so they skip the job before they claim a unit.
-    """
+    """The unit table of a job that only volunteers who accept all its ``needs`` may run."""
 
     needs: Needs
 
@@ -252,7 +249,7 @@ PLAIN = RunOptions()
 
 
 class OptionsTable(NeedsTable, frozen=True, tag="options"):
-    """A :class:`NeedsTable` with ``options``. Nodes before protocol 1.3 skip such a job."""
+    """A :class:`NeedsTable` with ``options``."""
 
     options: RunOptions
 

@@ -27,7 +27,7 @@ class RowLayout(msgspec.Struct, frozen=True, omit_defaults=True):
             item does.
         task: The job is a task, so another shape cannot be the model's doing.
         vocabulary: In a generation task, the number of tokens that the tokenizer has.
-        kind: What a task's rows are (``amounts.py``). Releases up to 0.4.0 did not record it.
+        kind: What a task's rows are (``amounts.py``). Empty if unknown.
         sound_ms: If they are windows of recordings, the sound in each item.
     """
 

@@ -20,9 +20,9 @@ Why the rule keeps it
    other votes would have sufficed. In a task that weighs votes, a vote stands alone only if its key
    also has ``own`` checks, which are the publisher's executions.
 3. Only proof lowers a record: the publisher's own execution, or a commitment that does not open.
-   (Release 0.1.0 also stored ``contradicted``.) Checks are gained one by one, up to a maximum. A
-   caught key loses all at once, in every related class. It then stays on probation: its vote needs
-   a second one from a key that is not on probation, whatever checks it passes later.
+   Checks are gained one by one, up to a maximum. A caught key loses all at once, in every related
+   class. It then stays on probation: its vote needs a second one from a key that is not on
+   probation, whatever checks it passes later.
 4. A new key has no checks, so returning under one gains no weight.
 
 A peer that lies rarely may never be caught. The audit sample bounds the share of such rows
@@ -64,7 +64,7 @@ Kind = Literal[
 - audited, ringer: the publisher's own execution agreed. failed audit, failed ringer: it did not.
 - false commitment: the peer voted for bytes that it had not committed to.
 - differed: a mismatch with the publisher's execution that proves no fault.
-- contradicted: outvoted; found only in stores of release 0.1.0.
+- contradicted: outvoted; found only in migrated stores.
 """
 
 DIFFERED: Final = "differed"

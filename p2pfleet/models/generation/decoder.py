@@ -68,7 +68,7 @@ def store_decoder(
         model, weights, notes = store_model(path, keep, edits, separate)
     except _Quantised, Refusal:  # the sandbox explains a refusal
         model, weights, notes = store_model(path, keep)
-    return repaired(model, path).model if repair else model, weights, notes
+    return repaired(model, path) if repair else model, weights, notes
 
 
 def with_few_logits(model: bytes, weights: Sequence[WeightBlob]) -> bytes:

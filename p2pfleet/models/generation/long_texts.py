@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
@@ -42,26 +43,15 @@ _UNKNOWN = (ArithmeticError, AttributeError, LookupError, TypeError, ValueError,
 """What a malformed graph or configuration raises here. The sandbox or the task explains it."""
 
 
-class Repaired(NamedTuple):
-    """A model, and the longest text for which it computes as before; ``None`` if unchanged."""
-
-    model: bytes
-    same_up_to: int | None = None
-
-
-def repaired(model: bytes, path: Path) -> Repaired:
+def repaired(model: bytes, path: Path) -> bytes:
     """Repair ``model``, which was read from ``path``, using the configuration in its folder."""
-    lengths = []
     config = _config(resolve_model(path))
     for repair in (_keep_all_logits, _switch_factors, _slide_windows):
-        try:
-            editor = GraphEditor(model)
-            if (length := repair(editor, config)) is not None:
+        with suppress(*_UNKNOWN):
+            repair(editor := GraphEditor(model), config)
+            if editor.changed:
                 model = b"".join(editor.pieces())  # type: ignore[arg-type]  # none is in a file
-                lengths.append(length)
-        except _UNKNOWN:
-            continue
-    return Repaired(model, min(lengths, default=None))
+    return model
 
 
 def needs_of(length: int | None, longest_text: int) -> tuple[str, ...]:
@@ -85,7 +75,7 @@ def usable_context(model: ModelSource, context: int, notes: list[str]) -> int:
     if length is None or length >= context:
         return context
     graph, _, _ = read_parts(model.onnx, decoder=[lambda _: None], separate=True)
-    if short_tokens(repaired(graph, model.onnx).model) is not None:
+    if short_tokens(repaired(graph, model.onnx)) is not None:
         return context
     notes.append(
         f"the context is {length:,} tokens instead of {context:,}: longer texts need other rotary "
@@ -121,28 +111,26 @@ def _switch_length(config: Config) -> int | None:
     return length if "long_factor" in rope and isinstance(length, int) and length > 0 else None
 
 
-def _keep_all_logits(editor: GraphEditor, _: Config) -> int | None:
+def _keep_all_logits(editor: GraphEditor, _: Config) -> None:
     """Replace an input of transformers.js by its value for all logits, which a check needs."""
     for field in editor.each(GRAPH_INPUT):
         if (name := field.text(NAME)) == "num_logits_to_keep" and name not in editor.initializers:
             zero = np.zeros([1] if declared_shape(field) else [], np.int64)
             editor.changes[field.head] = [onnx_writer.initializer(name, zero)]
-    return 0 if editor.changed else None
 
 
-def _switch_factors(editor: GraphEditor, config: Config) -> int | None:
+def _switch_factors(editor: GraphEditor, config: Config) -> None:
     """Let the input ``LONG`` select longrope's long factors, and declare from which length."""
     if LONG in editor.initializers or not takes_optional_inputs(editor):
-        return None
+        return
     found = _builder_switch(editor) or _traced_switch(editor, config)
     if found is None:
-        return None
+        return
     length, node, replacement = found
     default = np.array(False)
     declared = onnx_writer.input_field(LONG, default), onnx_writer.initializer(LONG, default)
     editor.changes[node.field.head] = [*declared, *replacement]
     editor.appended.append(metadata(SHORT_TOKENS, str(length)))
-    return length
 
 
 def _builder_switch(editor: GraphEditor) -> tuple[int, Node, list[Piece]] | None:
@@ -186,7 +174,7 @@ def _traced_switch(editor: GraphEditor, config: Config) -> tuple[int, Node, list
     ]  # fmt: skip
 
 
-def _slide_windows(editor: GraphEditor, config: Config) -> int | None:
+def _slide_windows(editor: GraphEditor, config: Config) -> None:
     """Give the builder's attention the window that it leaves out, and a cache of the whole text.
 
     It keeps only the window in a buffer of fixed size, which the decoding loop does not provide.
@@ -196,7 +184,7 @@ def _slide_windows(editor: GraphEditor, config: Config) -> int | None:
         if node.integers("sliding_window_cache") == [1]:
             editor.replace_attributes(node, lambda name: name == "sliding_window_cache", [])
     if editor.changed:
-        return 0
+        return
     window = config.get("sliding_window")
     if (
         not nodes
@@ -206,8 +194,7 @@ def _slide_windows(editor: GraphEditor, config: Config) -> int | None:
         or not 0 < window < config.get("max_position_embeddings", 2**31)
         or any(size > 0 for node in nodes for size in node.integers("local_window_size"))
     ):
-        return None
+        return
     size = attribute("local_window_size", window)
     for node in nodes:
         editor.replace_attributes(node, lambda name: name == "local_window_size", size)
-    return window

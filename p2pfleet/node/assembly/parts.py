@@ -304,7 +304,7 @@ def _executor(
         declared_outputs=declared_outputs,
         workers=machine.workers,
         traffic=traffic,
-        own_cores=usable_cores(),
+        own_slots=usable_cores(),
         own_memory_bytes=memory_for_own_jobs(),
         disk=disk,
         metering=machine.metering,

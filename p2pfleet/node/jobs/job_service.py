@@ -27,7 +27,7 @@ from p2pfleet.evidence.row_text import at_stake_text
 from p2pfleet.evidence.writer import RowCounts
 from p2pfleet.jobs.job_note import SUBMITTED, is_copy
 from p2pfleet.jobs.part_messages import PartInfo
-from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.jobs.request import Flat, SubmitRequest
 from p2pfleet.jobs.task_record import Origin
 from p2pfleet.jobs.usage import KEY_BYTES, Found
 from p2pfleet.node.data_dir import folder_option
@@ -165,16 +165,18 @@ class JobService(JobViews):
     # ---- publishing --------------------------------------------------------------------------
 
     @rpc
-    async def submit(self, request: SubmitRequest, /) -> SubmitReply:
+    async def submit(self, request: Flat, /) -> SubmitReply:
         """Check and publish a job. It is durable when this returns."""
         prepared: list[PreparedJob] = []
-        return answer(await self.submitter.submit(request, prepared.append), prepared)
+        job = await self.submitter.submit(SubmitRequest.from_flat(request), prepared.append)
+        return answer(job, prepared)
 
     @rpc
-    async def submit_part(self, request: SubmitRequest, place: PartInfo) -> SubmitReply:
+    async def submit_part(self, request: Flat, place: PartInfo) -> SubmitReply:
         """See :meth:`TaskPublisher.submit`. The other methods treat the parts as one job."""
-        reply = await self._tasks.submit(request, place)
-        if request.accepts_own and self._node.roster.closed and not place.number:
+        asked = SubmitRequest.from_flat(request)
+        reply = await self._tasks.submit(asked, place)
+        if asked.checking.accepts_own and self._node.roster.closed and not place.number:
             others = set(self._node.membership.volunteers()) - self._node.standing.workers
             reply["notes"] += await trio.to_thread.run_sync(
                 note_on_workers, self.config.data_dir, others
@@ -184,7 +186,7 @@ class JobService(JobViews):
     @rpc
     async def find_rows(
         self,
-        request: SubmitRequest,
+        request: Flat,
         origin: Origin,
         preparer: str,
         keys: bytes,
@@ -193,7 +195,8 @@ class JobService(JobViews):
     ) -> list[Found | str]:
         """See :meth:`TaskPublisher.find`. ``keys`` has one after another."""
         each = [keys[at : at + KEY_BYTES] for at in range(0, len(keys), KEY_BYTES)]
-        return await self._tasks.find(request, origin, preparer, each, rows, collect)
+        asked = SubmitRequest.from_flat(request)
+        return await self._tasks.find(asked, origin, preparer, each, rows, collect)
 
     @rpc
     async def store_rows(self, origin: Origin, preparer: str, rows: CopiedRows) -> str:
@@ -229,9 +232,9 @@ class JobService(JobViews):
         return rows
 
     @rpc
-    async def estimate(self, request: EstimateRequest, /) -> Estimate:
+    async def estimate(self, flat: Flat, /) -> Estimate:
         """Check a job as ``submit`` does and estimate its cost, without publishing it."""
-        began = time.monotonic()
+        began, request = time.monotonic(), EstimateRequest.from_flat(flat)
         draft = await self.submitter.draft(request)
         prepared_s = request.prepared_s + time.monotonic() - began
         assert draft.first is not None
@@ -240,12 +243,16 @@ class JobService(JobViews):
         remembered = await trio.to_thread.run_sync(self.uploads.rate)
         network = msgspec.structs.replace(
             await self._capacity(needs, draft, 0 if request.local else DISCOVERY_S),
-            own_cores=self.submitter.own_cores(request),
+            publisher_cores=self.submitter.cores_for(request),
             withheld=draft.withheld,
             line=Line() if request.local else Line.of(request.upload_mbit, remembered),
         )
         shrinking = await trio.to_thread.run_sync(Shrinking.of, draft, self.packs, network.line)
-        manifest, options, ratchet = draft.manifest, draft.options, request.max_wrong is not None
+        manifest, options, ratchet = (
+            draft.manifest,
+            draft.options,
+            request.checking.max_wrong is not None,
+        )
         figures = estimate(
             manifest, draft.first, network, options, ratchet, draft.layout, shrinking,
             prepared_s, request.overlapped_s, request.scale,
@@ -299,7 +306,7 @@ class JobService(JobViews):
     @rpc
     async def signature(self, request: SubmitRequest, /) -> ModelSignature:
         """Read a model's inputs and outputs. Only the request's model and limits matter."""
-        return await self.read_signature(request.model, limits_of(request))
+        return await self.read_signature(request.model, limits_of(request.limits))
 
     # ---- looking jobs up ---------------------------------------------------------------------
 

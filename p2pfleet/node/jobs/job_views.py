@@ -33,6 +33,7 @@ from p2pfleet.ports.replies.certificates import CertificateView
 from p2pfleet.ports.replies.jobs import (
     NO_NODE,
     JobView,
+    stopped,
     with_retries,
 )
 from p2pfleet.ports.store import StoredJob
@@ -51,7 +52,6 @@ from p2pfleet.runtime.crypto.signing import stored_manifest
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.unit_keys import SecretOf
 from p2pfleet.runtime.views.jobs import ended_view, job_view, spent_view
-from p2pfleet.tables.inputs.row_index import read_row_index, row_index_path
 
 LISTED_MAX = 64
 
@@ -204,8 +204,8 @@ class JobViews:
 
     def _open_view(self, job: Job) -> JobView:
         """Describe an open job on which nobody works here."""
-        view = job_view(self._node, job, self._now(), None)
-        view |= {"reason": NO_NODE, "waiting": None, "running": 0, "own_cores": 0, "silent": []}
+        view = stopped(job_view(self._node, job, self._now(), None), NO_NODE)
+        view["silent"] = []
         if left := view.get("uncollected"):
             expired = job.manifest.expires_ms < self.clock.wall_ms()
             task = self._records.get(self._records.owner(job.id))
@@ -259,15 +259,8 @@ class JobViews:
 
 @lru_cache(maxsize=1024)
 def _indexed_input(folder: Path, task: str) -> str:
-    """Return the name of the first table in the row index of a task that has read files.
-
-    The records of 0.6.0 do not name their input.
-    """
     record = Record.read(folder / SUBMITTED, task)
-    if record and record.origin.paths and record.segments:
-        with suppress(P2pfleetError, StopIteration):
-            return next(read_row_index(row_index_path(folder, record.segments[0].index))).source
-    return ""
+    return record.indexed_input(folder) if record else ""
 
 
 def _unknown_job(prefix: str, ambiguous: bool = False) -> P2pfleetError:

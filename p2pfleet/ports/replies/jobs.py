@@ -422,6 +422,16 @@ def with_retries(job: JobView) -> JobView:
     return cast("JobView", {**job, **job.get("with_retries", {})})
 
 
+def cores_here(job: JobView) -> int:
+    """Return on how many cores the job's publisher computes it now."""
+    return job.get("own_cores", 0)
+
+
+def stopped(job: JobView, reason: str) -> JobView:
+    """Return the view of an open job on which nobody works, for ``reason``."""
+    return {**job, "reason": reason, "waiting": None, "running": 0, "own_cores": 0}
+
+
 def unsettled_rows(job: JobView) -> int:
     """Return the most finished rows that ending a job without collecting it would lose."""
     return job["uncollected"]["at_stake"] if "uncollected" in job else 0

@@ -53,8 +53,7 @@ class RecordView(Score):
     ``vote`` says whether this node, as a publisher, counts its votes; ``checks`` is its weight in a
     trust snapshot, by model class. ``events`` and ``history`` are there if they were asked for.
     ``status`` is newcomer, trusted, own machine, on probation or ignored.
-    Release 0.5.0 counted all tasks under
-    ``any``, so that key has the most checks of its own class and those of tasks.
+    The class ``any`` has the most checks of its own class and those of tasks.
     ``changes`` are the last few events that changed the score and the last catch, oldest first.
     """
 

@@ -17,7 +17,7 @@ from p2pfleet.evidence.writer import RETRIES_MAX
 from p2pfleet.jobs.group import JobGroup, Member, first_job, read_retries
 from p2pfleet.jobs.job_note import JobNote
 from p2pfleet.jobs.moves import moved, with_uses_moved
-from p2pfleet.jobs.request import Series, SubmitRequest
+from p2pfleet.jobs.request import Series
 from p2pfleet.jobs.task_record import Part, Record
 from p2pfleet.jobs.usage import Usage, each_once
 from p2pfleet.ports.replies.jobs import JobView, SpoiledTable, SubmitReply, with_retries
@@ -27,7 +27,6 @@ from p2pfleet.publisher.parts.view import retried_view, task_view, used_view, wi
 from p2pfleet.publisher.results.items import LETTERS
 from p2pfleet.publisher.results.outcomes import Outcomes
 from p2pfleet.publisher.reuse.index import KeyIndex, dependence_of
-from p2pfleet.publisher.reuse.terms import kept_terms
 from p2pfleet.publisher.submit.prepare import PreparedJob
 from p2pfleet.publisher.submit.submitter import Submitter, answer
 
@@ -365,17 +364,6 @@ class JobGroups:
         if view["state"] != "active":
             self._ended[part] = view
         return view
-
-    def asked(self, record: Record) -> dict[str, Any]:
-        """Return the schedule and description that a task's latest run gave. Blocks.
-
-        Before release 0.7.0, only the notes on its jobs had them.
-        """
-        if record.asked:
-            return record.asked
-        note = JobNote.read(self._notes, (record.own_jobs or [record.id])[0].hex())
-        given = {name: one for name, one in note.request.items() if name not in (note.fitted or ())}
-        return kept_terms(SubmitRequest()) | given | {"name": record.name}
 
     def outdated(self, record: Record, terms: Mapping[str, Any]) -> list[str]:
         """Return the open parts of a task that do not have the schedule ``terms``.

@@ -17,16 +17,15 @@ from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import WHERE_TO_REPORT, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import JobId, cid_from_sha256
 from p2pfleet.core.model.notes import OTHER_JOB, Note
-from p2pfleet.core.model.rows import NO_ROWS, RowLayout
 from p2pfleet.core.rules.terms import ends_soon
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.tables import decode_table
 from p2pfleet.evidence.row_text import counted
-from p2pfleet.jobs import job_note
 from p2pfleet.jobs.group import first_job
 from p2pfleet.jobs.job_note import JobNote
 from p2pfleet.jobs.part_messages import PartInfo, part_name
-from p2pfleet.jobs.request import Series, SubmitRequest, rule_terms
+from p2pfleet.jobs.request import Series, SubmitRequest
+from p2pfleet.jobs.stored_terms import SCHEDULE, kept_terms, rule_terms, terms_hash
 from p2pfleet.jobs.task_record import VERSION, Origin, Part, Record, Segment, is_locked
 from p2pfleet.jobs.usage import Found, unpacked
 from p2pfleet.ports.replies.jobs import SubmitReply, TermsView
@@ -40,7 +39,6 @@ from p2pfleet.publisher.reuse.copy_job import CopiedRows, CopyWriter, copy_recor
 from p2pfleet.publisher.reuse.earlier_jobs import EarlierJobs
 from p2pfleet.publisher.reuse.index import Entry, dependence_of
 from p2pfleet.publisher.reuse.lookup import Lookup
-from p2pfleet.publisher.reuse.terms import SCHEDULE, hashes_before_0_7, kept_terms, terms_hash
 from p2pfleet.publisher.submit.prepare import PreparedJob
 from p2pfleet.publisher.submit.rows.staging import StagedRows
 from p2pfleet.publisher.submit.submission import told
@@ -164,13 +162,13 @@ class TaskPublisher:
 
         Its open parts then go on, and need not be stopped and uploaded again.
         """
-        best, most = None, 0
-        is_local = request.resume_completed and request.own_cores
-        least = SAME_SHARE_LOCAL if is_local else SAME_SHARE
+        best, most, terms = None, 0, terms_hash(request)
+        is_alone = request.is_local and request.publisher_computes
+        least = SAME_SHARE_LOCAL if is_alone else SAME_SHARE
         for record in self._records.values():
             before = record.origin
             is_alike = (before.model, before.limit) == (origin.model, origin.limit)
-            if not (is_alike and record.is_resumable() and self._has_terms(record, request)):
+            if not (is_alike and record.is_resumable() and record.terms == terms):
                 continue
             if not all(map(self.manifest_of, record.own_jobs)):  # another key published it
                 continue
@@ -206,11 +204,6 @@ class TaskPublisher:
                 left[used.job][used.item] -= 1
                 shared += 1
         return shared
-
-    def _has_terms(self, record: Record, request: SubmitRequest) -> bool:
-        if record.asked:
-            return record.terms == terms_hash(request)
-        return record.terms in hashes_before_0_7(request, self.groups.asked(record))
 
     def _others(self) -> list[Note]:
         """Name the jobs that this node computes too, although no task's client waits for them."""
@@ -250,13 +243,13 @@ class TaskPublisher:
         job, drafts = "", list[PreparedJob]()
         if request.inputs:
             await self._free_inputs(record.own_jobs, place.origin.once)
-            steered = replace(request, **record.steered)
+            steered = request.changed(**record.steered)
             record, job = await self._publish(steered, place, record, drafts)
         record = await self._append(request, place, record, job)
         if record.paused:  # the client had this part ready before it noticed
             await self.stopper.stop(record.own_jobs)
         self.on_change()
-        resumed = not drafts if job and (place.number or not task) else bool(task)
+        resumed = bool(task) and not (job and place.number)
         named = (place.number and job) or record.task
         reply: SubmitReply = {"job": named, "resumed": resumed, **told_of(drafts)}
         if lookup is not None:
@@ -279,7 +272,7 @@ class TaskPublisher:
 
         What ``job set`` has chosen holds until the command itself gives another value.
         """
-        asked, before = kept_terms(request), self.groups.asked(record) if record.parts else {}
+        asked, before = kept_terms(request), record.asked
         changed = {name: asked[name] for name in SCHEDULE if before.get(name) != asked[name]}
         # Rows may refer to a job that was halted, or closed, after the client had looked it up.
         stopped = [one.job for one in record.parts] if record.paused and not place.again else []
@@ -330,66 +323,37 @@ class TaskPublisher:
     async def _publish(
         self, request: SubmitRequest, place: PartInfo, record: Record, drafts: list[PreparedJob]
     ) -> tuple[Record, str]:
-        """Publish the units, or find the equal job without keys. Returns the task and that job."""
+        """Publish the units as a new part. Returns the task and the job of that part."""
         before, added = record, list[JobId]()
 
-        async def add(job: JobId, items: int, layout: RowLayout) -> None:
-            nonlocal record
-            if place.keys:
-                dependence = dependence_of(layout, request.decoding is not None)
-                keys = job, place.origin.model, dependence, Path(place.keys)
-                await trio.to_thread.run_sync(self.groups.index.add, *keys)
-            run = record.runs + (0 if place.number else 1) if place.keys else 0
-            parts = {part.job: part for part in record.parts}
-            parts[job.hex()] = Part(job.hex(), items, run=run, whole=False)
-            record = replace(record, task=record.task or job.hex(), parts=tuple(parts.values()))
-
         async def announce(job: JobId, draft: PreparedJob) -> None:
-            await add(job, len(draft.names), draft.layout)
+            nonlocal record
+            dependence = dependence_of(draft.layout, request.decoding is not None)
+            keys = job, place.origin.model, dependence, Path(place.keys)
+            await trio.to_thread.run_sync(self.groups.index.add, *keys)
+            run = record.runs + (0 if place.number else 1)
+            part = Part(job.hex(), len(draft.names), run=run, whole=False)
+            record = replace(record, task=record.task or job.hex(), parts=(*record.parts, part))
             added.append(job)
             # First, or a crash would leave a job that looks whole.
             await trio.to_thread.run_sync(record.save, self._notes)
 
-        among = await self._without_keys(request, place, record)
         own, running = record.own_jobs, self.active()
-        if own and request.accepts_own and (first := self.manifest_of(own[0])):
-            request = replace(request, **rule_terms(first.stop, {}))  # a task keeps its rule
+        if own and request.checking.accepts_own and (first := self.manifest_of(own[0])):
+            request = request.changed(**rule_terms(first.stop, {}))  # a task keeps its rule
         ended = next((one.hex() for one in reversed(own) if one not in running), None)
         waits = len(set(running).intersection(own))
         part = _as_part(request, place, record, Series(0, ended, waits=waits), self.fleet_cores())
         try:
             job = await self.submitter.submit(
-                part, drafts.append, among=among, announce=announce,
-                started_ms=self.groups.started_ms(own),
-            )  # fmt: skip
+                part, drafts.append, announce=announce, started_ms=self.groups.started_ms(own)
+            )
         except BaseException:
             if added:
                 is_stored = self.manifest_of(added[0]) is not None
                 await self._records.keep(record if is_stored else replace(before, task=record.task))
             raise
-        if not added:
-            record = self._records.get(self._records.owner(job), record)
-            stored = (await trio.to_thread.run_sync(JobNote.read, self._notes, job.hex())).layout
-            await add(
-                job, self.outcomes.batching(job).items, stored.layout() if stored else NO_ROWS
-            )
         return record, job.hex()
-
-    async def _without_keys(
-        self, request: SubmitRequest, place: PartInfo, record: Record
-    ) -> list[JobId]:
-        """Return the jobs of the releases up to 0.4.0 that equal units would resume."""
-        if not request.resume or place.preparer in self._lookups:
-            return []
-        if place.number:
-            jobs = [part.id for part in record.parts if not part.uses]
-        elif place.last:
-            jobs = await self.submitter.resumable(request)
-            jobs = [job for job in jobs if self._records.owner(job) not in self._records]
-        else:
-            same = (one for one in self._records.values() if one.source == place.source)
-            jobs = [one.parts[0].id for one in same if not one.has_keys and one.is_resumable()]
-        return [job for job in jobs if self.outcomes.view(job)["state"] in ("active", "completed")]
 
     async def _append(
         self, request: SubmitRequest, place: PartInfo, record: Record, job: str
@@ -411,12 +375,12 @@ class TaskPublisher:
                     rows.discard()
             if not record.task:
                 record = replace(record, task=segment.index)
-                JobNote(job_note.VERSION).save(self._notes, record.task)
+                JobNote().save(self._notes, record.task)
             return with_segment(record, segment, self._notes, sizes)
 
         record = replace(
             await trio.to_thread.run_sync(append, record),
-            source=place.source, origin=place.origin, terms=terms_hash(request),
+            origin=place.origin, terms=terms_hash(request),
             preparer=place.preparer, preparing=not place.last, prepared=place.last,
             expected=place.expected or record.expected, repeats=dict(place.repeats),
             reused=place.reused, postponed=place.postponed,
@@ -436,8 +400,10 @@ class TaskPublisher:
         manifest = self.manifest_of(job)
         assert manifest is not None
         table = await trio.to_thread.run_sync(lambda: decode_table(self.packs.read(manifest.table)))
-        terms = told(manifest, request.ringers or 0, table, request.confidence is None)
-        return {**terms, "max_wrong": request.max_wrong}
+        terms = told(
+            manifest, request.checking.ringers or 0, table, request.checking.confidence is None
+        )
+        return {**terms, "max_wrong": request.checking.max_wrong}
 
     async def _free_inputs(self, parts: Sequence[JobId], once: bool) -> None:
         """Delete the inputs of large settled parts, unless void rows may need them and they fit."""
@@ -465,7 +431,7 @@ class TaskPublisher:
 
 def _new_record(request: SubmitRequest, place: PartInfo) -> Record:
     terms = terms_hash(request)
-    return Record(request.name, place.source, version=VERSION, origin=place.origin, terms=terms)
+    return Record(request.name, version=VERSION, origin=place.origin, terms=terms)
 
 
 def _unseen(distinct: int, repeats: dict[int, int]) -> float:
@@ -502,5 +468,4 @@ def _as_part(
     if earlier:
         passed = earlier[-2].rows if len(earlier) > 1 else 0, earlier[-1].rows
         series = replace(series, follows=earlier[-1].job, passed=passed)
-    number = len(record.own_jobs) if record.has_keys else place.number
-    return replace(request, name=part_name(request.name, number + 1), series=series)
+    return request.changed(name=part_name(request.name, len(record.own_jobs) + 1), series=series)

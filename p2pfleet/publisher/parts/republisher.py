@@ -25,6 +25,7 @@ from p2pfleet.jobs.job_note import JobNote
 from p2pfleet.jobs.moves import moved, with_uses_moved
 from p2pfleet.jobs.part_messages import part_name
 from p2pfleet.jobs.request import Series
+from p2pfleet.jobs.stored_terms import CHECKS
 from p2pfleet.jobs.task_record import Part, Record
 from p2pfleet.jobs.usage import unpacked
 from p2pfleet.publisher.parts.groups import JobGroups
@@ -32,7 +33,6 @@ from p2pfleet.publisher.parts.stopping import Stopper
 from p2pfleet.publisher.results.items import LETTERS
 from p2pfleet.publisher.results.outcomes import Outcomes
 from p2pfleet.publisher.reuse.index import dependence_of
-from p2pfleet.publisher.reuse.terms import CHECKS
 from p2pfleet.publisher.submit.prepare import PreparedJob
 from p2pfleet.publisher.submit.submitter import Submitter
 

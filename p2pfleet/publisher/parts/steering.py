@@ -115,7 +115,7 @@ class Steering:
             raise ForeignJob(task.hex(), "Only its publisher can steer a job.")
         if record is None or not record.has_keys:
             raise usage_error(
-                f"The job {name} is not a task of release 0.5.0 or later, such as embed or "
+                f"The job {name} is not a task whose rows can be reused, as those of embed or "
                 "generate. Only those can be paused, resumed or changed.",
                 other_way,
             )

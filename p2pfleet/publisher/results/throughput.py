@@ -6,7 +6,7 @@ import time
 from collections import deque
 
 from p2pfleet.evidence.task_summary import summary_of
-from p2pfleet.ports.replies.jobs import JobView, with_retries
+from p2pfleet.ports.replies.jobs import JobView, cores_here, with_retries
 from p2pfleet.system.clocks import SleepWatch
 
 RATE_OVER_S = 60.0
@@ -67,4 +67,4 @@ class Pace:
 def _is_stalled(job: JobView) -> bool:
     waiting = job["waiting"]
     lacks_volunteers = waiting is not None and waiting["able"] < waiting["needed"]
-    return bool(job.get("disk_trouble") or (lacks_volunteers and not job.get("own_cores")))
+    return bool(job.get("disk_trouble") or (lacks_volunteers and not cores_here(job)))

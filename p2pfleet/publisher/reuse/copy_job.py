@@ -39,10 +39,11 @@ from p2pfleet.core.wire.tables import with_needs, with_options
 from p2pfleet.jobs import task_record
 from p2pfleet.jobs.job_note import VERSION, JobNote
 from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.jobs.stored_terms import noted
 from p2pfleet.jobs.task_record import Origin, Part, Record
 from p2pfleet.ports.store import Store
 from p2pfleet.publisher.submit.packing import pack
-from p2pfleet.publisher.submit.submission import comparable, stop_of
+from p2pfleet.publisher.submit.submission import stop_of
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.crypto.signing import Signer
 from p2pfleet.tables.inputs.bundle_file import read_bundles
@@ -116,11 +117,11 @@ class CopyWriter:
         manifest = replace(
             source, network=self.network, publisher=self.signer.peer, name=request.name,
             table=self._add(table, holder), table_bytes=len(table), units=len(outputs),
-            total_bytes=len(salt) * len(outputs), stop=stop_of(request), shards=1, salt=salt,
-            issued_ms=now_ms, expires_ms=now_ms, trust=Trust(request.model_class), work=0,
-            labels=Labels(request.purpose, request.subject, request.licence), effort=Effort(),
+            total_bytes=len(salt) * len(outputs), stop=stop_of(request.checking), shards=1, salt=salt,
+            issued_ms=now_ms, expires_ms=now_ms, trust=Trust(request.checking.model_class), work=0,
+            labels=Labels(request.description.purpose, request.description.subject, request.description.licence), effort=Effort(),
         )  # fmt: skip
-        asked = comparable(replace(request, decoding=options.decoding))
+        asked = noted(request.changed(decoding=options.decoding))
         note = JobNote(VERSION, asked, layout=replace(rows.layout, batch=size))
         sealed = self.signer.seal(manifest)
         return CopyJob(JobId(sealed.hash), sealed, manifest.table, outputs, counts, note)

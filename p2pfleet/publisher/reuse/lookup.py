@@ -8,7 +8,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-import msgspec
 import trio
 
 from p2pfleet.adapters.store import FilePacks
@@ -23,7 +22,8 @@ from p2pfleet.evidence.error_bound import JobPart, most_wrong
 from p2pfleet.evidence.failures import VOID
 from p2pfleet.evidence.screening import Expected
 from p2pfleet.jobs.job_note import JobNote, is_copy
-from p2pfleet.jobs.request import SubmitRequest, rule_terms
+from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.jobs.stored_terms import rule_terms
 from p2pfleet.jobs.usage import WHOLE_UNIT, Found
 from p2pfleet.publisher.results.outcomes import Answer, Outcomes
 from p2pfleet.publisher.reuse.index import Entry
@@ -170,9 +170,9 @@ class Lookup:
             return ""
         layout, votes = note.layout.layout(), 1
         stored = note.request | rule_terms(manifest.stop, note.request)
-        earlier = msgspec.convert(stored, SubmitRequest)
+        earlier = SubmitRequest.from_flat(stored)
         if job not in self.continued:
-            votes = votes_needed(earlier, self.request)
+            votes = votes_needed(earlier.checking, self.request.checking)
             rows = sum(layout.counts) or 1
             term = weaker_term(earlier, rows, manifest.trust.audit_ppm, self.request)
             if is_copy(manifest) and note.earlier_votes is None:
@@ -186,15 +186,17 @@ class Lookup:
 
     async def _exceeds_bound(self, job: JobId) -> str:
         """Check the table's bound as if all wrong results of ``job`` were among the reused ones."""
-        if self.request.max_wrong is None and not (self.request.has_usual_bound and self.rows):
+        if self.request.checking.max_wrong is None and not (
+            self.request.has_usual_bound and self.rows
+        ):
             return ""
         part = JobPart.of(await self.outcomes.own_view(job))
         parts = [*self._bounded, part := part.in_rows() or part]
-        if self.request.max_wrong is None:
+        if self.request.checking.max_wrong is None:
             basis = part.basis
             sparse = basis and is_too_sparse(basis["block"], basis["covered"], self.rows)
             return SPARSE if sparse else ""
-        if most_wrong(parts) > self.request.max_wrong * self.rows:
+        if most_wrong(parts) > self.request.checking.max_wrong * self.rows:
             return "max_wrong"
         self._bounded = parts
         return ""

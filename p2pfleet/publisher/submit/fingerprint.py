@@ -8,9 +8,7 @@ import msgspec
 
 from p2pfleet.core.model.ids import Cid, JobId, sha256
 from p2pfleet.jobs.request import SubmitRequest
-from p2pfleet.publisher.submit.submission import comparable
-
-_NO_TERMS = ("model", "inputs", "resume")
+from p2pfleet.jobs.stored_terms import fingerprinted
 
 
 class SameJob(Exception):
@@ -36,16 +34,7 @@ class Fingerprint:
         """The hash of all inputs, in hexadecimal."""
         return self._inputs.hexdigest()
 
-    def of(self, request: SubmitRequest, model: Cid, **stored: object) -> str:
-        """Return the fingerprint in hexadecimal. ``stored`` has terms as a release wrote them."""
-        tolerance = "exact" if request.exact else "tolerance"
-        terms = {**comparable(request), "tolerance": tolerance, **stored}
-        if isinstance(request.columns, tuple):  # 0.2.0 stored a list as its text
-            terms["columns"] = ",".join(request.columns)
-        if request.decoding is not None:  # releases never batched prompts, and stored that
-            terms.setdefault("batch", 1)
-        for name in _NO_TERMS:
-            del terms[name]
-        terms.pop("header", None)  # it shows in the units; confirming a guess resumes the job
-        told = msgspec.json.encode(terms, order="sorted")
+    def of(self, request: SubmitRequest, model: Cid) -> str:
+        """Return the fingerprint in hexadecimal."""
+        told = msgspec.json.encode(fingerprinted(request), order="sorted")
         return sha256(sha256(told) + model + self._inputs.digest()).hex()

@@ -17,7 +17,8 @@ import trio
 from p2pfleet.core.errors import option
 from p2pfleet.core.model.job import PLAIN, Limits, RunOptions
 from p2pfleet.core.model.memory import Family, stating_packed
-from p2pfleet.jobs.request import VOLUNTEER_CPU_S, VOLUNTEER_MEMORY_MB, SubmitRequest
+from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.jobs.term_groups import LEAST_LIMITS, VOLUNTEER_CPU_S, VOLUNTEER_MEMORY_MB
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, Sandbox, SandboxJob
 from p2pfleet.publisher.submit.limits import (
     BY_FAULT,
@@ -31,7 +32,7 @@ from p2pfleet.publisher.submit.limits import (
     trial_cpu_ms,
 )
 from p2pfleet.publisher.submit.ringers import Bench
-from p2pfleet.publisher.submit.submission import LEAST_LIMITS, limits_of
+from p2pfleet.publisher.submit.submission import limits_of
 from p2pfleet.runtime.executor.worker_pool import WarmChild
 from p2pfleet.sandbox.config import own_memory
 from p2pfleet.system import usable_memory
@@ -103,29 +104,29 @@ class FittingBench(Bench):
         self._released = False
         self._known: ModelSignature | None = None  # while the model is not loaded
         self._earlier_bytes: int | None = None  # what other jobs added to a borrowed child's peak
-        self.limits = limits_of(request)
+        self.limits = limits_of(request.limits)
         weights_bytes = options.weights_bytes + model.packed_bytes(options)
         self.usage = Usage(
             weights_bytes=weights_bytes, cpu_factor=DECODING_FACTOR if model.decodes else 1
         )
         self.exceeded: list[Resource] = []
         self.allow_time(trial_cpu_ms(model.size + options.weights_bytes))
-        if not OUTPUT.given(request) and request.unit_seconds is not None:
+        if not OUTPUT.given(request) and request.reading.unit_seconds is not None:
             self._raise(OUTPUT)
-        if not CPU.given(request) and request.unit_seconds is not None:
-            self.allow_time(round(request.unit_seconds * CPU.margin * 1000))
+        if not CPU.given(request) and request.reading.unit_seconds is not None:
+            self.allow_time(round(request.reading.unit_seconds * CPU.margin * 1000))
         if model.decodes or options.decoding is not None:
             self.allow_time(CPU.usual * CPU.scale)
         # Units of a target duration should not be cut short by a limit that nobody asked for.
         large = LOAD_FACTOR * model.size + weights_bytes > self.limits.memory_bytes
-        if not MEMORY.given(request) and (large or request.unit_seconds is not None):
+        if not MEMORY.given(request) and (large or request.reading.unit_seconds is not None):
             self._raise(MEMORY)
 
     @property
     def most_memory(self) -> int:
         """The highest memory limit that the job can get, in bytes."""
         if MEMORY.given(self.request):
-            return limits_of(self.request).memory_bytes
+            return limits_of(self.request.limits).memory_bytes
         return max(self._ceiling, self.limits.memory_bytes)
 
     @property
@@ -171,7 +172,7 @@ class FittingBench(Bench):
 
     def published(self, request: SubmitRequest) -> Limits:
         """Return the limits of a fitted ``request`` as the manifest states them."""
-        return stating_packed(limits_of(request), self._model.packed_bytes(self.options))
+        return stating_packed(limits_of(request.limits), self._model.packed_bytes(self.options))
 
     def borrow(self, warm: WarmChild, earlier: Usage) -> None:
         """Instead of starting, go on in a pool's child from the usage of an ``earlier`` trial."""
@@ -194,7 +195,7 @@ class FittingBench(Bench):
 
     def _loaded_with(self) -> tuple[object, ...]:
         request = self.request
-        given = request.memory_mb, request.output_mb, request.unit_seconds
+        given = request.limits.memory_mb, request.limits.output_mb, request.reading.unit_seconds
         return given, self.limits.cpu_ms, self.options, self._model.read()
 
     def allow_time(self, cpu_ms: int) -> None:
@@ -268,7 +269,7 @@ class FittingBench(Bench):
             return None
         reached = min(one.of(self.limits), one.of(self._most))
         problem = f"it needs more than {one.text(reached)} of {one.noun}"
-        if one.given(self.request) and (limit := one.of(limits_of(self.request))) < reached:
+        if one.given(self.request) and (limit := one.of(limits_of(self.request.limits))) < reached:
             problem += f"; the limit is {one.text(limit)}"
         key = "unit_cpu_s" if one is CPU else "memory_mb"
         if reached == one.of(self._most):
@@ -310,7 +311,7 @@ class FittingBench(Bench):
         elif one is OUTPUT:
             higher = self._ceiling // 4  # the trial holds several outputs at once
         else:
-            given = one.of(limits_of(self.request))
+            given = one.of(limits_of(self.request.limits))
             higher = min(CPU_OVERRUN * given, round(LEAST_LIMITS["cpu_s"] * 1000))
         if higher <= now:
             return False

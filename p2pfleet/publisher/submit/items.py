@@ -121,7 +121,7 @@ class InputFiles:
     def read(self) -> Named:
         """Yield the name and input of each item of the job. Blocks."""
         request = self._request
-        split = None if request.split is None else parse_split(request.split)
+        split = None if request.reading.split is None else parse_split(request.split)
         chosen = frozenset(request.units)
         paths = input_files(map(Path, request.inputs))
         users = not all(path.suffix == SUFFIX for path in paths)
@@ -131,9 +131,9 @@ class InputFiles:
                 paths,
                 self._signature,
                 split,
-                columns=request.columns,
-                sheet=request.sheet,
-                header=request.header,
+                columns=request.reading.columns,
+                sheet=request.reading.sheet,
+                header=request.reading.header,
                 rows=rows,
                 note=self.notes.append,
                 warn=self._warn,
@@ -146,7 +146,7 @@ class InputFiles:
                     yield name, bundle
 
     def _warn(self, text: str) -> None:
-        if self._request.strict:
+        if self._request.checking.strict:
             raise refused_by_strict([text])
         self.warnings.append(text)
 
@@ -196,7 +196,7 @@ class Items:
 
     def times_more(self, request: SubmitRequest) -> int:
         """Estimate the ratio of all items to those read so far, from the size of the files."""
-        if not self._has_more or not request.inputs or request.units or request.columns:
+        if not self._has_more or not request.inputs or request.units or request.reading.columns:
             return 1
         size = sum(path.stat().st_size for path in input_files(map(Path, request.inputs)))
         return max(1, size // self.total_bytes)
@@ -266,7 +266,7 @@ def _batches(items: Iterable[bytes], size: int) -> Iterator[bytes]:
 
 
 def _check_size(name: str, size: int, most_bytes: int, request: SubmitRequest) -> None:
-    size = encrypted_length(size) if request.private else size
+    size = encrypted_length(size) if request.privacy.private else size
     if size > most_bytes:
         raise usage_error(
             f"The input {name} is {size / 2**20:.0f} MiB; the memory limit per unit is "

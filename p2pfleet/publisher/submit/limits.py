@@ -16,8 +16,9 @@ import msgspec
 from p2pfleet.core.errors import option
 from p2pfleet.core.model.job import Limits
 from p2pfleet.core.state.voting.leases import HOLD_LEASES
-from p2pfleet.jobs.request import VOLUNTEER_CPU_S, VOLUNTEER_MEMORY_MB, SubmitRequest
-from p2pfleet.publisher.submit.submission import LEAST_LIMITS, limits_of
+from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.jobs.term_groups import LEAST_LIMITS, VOLUNTEER_CPU_S, VOLUNTEER_MEMORY_MB
+from p2pfleet.publisher.submit.submission import limits_of
 
 MIB: Final = 2**20
 _SIZES_MB: Final = tuple(step << power for power in range(5, 19) for step in (2, 3))
@@ -45,7 +46,7 @@ class Resource(NamedTuple):
     """One limit of a job.
 
     Attributes:
-        term: Its field in ``SubmitRequest``.
+        term: Its field in ``JobLimits``.
         field: The field in ``Limits`` and ``Usage`` that it is derived from.
         scale: Units of ``field`` in one unit of ``term``.
         unit: The unit of ``term``.
@@ -71,7 +72,7 @@ class Resource(NamedTuple):
 
     def given(self, request: SubmitRequest) -> bool:
         """Tell whether ``request`` sets this limit."""
-        return getattr(request, self.term) is not None
+        return getattr(request.limits, self.term) is not None
 
     def text(self, value: int) -> str:
         """Format a value of ``field``, as in ``1,310 MiB``."""
@@ -123,7 +124,7 @@ def fitted(request: SubmitRequest, usage: Usage, left_ms: int | None = None) -> 
     if LEASE in chosen and left_ms is not None and request.decoding is not None:
         # A volunteer starts only if a whole lease is left, and this one is for the worst answer.
         chosen[LEASE] = min(chosen[LEASE], max(_TIMES_S[0], left_ms // 1000 // HOLD_LEASES))
-    return msgspec.structs.replace(request, **{one.term: limit for one, limit in chosen.items()})
+    return request.changed(**{one.term: limit for one, limit in chosen.items()})
 
 
 def smaller_units(request: SubmitRequest) -> str:
@@ -145,7 +146,7 @@ def shortfall(
     """
     problems, options = [], []
     for one in exceeded:
-        limit = one.of(limits_of(request))
+        limit = one.of(limits_of(request.limits))
         # A unit close to its limit may fail once and then be measured just below it.
         need = max(one.of(usage), limit + 1)
         problems.append(

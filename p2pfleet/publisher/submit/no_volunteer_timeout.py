@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError, find_commands
-from p2pfleet.ports.replies.jobs import TABS, JobView
+from p2pfleet.ports.replies.jobs import TABS, JobView, cores_here
 from p2pfleet.system.clocks import SleepWatch
 
 VOLUNTEER_TIMEOUT_S = 30.0
@@ -35,7 +35,7 @@ def upload_summary(job: JobView) -> str:
 
 def works_alone(job: JobView) -> bool:
     """Whether the publisher computes the job while no volunteer is connected."""
-    return bool(job.get("own_cores") and job["waiting"] and not job["waiting"]["connected"])
+    return bool(cores_here(job) and job["waiting"] and not job["waiting"]["connected"])
 
 
 def lacks_host(job: JobView) -> bool:
@@ -54,7 +54,7 @@ def alone_text(job: JobView, link: str | None) -> str:
     more = f"; volunteers can join at {link}" if link else ""
     if lacks_host(job):
         more = f"; {NO_HOST}, and this machine keeps trying to reach it"
-    cores = cores_text(job["own_cores"])
+    cores = cores_text(cores_here(job))
     return f"no volunteer is connected, so this machine computes the job on {cores}{more}"
 
 
@@ -121,7 +121,7 @@ class NoVolunteerTimeout:
         self._joined |= bool(job["volunteers"])
         if done_units(job) or job["certified"]:
             self._deadline = None
-        if self._deadline is None or job.get("own_cores"):
+        if self._deadline is None or cores_here(job):
             return
         if is_held_up(job) or self._has_volunteers(job):
             self.restart()

@@ -51,14 +51,14 @@ from p2pfleet.core.wire.tables import for_members, options_of, with_needs, with_
 from p2pfleet.core.wire.tensors import decode_bundle
 from p2pfleet.jobs.effort import effort_of, too_little
 from p2pfleet.jobs.keywords import check_complete
-from p2pfleet.jobs.request import TRUSTED, SubmitRequest
+from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.jobs.term_groups import LEAST_LIMITS, TRUSTED, Checking, JobLimits
 from p2pfleet.models import store_model
 from p2pfleet.models.as_written import as_written
 from p2pfleet.models.generation.long_texts import needs_of
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.replies.jobs import SizesView, TermsView
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, Sandbox
-from p2pfleet.publisher.submit import legacy
 from p2pfleet.publisher.submit.batching import Audience, batch_size, timed
 from p2pfleet.publisher.submit.fingerprint import SameJob
 from p2pfleet.publisher.submit.fitting_bench import DEFAULT_NODE, FittingBench, SpareBench
@@ -68,7 +68,6 @@ from p2pfleet.publisher.submit.generation.timing import TRIAL_TOKENS
 from p2pfleet.publisher.submit.items import (
     InputFiles,
     Items,
-    Sample,
     Samples,
     pack_items,
     stored_items,
@@ -83,7 +82,6 @@ from p2pfleet.publisher.submit.rows.layout import indexed_rows, row_inputs
 from p2pfleet.publisher.submit.sizing import measures, sized, small_units
 from p2pfleet.publisher.submit.submission import (
     EXPIRY_MARGIN,
-    LEAST_LIMITS,
     audit_notes,
     audit_ppm,
     check_bounds,
@@ -262,27 +260,27 @@ async def prepare(
     """
     check_complete(request)
     request = generation.checked(request)
-    if delegate_of(request) == publisher.peer:
+    if delegate_of(request.privacy) == publisher.peer:
         raise usage_error(
             f"{option('key_delegate')} names this node itself.",
             "Name another machine that stays online while this one is offline.",
         )
     packs, sandbox, survey = services.packs, services.sandbox, publisher.survey
     job = _Job.of(request, services, publisher, pin)
-    warnings = _warning(request, shortage(job.stop)) if publisher.snapshot is None else ()
+    warnings = _warning(request.checking, shortage(job.stop)) if publisher.snapshot is None else ()
     with ExitStack() as cleanup:
         model = await _read_model(job, request, stored)
         notes = list(model.notes)
         audience = Audience() if survey is None else await survey(job.stop, job.chosen)
         loaded = await _load(job, request, model, stored, cleanup)
         bench, cid = loaded.bench, loaded.cid
-        if measures(request):
+        if measures(request.reading):
             found = await sized(request, bench, bench.signature)
-            request = replace(request, split=found.split)
+            request = request.changed(split=found.split)
             notes.append(found.note)
         reading = partial(InputFiles, request, bench.signature, rows)
         if unfinished:
-            await trio.to_thread.run_sync(_find_same, reading(), request, model, unfinished)
+            await trio.to_thread.run_sync(_find_same, reading(), request, cid, unfinished)
         files = reading()
         source = files.read() if stored is None else stored.read(packs, services.secret_of)
         leading = 1 if stored is None else RETRY_SAMPLES
@@ -290,13 +288,13 @@ async def prepare(
         if isinstance(packed.samples, generation.Prompts):
             packed.samples.needs += needs_of(model.short_tokens, packed.samples.longest_text)
         trial, size, names = packed.trial, packed.size, packed.names
-        short = too_little(job.effort, job.stop, len(names), audience.own_cores)
-        warnings += _warning(request, short)
+        short = too_little(job.effort, job.stop, len(names), audience.publisher_cores)
+        warnings += _warning(request.checking, short)
         plan = await _plan(job, request, loaded, packed, audience)
         table = plan.table
         fingerprint = files.marks.of(request, cid)
         layout = await _find_rows(job, packed, table, rows, known_rows)
-        if request.split or request.rows or files.were_cut:
+        if request.reading.split or request.rows or files.were_cut:
             await trial.check_rows(loaded.quantised)
         deadline_ms = job.effort.deadline_ms
         left_ms = None if deadline_ms is None else deadline_ms - publisher.wall_ms
@@ -306,10 +304,10 @@ async def prepare(
         )
         if services.warm is not None:
             services.warm.record(bench, cid, asked, trial)
-            request = with_trial_time(request, bench) if asked.cpu_s is None else request
+            request = with_trial_time(request, bench) if asked.limits.cpu_s is None else request
         notes += [*packed.notes, *_on_voting(*plan.notes), *files.notes]
         if size == 1 and request.decoding is None:
-            notes += small_units(request, len(names), packed.first.cpu_ms)
+            notes += small_units(request.reading, len(names), packed.first.cpu_ms)
         ringers = await trial.ringers(request, packs, table, names, job.keep, job.lock)
         await trio.to_thread.run_sync(job.keep, plan.encoded)
         manifest = _manifest(job, request, loaded, packed, plan, layout, ringers.hash)
@@ -317,7 +315,7 @@ async def prepare(
         if services.adopt is not None and (warm := bench.release()) is not None:
             services.adopt(manifest, table, model.in_memory, warm)
     weights = (blob.cid for blob in model.weights)
-    audited = request, layout, len(names), audience.own_cores
+    audited = request, layout, len(names), audience.publisher_cores
     return PreparedJob(
         manifest,
         (cid, manifest.table, *weights, *table.packs, *ringers.blobs),
@@ -329,15 +327,15 @@ async def prepare(
         table,
         fingerprint,
         files.marks.inputs if stored is None else stored.retried.inputs,
-        request.split,
+        request.reading.split,
         packed.first,
         plan.needs,
-        request.max_wrong,
+        request.checking.max_wrong,
         layout,
         await sandbox.sharing(model.in_memory, manifest.limits, options_of(table))
         if publisher.estimates
         else UNSHARED,
-        request.quorum == TRUSTED,
+        request.checking.quorum == TRUSTED,
         sandbox.most_threads(model.in_memory, options_of(table)),
         0 if request.decoding is None else bench.usage.output_bytes,
         0 if request.decoding else trial.output_bytes_for(packed.input_bytes / len(names)),
@@ -359,7 +357,7 @@ def _manifest(
     weighs = uses_snapshot(job.stop)
     snapshot = Digest(publisher.snapshot) if publisher.snapshot and weighs else None
     batches = None if job.effort.budget is None else max(1, job.effort.budget // packed.size)
-    return (KeptManifest if request.expires_h is None else Manifest)(
+    return (KeptManifest if request.schedule.expires_h is None else Manifest)(
         network=publisher.network,
         publisher=publisher.peer,
         name=request.name,
@@ -373,21 +371,23 @@ def _manifest(
         comparison=packed.trial.comparison,
         stop=job.stop,
         shards=plan.shards,
-        lease_ms=lease_ms(request),
+        lease_ms=lease_ms(request.limits),
         issued_ms=publisher.wall_ms,
         expires_ms=publisher.wall_ms + plan.lifetime_ms,
         salt=job.salt,
         trust=Trust(
-            model_class=request.trust_class,
+            model_class=request.checking.trust_class,
             snapshot=snapshot,
             ringers=ringers,
             audit_ppm=audit_ppm(request, sum(layout.counts) or len(packed.names)),
             crowd=plan.crowd,
             step_ms=plan.step_ms,
-            window_ms=window_ms(request),
+            window_ms=window_ms(request.schedule),
         ),
         work=min(packed.trial.work * packed.size, MAX_WORK),
-        labels=Labels(request.purpose, request.subject, request.licence),
+        labels=Labels(
+            request.description.purpose, request.description.subject, request.description.licence
+        ),
         effort=replace(job.effort, budget=batches),
     )
 
@@ -409,15 +409,17 @@ class _Job(NamedTuple):
     def of(
         cls, request: SubmitRequest, node: NodeServices, publisher: PublisherContext, pin: Pin
     ) -> _Job:
-        effort = effort_of(request, publisher.wall_ms, publisher.wall_ms + lifetime_ms(request))
+        effort = effort_of(
+            request, publisher.wall_ms, publisher.wall_ms + lifetime_ms(request.schedule)
+        )
         salt = secrets.token_bytes(16)
         lock = None
-        if request.private:
+        if request.privacy.private:
             lock = JobCipher(node.secret_of(salt), salt)
         elif publisher.members is not None:
             # Volunteers estimate the length of prompts from the size of their units.
             lock = JobCipher(node.secret_of(salt, True), salt, True, request.decoding is None)
-        stop, chosen = stop_of(request), chosen_of(request)
+        stop, chosen = stop_of(request.checking), chosen_of(request)
         keep = partial(keep_blob, node.packs, pin=pin)
         return cls(publisher, effort, stop, chosen, salt, lock, node, pin, keep)
 
@@ -467,8 +469,8 @@ def _on_voting(*notes: str) -> list[Note]:
     return [Note(text, VOTING) for text in notes]
 
 
-def _warning(request: SubmitRequest, problem: str) -> tuple[str, ...]:
-    return (warning(problem, "", request.strict),) if problem else ()
+def _warning(checking: Checking, problem: str) -> tuple[str, ...]:
+    return (warning(problem, "", checking.strict),) if problem else ()
 
 
 async def _read_model(job: _Job, request: SubmitRequest, stored: StoredUnits | None) -> JobModel:
@@ -479,7 +481,7 @@ async def _read_model(job: _Job, request: SubmitRequest, stored: StoredUnits | N
     else:
         data = await trio.to_thread.run_sync(job.node.packs.read, stored.retried.manifest.model)
         model = JobModel(data, options_of(stored.tables[0]).weights)
-    _check_model_size(model, request)
+    _check_model_size(model, request.limits)
     return model
 
 
@@ -491,7 +493,7 @@ async def _load(
     cleanup: ExitStack,
 ) -> _Loaded:
     """Load the model as volunteers will, and store it meanwhile."""
-    full = request.full_optimization and not request.exact
+    full = request.full_optimization and not request.checking.exact
     options = RunOptions(full_optimization=full, weights=model.weights)
     if request.decoding is not None:  # the trial's child ignores end tokens
         decoding = replace(request.decoding, max_tokens=TRIAL_TOKENS, end_tokens=())
@@ -551,7 +553,7 @@ async def _try_and_pack(
     bench = loaded.bench
     # No axes at all is also how onnxruntime shows an undeclared shape.
     fixed = all(one.shape and None not in one.shape for one in bench.signature.outputs)
-    axis = split_axis(request)
+    axis = split_axis(request.reading)
     lead = next(iter(row_inputs(bench.signature, axis)), "")
     samples, trial = Samples(leading, lead, axis), Trial(bench, request)
     if request.decoding is not None:
@@ -592,7 +594,7 @@ async def _plan(
 ) -> _Plan:
     """Choose shards, lottery and lifetime, and complete the table with needs and run options."""
     crowd = min(max(1, job.publisher.crowd()), 1_000_000)
-    supply = Supply(crowd, audience.slots, audience.own_cores, job.publisher.upload_mbit)
+    supply = Supply(crowd, audience.slots, audience.publisher_cores, job.publisher.upload_mbit)
     unit_ms = packed.size * packed.trial.first_us // 1000
     # Shards make room for volunteers to come, and a GPU waits 10 s in each for other members.
     planned_ms = 0 if request.has_only_own_gpu else unit_ms
@@ -607,11 +609,11 @@ async def _plan(
     needs = (*loaded.needs, *prompts, *options.needs)
     cause = await packed.trial.class_dependence(loaded.quantised)
     pinned, notes = pin_class(request, cause, loaded.own_class, audience)
-    if request.private:
-        table = PrivateTable(table.packs, table.units, job.chosen, delegate_of(request))
-        notes = (PRIVATE_NOTE if request.key_delegate is None else DELEGATE_NOTE, *notes)
+    if request.privacy.private:
+        table = PrivateTable(table.packs, table.units, job.chosen, delegate_of(request.privacy))
+        notes = (PRIVATE_NOTE if request.privacy.key_delegate is None else DELEGATE_NOTE, *notes)
     table = with_options(with_needs(table, needs + pinned), options)
-    if job.lock is not None and job.publisher.members is not None and not request.private:
+    if job.lock is not None and job.publisher.members is not None and not request.privacy.private:
         boxes = job.lock.boxes(job.publisher.peer, job.publisher.members())
         table = await trio.to_thread.run_sync(for_members, table, boxes)
     encoded = encode(table)
@@ -620,11 +622,11 @@ async def _plan(
             f"The job has {len(table.units)} units, too many for one unit table.",
             f"Make larger units with {option('split', 'AXIS:SIZE')}, or publish several jobs.",
         )
-    cores = audience.own_cores or sum(audience.slots) // request.least_votes
+    cores = audience.publisher_cores or sum(audience.slots) // request.checking.least_votes
     # A part that is published ahead waits for the others.
     parts = request.series.waits if request.series else 0
     work_ms = round(unit_ms * len(table.units) * (request.scale + parts / EXPIRY_MARGIN))
-    lifetime = lifetime_ms(request, work_ms, cores)
+    lifetime = lifetime_ms(request.schedule, work_ms, cores)
     return _Plan(table, encoded, needs + pinned, notes, shards, crowd, step_ms, lifetime)
 
 
@@ -643,27 +645,17 @@ async def _find_rows(
 
 
 def _find_same(
-    files: InputFiles, request: SubmitRequest, model: JobModel, unfinished: Mapping[str, JobId]
+    files: InputFiles, request: SubmitRequest, model: Cid, unfinished: Mapping[str, JobId]
 ) -> None:
     """Raise :class:`SameJob` before anything is packed: new packs would duplicate its own."""
-    released = model.copying or model
-    cids = [model.cid, released.cid, released.earlier_cid]
-    if request.decoding is None or model.unrepaired is None:
-        deque(files.read(), maxlen=0)
-    else:
-        prompts, (old, length) = generation.Prompts(request.decoding), model.unrepaired
-        for number, named in enumerate(files.read()):
-            prompts.add(Sample(number, *named))
-        cids += [old] if prompts.longest_text - 1 <= length else []
-    for cid in cids:
-        for known in legacy.fingerprints(files.marks, request, cid):
-            if known in unfinished:
-                raise SameJob(unfinished[known])
+    deque(files.read(), maxlen=0)
+    if (same := unfinished.get(files.marks.of(request, model))) is not None:
+        raise SameJob(same)
 
 
 def _recut(request: SubmitRequest, size: int, better: int) -> bool:
     """Whether the items after the first ones call for packing everything a second time."""
-    if (request.budget, request.batch, request.decoding) != (None, None, None):
+    if (request.limits.budget, request.schedule.batch, request.decoding) != (None, None, None):
         return better != size
     return not size / 2 < better < size * 8
 
@@ -695,13 +687,13 @@ async def read_signature(
         return JobModel(as_written(data), weights, notes)
 
     cpu_s = limits.cpu_ms / CPU.scale
-    request = SubmitRequest(model, cpu_s=None if cpu_s == LEAST_LIMITS[CPU.term] else cpu_s)
+    request = SubmitRequest(model).changed(cpu_s=None if cpu_s == LEAST_LIMITS[CPU.term] else cpu_s)
     for one in (MEMORY, OUTPUT):
         if (value := one.of(limits) // one.scale) != LEAST_LIMITS[one.term]:
-            request = replace(request, **{one.term: value})
+            request = request.changed(**{one.term: value})
     try:
         found = await trio.to_thread.run_sync(read)
-        _check_model_size(found, request)
+        _check_model_size(found, request.limits)
         options = RunOptions(full_optimization=True, weights=found.weights)
         bench = FittingBench(found, request, sandbox, most, options)
         try:
@@ -719,12 +711,12 @@ async def read_signature(
                 await trio.to_thread.run_sync(packs.unpin, holder)
 
 
-def _check_model_size(model: JobModel, request: SubmitRequest) -> None:
+def _check_model_size(model: JobModel, limits: JobLimits) -> None:
     size = model.size + sum(blob.length for blob in model.weights)
-    if request.memory_mb is not None and size > request.memory_mb * 2**20:
+    if limits.memory_mb is not None and size > request.memory_mb * 2**20:
         raise usage_error(
             f"The model is {size / 2**20:.0f} MiB; the memory limit per unit is "
-            f"{request.memory_mb} MiB.",
+            f"{limits.memory_mb} MiB.",
             f"Raise {option('memory_mb')}, or leave it out to have it fitted; a running model "
             "needs more memory than its file size.",
         )

@@ -15,7 +15,7 @@ import trio
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.core.wire.tensors import decode_bundle
 from p2pfleet.jobs.input_files import input_files
-from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.jobs.request import Reading, SubmitRequest
 from p2pfleet.ports.sandbox import ExecutionFault, ModelSignature
 from p2pfleet.publisher.submit.ringers import Bench
 from p2pfleet.publisher.submit.trial import cannot_run, reported, split_axis
@@ -35,14 +35,14 @@ class Sized(msgspec.Struct, frozen=True):
     note: str
 
 
-def measures(request: SubmitRequest) -> bool:
+def measures(reading: Reading) -> bool:
     """Whether the unit size must be measured: it was neither given nor found by an earlier run."""
-    return request.unit_seconds is not None and ":" not in (request.split or "")
+    return reading.unit_seconds is not None and ":" not in (reading.split or "")
 
 
-def small_units(request: SubmitRequest, units: int, cpu_ms: int) -> tuple[str, ...]:
+def small_units(reading: Reading, units: int, cpu_ms: int) -> tuple[str, ...]:
     """Return a note if the inputs were split into many units that take less than their overhead."""
-    if request.split is None or request.unit_seconds is not None:
+    if reading.split is None or reading.unit_seconds is not None:
         return ()
     if units < MANY or cpu_ms >= COST_MS:
         return ()
@@ -58,8 +58,8 @@ async def sized(request: SubmitRequest, bench: Bench, signature: ModelSignature)
     The units run on ``bench``, whose child is restarted afterwards. Raises
     :class:`P2pfleetError` if the inputs cannot be split on that axis, or a single row fails.
     """
-    assert request.unit_seconds is not None
-    axis = split_axis(request)
+    assert request.reading.unit_seconds is not None
+    axis = split_axis(request.reading)
     free = [spec for spec in signature.inputs if axis < len(spec.shape)]
     lengths = {spec.shape[axis] for spec in free}
     if len(lengths) == 1 and None not in lengths:
@@ -78,14 +78,14 @@ async def sized(request: SubmitRequest, bench: Bench, signature: ModelSignature)
     def first_unit(size: int) -> tuple[bytes, int]:
         """Return the first unit of the largest file, and its number of rows."""
         units = units_from_files(
-            [largest], signature, Split(axis, size), columns=request.columns, sheet=request.sheet,
-            header=request.header,
+            [largest], signature, Split(axis, size), columns=request.reading.columns, sheet=request.reading.sheet,
+            header=request.reading.header,
         )  # fmt: skip
         _, bundle = next(iter(units))
         tensors = decode_bundle(bundle, len(bundle))
         return bundle, next(one.shape[axis] for one in tensors if one.name in names)
 
-    wanted_ms = request.unit_seconds * 1000
+    wanted_ms = request.reading.unit_seconds * 1000
     size, took_ms, refused, why = 0, 0, None, ""
     following = 1
     while following > size:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from decimal import ROUND_FLOOR, Decimal
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -37,21 +36,13 @@ from p2pfleet.core.state.job import neighbours
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.tables import needs_of, options_of
-from p2pfleet.jobs.request import TRUSTED, SubmitRequest
+from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.jobs.term_groups import LEAST_LIMITS, TRUSTED, Checking, JobLimits, Privacy, Schedule
 from p2pfleet.ports.replies.jobs import TermsView
 from p2pfleet.ports.sandbox import ModelSignature
 from p2pfleet.runtime.executor.comparison import suggested
 from p2pfleet.runtime.views.jobs import effort_view
 
-LEAST_LIMITS: Final[Mapping[str, float]] = {
-    "memory_mb": 512,
-    "cpu_s": terms.CPU_MS / 1000,
-    "output_mb": 64,
-    "lease_s": terms.LEASE_MS / 1000,
-}
-"""The lowest value that a fitted limit takes. Release 0.1.0 had these as fixed defaults."""
-EXPIRES_H: Final = 24.0
-"""The default of earlier releases. In notes and fingerprints it stands for "not given"."""
 KEPT_MS: Final = 14 * 24 * 3_600_000
 """How long a job outlives its expected end, so that its results can be collected."""
 NEARLY_ALL: Final = 0.9
@@ -59,58 +50,38 @@ EXPIRY_MARGIN: Final = 4
 """For slower cores, and for the part of a long task that runs before."""
 
 
-def limits_of(request: SubmitRequest) -> Limits:
+def limits_of(limits: JobLimits) -> Limits:
     """Return the limits that a request gives, and ``LEAST_LIMITS`` for the others."""
     return Limits(
-        memory_bytes=_scaled(request, "memory_mb", 2**20),
-        cpu_ms=_scaled(request, "cpu_s", 1000),
-        output_bytes=_scaled(request, "output_mb", 2**20),
+        memory_bytes=_scaled(limits, "memory_mb", 2**20),
+        cpu_ms=_scaled(limits, "cpu_s", 1000),
+        output_bytes=_scaled(limits, "output_mb", 2**20),
     )
 
 
-def lease_ms(request: SubmitRequest) -> int:
+def lease_ms(limits: JobLimits) -> int:
     """Return the lease that a request gives, or the shortest fitted one, in milliseconds."""
-    return _scaled(request, "lease_s", 1000)
+    return _scaled(limits, "lease_s", 1000)
 
 
-def lifetime_ms(request: SubmitRequest, work_ms: int = 0, cores: int = 1) -> int:
+def lifetime_ms(schedule: Schedule, work_ms: int = 0, cores: int = 1) -> int:
     """Return how long a job lives whose ``work_ms`` are shared by ``cores``."""
-    if request.expires_h is not None:
-        return round(request.expires_h * 3_600_000)
+    if schedule.expires_h is not None:
+        return round(schedule.expires_h * 3_600_000)
     return min(MAX_EXPIRY_MS, KEPT_MS + EXPIRY_MARGIN * work_ms // max(1, cores))
 
 
-def comparable(request: SubmitRequest) -> dict[str, Any]:
-    """Return a request's fields as release 0.1.0 stored them, to compare two requests.
-
-    A limit that is not given has its old default. Newer fields are left out, unless they are used
-    and change the job.
-    """
-    fields: dict[str, Any] = msgspec.to_builtins(msgspec.structs.asdict(request))
-    del fields["rows"], fields["full_optimization"], fields["resume_completed"], fields["series"]
-    del fields["own_cores"]  # the same job can go on with another number
-    del fields["weighted"], fields["kind"]  # or with the other default rule
-    del fields["masks"]  # the model's hash covers them
-    for newer in ("columns", "sheet", "header", "batch", "decoding", "max_wrong"):
-        if fields[newer] is None:
-            del fields[newer]
-    if not fields["gpu"]:
-        del fields["gpu"]
-    old = {**LEAST_LIMITS, "expires_h": EXPIRES_H}
-    return fields | {name: default for name, default in old.items() if fields[name] is None}
-
-
-def stop_of(request: SubmitRequest) -> StopRule:
+def stop_of(checking: Checking) -> StopRule:
     """Return the rule that decides a unit."""
-    if request.quorum == TRUSTED:
-        most = request.replicas_max or terms.TRUSTED_STOP.replicas_max
+    if checking.quorum == TRUSTED:
+        most = checking.replicas_max or terms.TRUSTED_STOP.replicas_max
         return msgspec.structs.replace(terms.TRUSTED_STOP, replicas_max=most)
-    if request.confidence is None:
-        quorum, rule = request.least_votes, QuorumOrOwn if request.accepts_own else FixedQuorum
-        return rule(quorum, request.replicas_max or terms.replicas_for_quorum(quorum))
-    error_ppb = _parts(1 - Decimal(str(request.confidence)), 10**9)
-    faulty_ppm = max(1, _parts(Decimal(str(request.assume_faulty or ASSUME_FAULTY)), 10**6))
-    most = request.replicas_max or terms.replicas_for_confidence(faulty_ppm, error_ppb)
+    if checking.confidence is None:
+        quorum, rule = checking.least_votes, QuorumOrOwn if checking.accepts_own else FixedQuorum
+        return rule(quorum, checking.replicas_max or terms.replicas_for_quorum(quorum))
+    error_ppb = _parts(1 - Decimal(str(checking.confidence)), 10**9)
+    faulty_ppm = max(1, _parts(Decimal(str(checking.assume_faulty or ASSUME_FAULTY)), 10**6))
+    most = checking.replicas_max or terms.replicas_for_confidence(faulty_ppm, error_ppb)
     return Confidence(error_ppb, faulty_ppm, most)
 
 
@@ -130,7 +101,7 @@ def shortage(stop: StopRule) -> str:
 
 
 def comparison_of(
-    request: SubmitRequest, outputs: bytes, signature: ModelSignature
+    checking: Checking, outputs: bytes, signature: ModelSignature
 ) -> tuple[Comparison, tuple[str, ...]]:
     """Return how results are compared, and any warnings. Reads ``outputs``: call it in a thread.
 
@@ -142,9 +113,9 @@ def comparison_of(
     Raises:
         P2pfleetError: Too many outputs have a tolerance, or there is a warning with ``strict``.
     """
-    if request.exact:
+    if checking.exact:
         return Exact(), ()
-    named = {one.name: one for one in request.tolerances}
+    named = {one.name: one for one in checking.tolerances}
     if len(named) > MAX_OUTPUTS:
         raise usage_error(
             f"{option('tolerance')} names {len(named)} outputs; the limit is {MAX_OUTPUTS}.",
@@ -162,7 +133,7 @@ def comparison_of(
             else "there is no such output"
         )
         warnings.append(f"{option('tolerance')} for the output {name!r} has no effect: {why}")
-    if warnings and request.strict:
+    if warnings and checking.strict:
         raise usage_error(
             f"The job was not published: {'; '.join(warnings)}.",
             "The floating-point outputs are: "
@@ -179,13 +150,13 @@ def audit_ppm(request: SubmitRequest, units: int = 1) -> int:
     ``units`` are its rows, or else its items. A job of a series has the rate of the whole series.
     """
     units = max(units, 0 if request.series is None else request.series.items)
-    if request.max_wrong is not None:
-        block = error_bound.block_for(request.max_wrong, units)
+    if request.checking.max_wrong is not None:
+        block = error_bound.block_for(request.checking.max_wrong, units)
         # Of the rates that give this block, the highest is the share that is really executed.
         return audit.MILLION // audit.block_units(audit.ppm_for_block(block))
-    if request.audit is None:
+    if request.checking.audit is None:
         return (audit.own_gpu_ppm if request.has_only_own_gpu else audit.default_ppm)(units)
-    return _parts(Decimal(str(request.audit)), 10**6)
+    return _parts(Decimal(str(request.checking.audit)), 10**6)
 
 
 def audited_share(request: SubmitRequest, layout: RowLayout, items: int) -> float:
@@ -216,11 +187,16 @@ def audit_notes(
     """Return a note if the audits make the publisher execute half of the job or more."""
     share, noun = audited_share(request, layout, items), "row" if layout.counts else "unit"
     series = request.series
-    is_local = request.resume_completed and cores and not request.gpu
-    if share < 1 / 2 or request.audit is not None or is_local or (series and series.open_ended):
+    is_local = request.is_local and cores and not request.gpu
+    if (
+        share < 1 / 2
+        or request.checking.audit is not None
+        or is_local
+        or (series and series.open_ended)
+    ):
         return ()
     results = sum(layout.counts) or items
-    bound = 0.01 if request.max_wrong is None else request.max_wrong
+    bound = 0.01 if request.checking.max_wrong is None else request.max_wrong
     why = f"for a bound of {100 * bound:g} %"
     if share > 1 / audit.block_units(audit_ppm(request, results)) + 0.01:
         why = "rows cannot be checked one by one with this model and these options, so"
@@ -229,7 +205,9 @@ def audit_notes(
         part, gain = f"every {noun}", "it asks no volunteer"
     elif share >= NEARLY_ALL:
         part, gain = f"every {noun}", gain if request.decoding else "volunteers save it no work"
-    other = f"a larger {option('max_wrong')}" if request.max_wrong else option("audit", 0.1)
+    other = (
+        f"a larger {option('max_wrong')}" if request.checking.max_wrong else option("audit", 0.1)
+    )
     return (
         f"{why} this machine executes {part} itself, and {gain}; {other} leaves more to "
         "volunteers, and widens the error bound",
@@ -245,24 +223,24 @@ def plan_of(
         P2pfleetError: The request asks for more shards than there are units.
     """
     units = len(table.units)
-    if request.private:
+    if request.privacy.private:
         return neighbours.Plan(1, supply.crowd)
-    if request.shards is None:
+    if request.schedule.shards is None:
         size = sum(unit.length for unit in table.units)
-        replicas = terms.QUORUM if request.confidence else request.least_votes
+        replicas = terms.QUORUM if request.checking.confidence else request.checking.least_votes
         return neighbours.plan(supply, units, unit_ms, replicas, size)
-    if request.shards > units:
-        noun = "batches" if (request.batch or 1) > 1 else "units"
+    if request.schedule.shards > units:
+        noun = "batches" if (request.schedule.batch or 1) > 1 else "units"
         raise usage_error(
-            f"A job of {units} {noun} cannot be split into {request.shards} shards.",
+            f"A job of {units} {noun} cannot be split into {request.schedule.shards} shards.",
             f"Set {option('shards')} to at most the number of {noun}, or omit it.",
         )
-    return neighbours.Plan(request.shards, supply.crowd)
+    return neighbours.Plan(request.schedule.shards, supply.crowd)
 
 
-def window_ms(request: SubmitRequest) -> int:
+def window_ms(schedule: Schedule) -> int:
     """Return how long a volunteer waits for other commitments before it reveals."""
-    return Trust().window_ms if request.window_s is None else round(request.window_s * 1000)
+    return Trust().window_ms if schedule.window_s is None else round(request.window_s * 1000)
 
 
 def chosen_of(request: SubmitRequest) -> tuple[PeerId, ...]:
@@ -271,25 +249,25 @@ def chosen_of(request: SubmitRequest) -> tuple[PeerId, ...]:
     Raises:
         P2pfleetError: A peer id is invalid, or there are too many or too few.
     """
-    if not request.volunteers:
+    if not request.privacy.volunteers:
         return ()
-    named = {_peer("volunteers", text) for text in request.volunteers}
+    named = {_peer("volunteers", text) for text in request.privacy.volunteers}
     # The key delegate can read everything anyway, and must take part to receive the claims.
-    chosen = tuple(sorted(named.union(filter(None, [delegate_of(request)]))))
+    chosen = tuple(sorted(named.union(filter(None, [delegate_of(request.privacy)]))))
     if len(chosen) > MAX_CHOSEN:
         raise usage_error(f"{len(chosen)} volunteers are named.", f"The limit is {MAX_CHOSEN:,}.")
-    if len(chosen) < request.least_votes:
+    if len(chosen) < request.checking.least_votes:
         raise usage_error(
-            f"The quorum is {request.least_votes}, but {option('volunteers')} names only "
+            f"The quorum is {request.checking.least_votes}, but {option('volunteers')} names only "
             f"{len(chosen)}.",
             f"Name more of them, or lower {option('quorum')}.",
         )
     return chosen
 
 
-def delegate_of(request: SubmitRequest) -> PeerId | None:
+def delegate_of(privacy: Privacy) -> PeerId | None:
     """Return the key delegate, if any. Raises :class:`P2pfleetError` for an invalid peer id."""
-    return None if request.key_delegate is None else _peer("key_delegate", request.key_delegate)
+    return None if privacy.key_delegate is None else _peer("key_delegate", request.key_delegate)
 
 
 def _peer(term: str, text: str) -> PeerId:
@@ -377,6 +355,6 @@ def _parts(share: Decimal, whole: int) -> int:
     return int((share * whole).to_integral_value(ROUND_FLOOR))
 
 
-def _scaled(request: SubmitRequest, limit: str, times: int) -> int:
-    given: float | None = getattr(request, limit)
+def _scaled(limits: JobLimits, limit: str, times: int) -> int:
+    given: float | None = getattr(limits, limit)
     return round((LEAST_LIMITS[limit] if given is None else given) * times)

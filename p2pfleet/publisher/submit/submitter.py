@@ -39,8 +39,9 @@ from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.jobs.group import Member, unit_names
 from p2pfleet.jobs.input_files import input_files
-from p2pfleet.jobs.job_note import SUBMITTED, VERSION, JobNote
-from p2pfleet.jobs.request import SubmitRequest, rule_terms
+from p2pfleet.jobs.job_note import SUBMITTED, JobNote
+from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.jobs.stored_terms import PLACEHOLDERS, noted, rule_terms
 from p2pfleet.ports.replies.jobs import Findings, SubmitReply
 from p2pfleet.publisher.own_machines import own_machines
 from p2pfleet.publisher.project_terms import (
@@ -49,14 +50,12 @@ from p2pfleet.publisher.project_terms import (
     project_warnings,
     secret_holders,
 )
-from p2pfleet.publisher.submit import legacy
 from p2pfleet.publisher.submit.batching import Audience, first_replicas
 from p2pfleet.publisher.submit.fingerprint import SameJob
 from p2pfleet.publisher.submit.prepare import PreparedJob, PublisherContext
 from p2pfleet.publisher.submit.retry import Retried, Source, StoredUnits
 from p2pfleet.publisher.submit.rows.staging import StagedRows
 from p2pfleet.publisher.submit.sizing import measures
-from p2pfleet.publisher.submit.submission import LEAST_LIMITS, comparable
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.executor.inputs import packs_known
@@ -66,7 +65,6 @@ from p2pfleet.system import usable_cores
 from p2pfleet.tables.inputs.row_index import row_index_path
 from p2pfleet.tables.inputs.unit_names import UnitNames
 
-_FITTED = (*LEAST_LIMITS, "expires_h")
 DISCOVERY_S = 2.0
 """How long after its start a node waits for volunteers before it chooses a job's options."""
 LARGE_RETRY = 10_000
@@ -120,7 +118,6 @@ class Submitter:
         request: SubmitRequest,
         drafted: Callable[[PreparedJob], None] | None = None,
         retried: Retried | None = None,
-        among: Sequence[JobId] | None = None,
         announce: Announce | None = None,
         started_ms: int = 0,
     ) -> JobId:
@@ -129,7 +126,6 @@ class Submitter:
         Args:
             drafted: Receives the checked job before it is published. It is not called if an
                 unfinished job is resumed.
-            among: The only jobs that may be resumed.
             announce: Like ``drafted``, for what has to be durable before the job is.
             started_ms: When the first job of its task was published, if that is another.
 
@@ -137,7 +133,7 @@ class Submitter:
             P2pfleetError: The request, the model or an input is invalid.
         """
         node = self._driver.node
-        own = await self.resumable(request) if among is None else among
+        own = await self._resumable(request)
         notes = await trio.to_thread.run_sync(lambda: {job: self._read(job) for job in own})
         async with self._staging(request) as (holder, rows):
             try:
@@ -187,7 +183,7 @@ class Submitter:
                 await self._driver.submit(
                     ev.RingersKnown(sealed_id, draft.ringers_secret, draft.ringers)
                 )
-            if cores := self.own_cores(request):
+            if cores := self.cores_for(request):
                 await self._driver.carry_out(ev.OwnCoresSet(sealed_id, cores, _unit_ms(draft)))
             return sealed_id
 
@@ -198,11 +194,13 @@ class Submitter:
         own_ms = draft.manifest.issued_ms if request.series or draft.layout.task else 0
         return earlier_ms or own_ms
 
-    async def resumable(self, request: SubmitRequest) -> list[JobId]:
+    async def _resumable(self, request: SubmitRequest) -> list[JobId]:
         """Return the jobs that ``request`` would resume if their fingerprint were equal."""
+        if request.rows or not request.resume:  # a task finds its rows by their keys instead
+            return []
         node = self._driver.node
-        own = [job.id for job in node.jobs.values() if job.own] if request.resume else []
-        if request.resume and (request.resume_completed or request.rows):
+        own = [job.id for job in node.jobs.values() if job.own]
+        if request.is_local:
             completed = (job for job in node.ended.values() if job.own and job.state == "completed")
             ended = [job.id for job in completed if not job.closed_elsewhere]
             if ended:
@@ -210,15 +208,14 @@ class Submitter:
                 own[:0] = await trio.to_thread.run_sync(self._unfetched, ended)
         return own
 
-    def own_cores(self, request: SubmitRequest) -> int:
+    def cores_for(self, request: SubmitRequest) -> int:
         """Return on how many cores this node computes the job of a request."""
         return request.cores_here(usable_cores(), self._testnet)
 
     async def resume_share(self, job: JobId, request: SubmitRequest) -> None:
-        """Apply ``own_cores`` to a resumed job. One of 0.3.0 or earlier keeps 0 by default."""
-        cores, note = self.own_cores(request), await trio.to_thread.run_sync(self._read, job)
-        given = note.own_cores is not None or request.own_cores is not None
-        if given and cores != (note.own_cores or 0):
+        """Apply ``own_cores`` to a resumed job."""
+        cores, note = self.cores_for(request), await trio.to_thread.run_sync(self._read, job)
+        if cores != (note.own_cores or 0):
             await trio.to_thread.run_sync(partial(self._amend, job, own_cores=cores))
             await self._driver.carry_out(ev.OwnCoresSet(job, cores, note.unit_ms))
 
@@ -281,7 +278,7 @@ class Submitter:
             raise P2pfleetError(f"{node.clock_fault}.", "Submit the job once the clocks agree.")
         await self._check_listed()
         await self._driver.submit(await trio.to_thread.run_sync(own_machines, self._data_dir))
-        snapshot = node.snapshot_for(request.trust_class)
+        snapshot = node.snapshot_for(request.checking.trust_class)
         rate = await trio.to_thread.run_sync(self._rate)
         publisher = PublisherContext(
             self._network,
@@ -313,10 +310,9 @@ class Submitter:
             trust = replace(draft.manifest.trust, step_ms=EVERYBODY)
             manifest = replace(draft.manifest, trust=trust)
             draft = replace(draft, manifest=manifest)
-        more = legacy.not_resumed(request.name, draft.inputs, notes)
-        if (project := node.consent.description) is not None:
-            weights_bytes = draft.options.weights_bytes
-            more += project_warnings(project.description, draft.manifest, weights_bytes)
+        if (project := node.consent.description) is None:
+            return draft
+        more = project_warnings(project.description, draft.manifest, draft.options.weights_bytes)
         return replace(draft, warnings=(*draft.warnings, *more))
 
     def _neighbours_can_run(self, draft: PreparedJob) -> bool:
@@ -347,13 +343,17 @@ class Submitter:
         A publisher that computes its own share does not wait for any to connect. Tabs count
         unless the request alone excludes them.
         """
-        own = self.own_cores(request)
+        own = self.cores_for(request)
         members = self._driver.node.membership
 
         def connected() -> set[PeerId]:
             return {peer for peer in members.candidates() if not chosen or peer in chosen}
 
-        for_tabs = not request.private and request.decoding is None and request.budget is None
+        for_tabs = (
+            not request.privacy.private
+            and request.decoding is None
+            and request.limits.budget is None
+        )
 
         def gateways() -> set[PeerId]:
             return set(possible_gateways(self._driver.node)) if for_tabs else set()
@@ -384,12 +384,14 @@ class Submitter:
         }
         offers = [members.offers[peer][1] for peer in connected() if peer in members.offers]
         able = sum(request.decoding is None or GENERATION in offer.accepts for offer in offers)
-        records = self._driver.node.standing.listed(request.trust_class)
+        records = self._driver.node.standing.listed(request.checking.trust_class)
         checks = {record.peer: record.checks for record in records}
         counts = tuple(checks.get(peer, 0) for peer in sorted(connected()))
         classes = [need for offer in offers for need in offer.accepts if need.startswith(CLASS)]
         ready = [p for p in connected() if p in members.offers and members.offers[p][1].available]
-        served = partial(self._driver.node.standing.served, model_class=request.trust_class)
+        served = partial(
+            self._driver.node.standing.served, model_class=request.checking.trust_class
+        )
         slots = tuple(members.records[peer].slots for peer in ready if served(peer))
         visitors = tabs()
         counts, slots = (*counts, *[0] * visitors), (*slots, *[1] * visitors)
@@ -418,19 +420,16 @@ class Submitter:
         last, manifest = like
         note = await trio.to_thread.run_sync(self._read, last.id)
         # The time may be over, and the budget was for all units.
-        over: dict[str, Any] = dict.fromkeys(
-            ("shards", "deadline", "budget", *legacy.fitted_limits(note))
-        )
+        over: dict[str, Any] = dict.fromkeys(("shards", "deadline", "budget"))
         over["resume"] = False
         over |= {} if changes.get("confidence") else rule_terms(manifest.stop, note.request)
         if manifest.trust.model_class != note.request.get("model_class"):
             over["kind"] = manifest.trust.model_class
-        over["own_cores"] = None if note.own_cores_asked is msgspec.UNSET else note.own_cores_asked
         # An item may have failed only because of its batch.
         over["batch"] = 1 if len(units) < LARGE_RETRY else None
         if changes.keys() & {"audit", "max_wrong"}:  # either replaces the other
             over |= {"audit": None, "max_wrong": None}
-        asked = {**note.request, **over, **changes}
+        asked = {**note.given, **over, **changes}
         try:
             known = (asked["units"] if last.id == job else ()) or range(max(units) + 1)
             asked["units"] = [known[unit] for unit in units]
@@ -442,7 +441,10 @@ class Submitter:
             ) from error
         retried = Retried(job, manifest, tuple(units), note.inputs, *found, chained)
         made = await self.submit(
-            request_of(asked), retried=retried, announce=announce, started_ms=started_ms
+            SubmitRequest.from_flat(asked),
+            retried=retried,
+            announce=announce,
+            started_ms=started_ms,
         )
         if chained:
             await trio.to_thread.run_sync(partial(self._amend, after or job, retry=made.hex()))
@@ -467,7 +469,7 @@ class Submitter:
                 counts += (layout.counts[item] for item in items if layout.counts)
                 sound += (layout.sound_ms[item] for item in items if layout.sound_ms)
         rows = RowLayout(tuple(counts), task=layouts[0].task, vocabulary=layouts[0].vocabulary)
-        if len(sound) in (0, len(counts)):  # parts of release 0.4.0 have no durations
+        if len(sound) in (0, len(counts)):  # a stored layout may lack the durations
             rows = replace(rows, kind=layouts[0].kind, sound_ms=tuple(sound))
         return tuple(sources), rows
 
@@ -481,9 +483,8 @@ class Submitter:
     ) -> None:
         names = draft.names if isinstance(draft.names, UnitNames) else UnitNames(draft.names)
         JobNote(
-            version=VERSION,
-            request={**comparable(request), "split": draft.split},
-            fitted=[one for one in _FITTED if getattr(request, one) is None],
+            request={**noted(request), "split": draft.split},
+            fitted=[name for name in PLACEHOLDERS if name not in request.params()],
             fingerprint=draft.fingerprint,
             inputs=draft.inputs,
             retry_of=None if retried is None else retried.link,
@@ -491,8 +492,8 @@ class Submitter:
             ringers=[(ringer.unit, ringer.digest.hex()) for ringer in draft.ringers],
             ringers_secret=draft.ringers_secret.hex(),
             layout=StoredLayout.of(draft.layout, draft.options.batch),
-            own_cores=self.own_cores(request),
-            own_cores_asked=request.own_cores,
+            own_cores=self.cores_for(request),
+            own_cores_asked=request.schedule.own_cores,
             unit_ms=_unit_ms(draft),
             output_bytes=draft.unit_output_bytes,
             started_ms=started_ms,
@@ -519,7 +520,7 @@ def _follows(request: SubmitRequest, draft: PreparedJob) -> tuple[str, bool] | N
     series, ppm = request.series, draft.manifest.trust.audit_ppm
     if series is None or series.follows is None or not ppm:
         return None
-    return series.follows, request.max_wrong is None and audit.relaxes(ppm, *series.passed)
+    return series.follows, request.checking.max_wrong is None and audit.relaxes(ppm, *series.passed)
 
 
 def _audit_plan(
@@ -530,7 +531,7 @@ def _audit_plan(
         yield ev.TaskStarted(job, started_ms)
     if follows := _follows(request, draft):
         yield ev.SeriesContinued(job, JobId(bytes.fromhex(follows[0])), follows[1])
-    if request.max_wrong is not None:
+    if request.checking.max_wrong is not None:
         yield ev.BoundRequested(job)
     if draft.layout != NO_ROWS:
         yield ev.RowsKnown(job, draft.layout, draft.options.batch)
@@ -544,28 +545,18 @@ def _unit_ms(draft: PreparedJob) -> int:
 
 def _sized_before(request: SubmitRequest, notes: Iterable[JobNote]) -> SubmitRequest:
     """Reuse the split that was measured for an equal request, so that its job can be resumed."""
-    if not measures(request):
+    if not measures(request.reading):
         return request
     for note in notes:
         found = note.request.get("split") or ""
-        if found.partition(":")[0] != (request.split or "0"):
+        if found.partition(":")[0] != (request.reading.split or "0"):
             continue
-        again = replace(request, split=found)
+        again = request.changed(split=found)
         # The comparison does not affect a unit's duration, and older notes write it differently.
-        stored = {**note.request, "resume": True, "tolerance": request.tolerance}
-        if msgspec.json.decode(msgspec.json.encode(comparable(again))) == stored:
+        stored = {**note.request, "resume": True, "tolerance": request.checking.tolerance}
+        if msgspec.json.decode(msgspec.json.encode(noted(again))) == stored:
             return again
     return request
-
-
-def request_of(params: Mapping[str, Any]) -> SubmitRequest:
-    """Make a request from its stored fields. Raises :class:`P2pfleetError`."""
-    try:
-        return msgspec.convert(params, SubmitRequest)
-    except msgspec.ValidationError as error:
-        raise usage_error(
-            f"The job cannot be published: {error}.", "See p2pfleet submit --help."
-        ) from error
 
 
 def answer(job: JobId, drafts: list[PreparedJob]) -> SubmitReply:

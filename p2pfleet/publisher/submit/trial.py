@@ -20,7 +20,7 @@ from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.rules.comparison import FLOATS
 from p2pfleet.core.rules.consent import STRANGERS_GRADES
 from p2pfleet.core.wire.tables import options_of
-from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.jobs.request import Reading, SubmitRequest
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.sandbox import (
     Execution,
@@ -81,13 +81,13 @@ class Trial:
         if bench.exceeded:
             raise cannot_run(sample.name, *self._shortfall())
         self.comparison, misplaced = await trio.to_thread.run_sync(
-            comparison_of, request, self.first.outputs, signature
+            comparison_of, request.checking, self.first.outputs, signature
         )
         floats = any(spec.dtype in FLOATS for spec in signature.outputs)
         self._floats_exact = floats and isinstance(self.comparison, Exact)
         first = (sample.name, self._found, self._floats_exact)
         self.notes = _rounding_notes(*first, request)
-        self.warnings = (*misplaced, *_instability(*first, request.strict))
+        self.warnings = (*misplaced, *_instability(*first, request.checking.strict))
         self.first_us = min(self.first.cpu_us, self._found.warm_us or self.first.cpu_us)
         self.slowest_us = self.first_us
         self._ran = [(sample, self.first)]
@@ -115,7 +115,7 @@ class Trial:
                     # Smaller units may need nearly as much.
                     bench.usage |= Usage(**{limit.field: limit.of(bench.limits)})
             text = f"unit {unit.number} ({unit.name}) fails in the trial run: {problem}"
-            self.warnings += (warning(text, remedy, self._request.strict),)
+            self.warnings += (warning(text, remedy, self._request.checking.strict),)
             self.failed = True
 
     def output_bytes_for(self, input_bytes: float) -> int:
@@ -134,7 +134,11 @@ class Trial:
         verdict = self._found.verdict
         if not (verdict in ("steady", "untested") or (quantised and verdict == "ill-conditioned")):
             return
-        bench, axis, signature = self._bench, split_axis(self._request), self._bench.child.signature
+        bench, axis, signature = (
+            self._bench,
+            split_axis(self._request.reading),
+            self._bench.child.signature,
+        )
         for unit, done in self._ran:
             found = await batch_dependence(bench.run, signature, axis, unit.inputs, done.outputs)
             if found:
@@ -147,7 +151,7 @@ class Trial:
                     "Dynamic quantisation and batch statistics cause this: use the float32 model, "
                     "exported in evaluation mode."
                 )
-                self.warnings += (warning(text, remedy, self._request.strict),)
+                self.warnings += (warning(text, remedy, self._request.checking.strict),)
             if found is not None:  # the first unit that can show it decides
                 return
 
@@ -158,7 +162,7 @@ class Trial:
 
         ``read_item`` returns an item's input, and blocks.
         """
-        bench, axis = self._bench, split_axis(self._request)
+        bench, axis = self._bench, split_axis(self._request.reading)
         ran = [Ran(sample.number, sample.inputs, done.outputs) for sample, done in self._ran]
         layout = await trio.to_thread.run_sync(
             with_shapes, known, bench.child.signature, axis, samples.lengths, ran
@@ -206,8 +210,8 @@ class Trial:
         Raises :class:`P2pfleetError` if no child can be started, a pack cannot be read back, or
         there is a warning and the request is strict.
         """
-        bench, found, asked = self._bench, self._found, request.ringers
-        if asked == 0 or (asked is None and request.confidence is None):
+        bench, found, asked = self._bench, self._found, request.checking.ringers
+        if asked == 0 or (asked is None and request.checking.confidence is None):
             return Ringers()
         if found.verdict == "not deterministic":
             return Ringers()
@@ -220,7 +224,7 @@ class Trial:
             self.notes += (note,)
             return Ringers()
         try:
-            limits = limits_of(request)
+            limits = limits_of(request.limits)
             await bench.fix(limits)
             limit_ms = TIME_LIMIT_MS if asked is None else None
             ringers = await compute(bench, packs, table, count, limit_ms, keep, lock, limits)
@@ -234,7 +238,7 @@ class Trial:
             "fail on volunteers too."
             for unit, reason in ringers.faults
         )
-        if warnings and request.strict:
+        if warnings and request.checking.strict:
             raise P2pfleetError(
                 f"The job was not published: {warnings[0]}",
                 f"Correct the model or the input, or omit {option('strict')} to publish it anyway.",
@@ -243,9 +247,9 @@ class Trial:
         return ringers
 
 
-def split_axis(request: SubmitRequest) -> int:
+def split_axis(reading: Reading) -> int:
     """Return the axis along which a request's inputs have their rows."""
-    return 0 if request.split is None else parse_split(request.split).axis
+    return 0 if reading.split is None else parse_split(request.split).axis
 
 
 def _advice(fault: ExecutionFault, request: SubmitRequest, otherwise: str) -> str:
@@ -316,7 +320,7 @@ def _rounding_notes(
     name: str, found: Conditioning, floats_exact: bool, request: SubmitRequest
 ) -> tuple[str, ...]:
     """Return the notes from running the first unit again. If ``strict``, it must be testable."""
-    where, strict = f"first unit ({name}): ", request.strict
+    where, strict = f"first unit ({name}): ", request.checking.strict
     if found.verdict == "too long" and strict:
         raise P2pfleetError(
             f"The job was not published; {where}{found.sentence}.",

@@ -119,7 +119,7 @@ class Executor:
 
     Args:
         workers: The machine's pool, which its other projects use too.
-        own: Runs the models of jobs that ``me`` published, in up to ``own_cores`` children that
+        own: Runs the models of jobs that ``me`` published, in up to ``own_slots`` children that
             share ``own_memory_bytes``.
         carry_out: Like ``submit``, but waits until the core has handled the event.
         manifest_of: Looks up a job that need not be open here. It may block, and runs in a thread.
@@ -151,7 +151,7 @@ class Executor:
         workers: WorkerPool,
         offer_to: Callable[[PeerId], tuple[Backend, tuple[str, ...]]],
         metering: Metering,
-        own_cores: int = 1,
+        own_slots: int = 1,
         own_memory_bytes: int = 0,
         disk: DiskWatch | None = None,
         traffic: TrafficLimit = UNLIMITED,
@@ -187,7 +187,7 @@ class Executor:
         # The owner's limits apply only to work for others: an own job must settle during a pause
         # too.
         self._own_children = WorkerPool(
-            own, own_cores, Governor(), None, own_memory_bytes, resident=resident
+            own, own_slots, Governor(), None, own_memory_bytes, resident=resident
         )
         self._outputs = Outputs(packs, bulk, me, network, declared_outputs, is_quantised)
         self._challenges = StorageChallenges(packs, bulk)

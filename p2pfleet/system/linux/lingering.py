@@ -89,8 +89,8 @@ def undo_lingering() -> str:
     if _is_on():
         if not ours:
             return (
-                "Lingering stays on, because p2pfleet has no record of turning it on; 0.6.0 and "
-                "earlier kept none. If no other service needs it: loginctl disable-linger"
+                "Lingering stays on, because p2pfleet has no record of turning it on. "
+                "If no other service needs it: loginctl disable-linger"
             )
         if problem := run_tool(*_LOGINCTL, "disable-linger"):
             told = (

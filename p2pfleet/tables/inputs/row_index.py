@@ -9,8 +9,7 @@ table's name and the task. If it says ``references``, three more columns precede
 ``source``, ``unit`` and ``repeat`` of each :class:`Reference`. Such a row's first column is empty.
 
 Any other metadata, of the schema or of a field, is the input's (see ``column_metadata``). It is
-optional: releases up to 0.5.0 neither write nor read it. The task ``true`` stands for that of the
-stream before, since it may hold a tokenizer; those releases take the task from the first stream.
+optional. The task ``true`` stands for that of the stream before, since it may hold a tokenizer.
 """
 
 from __future__ import annotations

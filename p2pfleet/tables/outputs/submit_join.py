@@ -84,7 +84,7 @@ class SubmitJoin(Join):
         lead: Integers | None = first if even else None
         if self._sources and fitting:
             lead = fitting[0]
-        elif single and not (parquet and even and self._as_released()):
+        elif single and not (parquet and even and self._is_plain_parquet_job()):
             lead = None
         elif self._sources:
             self.by_input_row, self._attributed = False, bool(single)
@@ -111,8 +111,8 @@ class SubmitJoin(Join):
                     "once for each unit."
                 )
 
-    def _as_released(self) -> bool:
-        """Whether 0.1.0 could run this job. Its Parquet file has a row for each output row."""
+    def _is_plain_parquet_job(self) -> bool:
+        """Whether it reads only Parquet files into outputs of fixed rows, and writes each row."""
         return all(name.lower().endswith(".parquet") for name in self._sources) and all(
             one.row_shape(False) is not None for one in self.outputs.values()
         )

@@ -41,7 +41,7 @@ class _Table:
         rows, _ = join.row_counts() or (0, 0)
         inputs = {self._inputs[name]: one for name, one in join.inputs.items()}
         results = {name: _type(one, join.gaps) for name, one in join.results.items()}
-        # Without input columns the order is that of release 0.1.0, with the new columns last.
+        # Without input columns, the unit comes first.
         types = file | inputs | results | unit if inputs else unit | results | file
         fields = [
             one.described(name, rows) if name in inputs else pa.field(name, one)

@@ -18,7 +18,7 @@ from p2pfleet.core.rules.terms import FIRST_PART_ANSWERS
 from p2pfleet.core.wire.generation import UnitDecoding, prompt_bundle
 from p2pfleet.tables.inputs.formats.table import add_note
 from p2pfleet.tables.inputs.row_index import ROW_DATA
-from p2pfleet.tasks.builder import SAME_INPUT, JobBuilder, RowLocation
+from p2pfleet.tasks.builder import JobBuilder, RowLocation
 from p2pfleet.tasks.generate.answers import ASKED, CONTEXT, OPENED, REQUEST, USUAL
 from p2pfleet.tasks.generate.formats import AnswerFormat
 from p2pfleet.tasks.generate.pictures.cells import Shown, page_of, pictures_in
@@ -128,10 +128,8 @@ class UnitWriter:
         template = self._encoder.template
         if template is not None and "strftime_now" in template.source:
             key = hashlib.sha256(json.dumps([template.source, first]).encode()).hexdigest()[:16]
-            marks = (one for one in self._job.unfinished if one.startswith((key, SAME_INPUT)))
             today = template.now[:10]
-            own = max((one.partition(" ")[2] for one in marks), default="")
-            template.now = own or self._job.earlier_mark(key) or template.now
+            template.now = self._job.earlier_mark(key) or template.now
             if template.now[:10] != today:
                 self._job.notes.append(
                     f"the chat template gets the date of the earlier run, {template.now[:10]}, so "

@@ -87,11 +87,8 @@ class Transcribe(TranscribeOptions, Task):
             raise usage_error(
                 f"{job.model.name} was converted by a later release.", "Upgrade p2pfleet."
             )
-        fault = f"{job.model.name} was converted by release 0.4.0, so it"
-        remedy = (
-            "Name the original model, such as hf:openai/whisper-small. While a job of that release "
-            "is unfinished, also give --anew (in Python, resume=False)."
-        )
+        fault = f"{job.model.name} was converted to an earlier format, so it"
+        remedy = "Name the original model, such as hf:openai/whisper-small."
         if self._vocabulary:
             raise usage_error(f"{fault} takes no {option('vocabulary')}.", remedy)
         job.assumptions.append(

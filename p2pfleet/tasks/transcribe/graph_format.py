@@ -1,7 +1,6 @@
 """The constants of ``protocol/transcription.md``. A test compares them with the graph's."""
 
 FORMAT = 2
-"""Release 0.4.0 wrote graphs of format 1."""
 RATE, HOP, TICK = 16_000, 160, 320
 """The samples of a second, of a frame, and of a step of the timestamps."""
 FRAMES, TICKS = 3000, 1500

@@ -46,7 +46,7 @@ def end_orphans() -> int:
 
     def orphaned(pid: int) -> bool:
         mark = _mark(pid)
-        return mark is not None and not _is_supervised(pid, mark)
+        return mark is not None and not _is_supervised(mark)
 
     return _end(orphaned, {os.getpid()})
 
@@ -86,12 +86,11 @@ def _mark(pid: int) -> bytes | None:
     return next((one[len(_PREFIX) :] for one in variables if one.startswith(_PREFIX)), None)
 
 
-def _is_supervised(marked: int, mark: bytes) -> bool:
+def _is_supervised(mark: bytes) -> bool:
     """Whether the supervisor that a mark names may still be running."""
     try:
-        pid, started, boot, *named = mark.decode("ascii").split(":")
-        # The marks of 0.5.0 and earlier name no namespace.
-        if (int(named[0]) if named else _namespace(marked, "pid")) != _namespace("self", "pid"):
+        pid, started, boot, namespace = mark.decode("ascii").split(":")
+        if int(namespace) != _namespace("self", "pid"):
             return True
         return is_alive(ProcessName(int(pid), int(started), boot))
     except ValueError, OverflowError:

@@ -151,7 +151,7 @@ class NetworkScenario(_Nodes, frozen=True, kw_only=True):
         from p2pfleet.jobs.request import SubmitRequest
 
         # Expectations count executions and votes by unit.
-        return msgspec.convert({**msgspec.to_builtins(self.job), "batch": 1}, SubmitRequest)
+        return SubmitRequest.from_flat({**msgspec.to_builtins(self.job), "batch": 1})
 
 
 def find_scenario(named: str) -> Path:
@@ -271,7 +271,7 @@ def _contradictions(scenario: NetworkScenario) -> list[str]:
         except P2pfleetError as error:
             mistakes.append(f"job.split: {error.message}")
     try:
-        stop = stop_of(scenario.request())
+        stop = stop_of(scenario.request().checking)
     except P2pfleetError as error:
         return [*mistakes, f"job: {error.message}"]
     return mistakes + _unreachable(scenario, stop)

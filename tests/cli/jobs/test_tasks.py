@@ -356,7 +356,7 @@ def test_an_interrupted_local_job_keeps_its_nodes_for_the_same_command(
     assert invoke(*command).exit_code == ExitCode.OK
     assert local.cancelled == ["of the earlier inputs"]
     assert local.configs[-1].data_dir == kept
-    assert local.requests[-1].resume_completed
+    assert local.requests[-1].is_local
     assert list(kept.parents[1].iterdir()) == []
 
 

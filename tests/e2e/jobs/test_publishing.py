@@ -82,10 +82,10 @@ def refused(call: Callable[[], Any]) -> str:
 
 
 def test_without_a_word_two_have_to_agree() -> None:
-    assert stop_of(request()) == FixedQuorum(2, 7)
-    assert stop_of(request(quorum=3)) == FixedQuorum(3, 9)
-    assert stop_of(request(quorum=32)) == FixedQuorum(32, 64)
-    assert stop_of(request(quorum=3, replicas_max=3)) == FixedQuorum(3, 3)
+    assert stop_of(request().checking) == FixedQuorum(2, 7)
+    assert stop_of(request(quorum=3).checking) == FixedQuorum(3, 9)
+    assert stop_of(request(quorum=32).checking) == FixedQuorum(32, 64)
+    assert stop_of(request(quorum=3, replicas_max=3).checking) == FixedQuorum(3, 3)
     assert [audit_ppm(request(), units) for units in (200, 20_000)] == [1_000_000, 15_151]
 
 
@@ -94,10 +94,10 @@ def test_a_confidence_becomes_an_accepted_error_in_billionths() -> None:
         (0.999, 1_000_000), (0.9999, 100_000), (0.5, 500_000_000), (0.999999999, 1),
         (0.9, 100_000_000), (0.99, 10_000_000), (0.7, 300_000_000),
     ):  # fmt: skip
-        stop = stop_of(request(confidence=theta))
+        stop = stop_of(request(confidence=theta).checking)
         assert isinstance(stop, Confidence)
         assert (stop.error_ppb, stop.faulty_ppm) == (error_ppb, 100_000)
-    stop = stop_of(request(confidence=0.9999999985, assume_faulty=0.05))
+    stop = stop_of(request(confidence=0.9999999985, assume_faulty=0.05).checking)
     assert isinstance(stop, Confidence)
     assert (stop.error_ppb, stop.faulty_ppm) == (1, 50_000), "never less sure than asked"
     assert audit_ppm(request(confidence=0.99), 3_000) == 100_000
@@ -107,12 +107,12 @@ def test_a_confidence_becomes_an_accepted_error_in_billionths() -> None:
 
 def test_a_confident_job_has_room_for_the_votes_of_strangers() -> None:
     # Nine to one each: 4 strangers make 6561 to 1, where 1999 to 1 and 999 to 1 are asked.
-    assert stop_of(request(confidence=0.999)) == Confidence(1_000_000, 100_000, 11)
-    assert shortage(stop_of(request(confidence=0.999))) == ""
-    assert shortage(stop_of(request(confidence=0.999, replicas_max=4))) == ""
-    assert "need 4 votes" in shortage(stop_of(request(confidence=0.999, replicas_max=3)))
+    assert stop_of(request(confidence=0.999).checking) == Confidence(1_000_000, 100_000, 11)
+    assert shortage(stop_of(request(confidence=0.999).checking)) == ""
+    assert shortage(stop_of(request(confidence=0.999, replicas_max=4).checking)) == ""
+    assert "need 4 votes" in shortage(stop_of(request(confidence=0.999, replicas_max=3).checking))
     # As many faulty as not: nothing but records helps.
-    stop = stop_of(request(confidence=0.999, assume_faulty=0.5))
+    stop = stop_of(request(confidence=0.999, assume_faulty=0.5).checking)
     assert isinstance(stop, Confidence)
     assert stop.replicas_max == 64
     assert "more than 64 votes" in shortage(stop)
@@ -136,18 +136,18 @@ def test_a_confident_job_has_room_for_the_votes_of_strangers() -> None:
     ],
 )
 def test_terms_that_cannot_be_met_are_refused(terms: dict[str, Any], word: str) -> None:
-    assert word in refused(lambda: stop_of(request(**terms)))
+    assert word in refused(lambda: stop_of(request(**terms).checking))
 
 
 def test_other_numbers_have_bounds_as_well() -> None:
-    assert "cpu" in refused(lambda: limits_of(request(cpu_s=math.inf)))
+    assert "cpu" in refused(lambda: limits_of(request(cpu_s=math.inf).limits))
     assert "out of range" in refused(lambda: audit_ppm(request(audit=1.5)))
     assert "out of range" in refused(lambda: audit_ppm(request(audit=math.nan)))
-    assert window_ms(request()) == 5_000
-    assert window_ms(request(window_s=0.1)) == 100
-    assert window_ms(request(window_s=3600)) == 3_600_000
+    assert window_ms(request().schedule) == 5_000
+    assert window_ms(request(window_s=0.1).schedule) == 100
+    assert window_ms(request(window_s=3600).schedule) == 3_600_000
     for wrong in (0.0999, 3600.1, -1.0, math.nan, math.inf):
-        assert "window" in refused(lambda wrong=wrong: window_ms(request(window_s=wrong)))
+        assert "window" in refused(lambda wrong=wrong: window_ms(request(window_s=wrong).schedule))
     assert "--ringers 129" in refused(lambda: request(ringers=129))
     assert "--ringers -1" in refused(lambda: request(ringers=-1))
 
@@ -168,15 +168,15 @@ SINGLE = OutputTolerance("d", 10_000_000, 100_000)
 
 
 def test_floats_are_compared_within_a_tolerance_unless_exact_is_asked_for() -> None:
-    assert comparison_of(request(), OUTPUTS, SIGNATURE) == (Tolerance((SINGLE,)), ())
-    assert comparison_of(request(tolerance=False), OUTPUTS, SIGNATURE) == (Exact(), ())
+    assert comparison_of(request().checking, OUTPUTS, SIGNATURE) == (Tolerance((SINGLE,)), ())
+    assert comparison_of(request(tolerance=False).checking, OUTPUTS, SIGNATURE) == (Exact(), ())
 
 
 @pytest.mark.parametrize("tolerance", [None, True, False])
 def test_a_model_without_floating_outputs_is_exact_without_a_warning(tolerance: Any) -> None:
     whole = ModelSignature((), (TensorSpec("i", "int64", (2,)),))
     asked = request(tolerance=tolerance, strict=True)
-    assert comparison_of(asked, bundle(i=np.array([1])), whole) == (Exact(), ())
+    assert comparison_of(asked.checking, bundle(i=np.array([1])), whole) == (Exact(), ())
 
 
 @pytest.mark.parametrize(
@@ -192,23 +192,28 @@ def test_python_terms_choose_the_comparison(terms: dict[str, Any], exact: bool) 
 
 
 def test_a_tolerance_is_suggested_by_the_first_result_and_settable_by_output() -> None:
-    assert comparison_of(request(tolerance=True), OUTPUTS, SIGNATURE) == (Tolerance((SINGLE,)), ())
+    assert comparison_of(request(tolerance=True).checking, OUTPUTS, SIGNATURE) == (
+        Tolerance((SINGLE,)),
+        (),
+    )
     own = OutputTolerance("y", 1, 2)
-    found, _ = comparison_of(request(tolerances=(own,)), OUTPUTS, SIGNATURE)
+    found, _ = comparison_of(request(tolerances=(own,)).checking, OUTPUTS, SIGNATURE)
     assert found == Tolerance((SINGLE, own)), "in the order of their names"
     mine = OutputTolerance("d", 0, 0)
-    found, _ = comparison_of(request(tolerance=True, tolerances=(mine,)), OUTPUTS, SIGNATURE)
+    found, _ = comparison_of(
+        request(tolerance=True, tolerances=(mine,)).checking, OUTPUTS, SIGNATURE
+    )
     assert found == Tolerance((mine,))
 
 
 def test_a_tolerance_that_sets_nothing_is_warned_of_or_refused() -> None:
     vain = (OutputTolerance("i", 1, 1), OutputTolerance("zz", 1, 1))
-    _, warnings = comparison_of(request(tolerances=vain), OUTPUTS, SIGNATURE)
+    _, warnings = comparison_of(request(tolerances=vain).checking, OUTPUTS, SIGNATURE)
     assert len(warnings) == 2
     assert "'i' has no effect: it is int64" in warnings[0]
     assert "'zz' has no effect: there is no such output" in warnings[1]
     strict = request(tolerances=vain, strict=True)
-    assert "'i'" in refused(lambda: comparison_of(strict, OUTPUTS, SIGNATURE))
+    assert "'i'" in refused(lambda: comparison_of(strict.checking, OUTPUTS, SIGNATURE))
 
 
 # ---- ringers ---------------------------------------------------------------------------------

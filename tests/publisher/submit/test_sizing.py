@@ -86,18 +86,18 @@ def test_a_model_that_takes_one_size_gets_it(request_: SubmitRequest) -> None:
 
 
 def test_a_size_that_is_known_is_not_looked_for(request_: SubmitRequest) -> None:
-    assert measures(request_)
-    assert measures(msgspec.structs.replace(request_, split="1"))
-    assert not measures(msgspec.structs.replace(request_, split="0:500"))
-    assert not measures(msgspec.structs.replace(request_, unit_seconds=None))
+    assert measures(request_.reading)
+    assert measures(msgspec.structs.replace(request_, split="1").reading)
+    assert not measures(msgspec.structs.replace(request_, split="0:500").reading)
+    assert not measures(msgspec.structs.replace(request_, unit_seconds=None).reading)
 
 
 def test_who_cuts_inputs_into_crumbs_hears_of_it(request_: SubmitRequest) -> None:
     by_row = msgspec.structs.replace(request_, split="0", unit_seconds=None)
-    (note,) = small_units(by_row, 5_000, 2)
+    (note,) = small_units(by_row.reading, 5_000, 2)
     assert "a unit takes 2 ms here" in note
-    assert small_units(by_row, 5_000, 200) == small_units(by_row, 50, 2) == ()
-    assert small_units(request_, 5_000, 2) == ()
+    assert small_units(by_row.reading, 5_000, 200) == small_units(by_row.reading, 50, 2) == ()
+    assert small_units(request_.reading, 5_000, 2) == ()
 
 
 def test_a_unit_keeps_away_from_its_time_limit() -> None:

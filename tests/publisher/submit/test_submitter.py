@@ -39,7 +39,7 @@ def test_the_same_request_goes_on_with_an_unfinished_job_if_it_says_so(desk: Des
     assert len(desk.requests) == 4
 
 
-@pytest.mark.parametrize("how", ["resume_completed", "rows"])
+@pytest.mark.parametrize("how", ["is_local", "rows"])
 def test_a_completed_job_is_resumed_until_its_results_are_fetched(desk: Desk, how: str) -> None:
     job = desk.submit()
     desk.node.ended[job] = SimpleNamespace(

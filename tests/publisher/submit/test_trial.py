@@ -320,7 +320,7 @@ def test_the_trial_takes_over_the_child_that_gave_the_signature(running, tmp_pat
         async with trio.open_nursery() as nursery:
             spare = SpareBench(nursery)
             first = publisher.request(models.doubling())
-            await read_signature(first.model, limits_of(first), sandbox, spare=spare)
+            await read_signature(first.model, limits_of(first.limits), sandbox, spare=spare)
             services = NodeServices(publisher.packs, sandbox, sha256, spare)
             publisher.submitter.prepare = partial(prepare, services)
             await publisher.submitter.draft(publisher.request(model, ROWS[0], **terms))

@@ -82,7 +82,7 @@ class Desk:
             Folder().manifest, issued_ms=len(self.requests), model=self.model
         )
         names = tuple(f"x[{unit}]" for unit in request.units or range(6))
-        split = "0:7" if measures(request) else request.split
+        split = "0:7" if measures(request.reading) else request.split
         return PreparedJob(manifest, (), names, fingerprint=mark, inputs=self.inputs, split=split)
 
     def submit(self, **changes: Any) -> JobId:

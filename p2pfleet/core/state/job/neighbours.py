@@ -42,13 +42,13 @@ class Supply(NamedTuple):
     Attributes:
         crowd: How many volunteers there seem to be.
         slots: Those of each connected volunteer that is available.
-        own_cores: The cores on which the publisher computes.
+        publisher_cores: The cores on which the publisher computes.
         upload_mbit: Its upload rate.
     """
 
     crowd: int
     slots: Sequence[int]
-    own_cores: int
+    publisher_cores: int
     upload_mbit: float
 
 
@@ -68,7 +68,7 @@ def plan(supply: Supply, units: int, unit_ms: int, replicas: int, total_bytes: i
     upload_ms = total_bytes / (supply.upload_mbit * _BYTES_A_MS)
     if judged and MARGIN * replicas * once_ms <= connected * upload_ms:
         return Plan(SHARDS_MIN, connected, ONE_SLOT_EACH)
-    short_alone = once_ms < SHORT_MS * supply.own_cores
+    short_alone = once_ms < SHORT_MS * supply.publisher_cores
     if short_alone or (judged and replicas * once_ms <= SHORT_MS * sum(supply.slots)):
         shards = max(sharding.count_for(connected, units), SHARDS_MIN if many else 0)
         return Plan(shards, min(supply.crowd, CONNECTIONS), NEIGHBOURS)

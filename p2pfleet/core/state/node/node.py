@@ -393,7 +393,7 @@ _HANDLERS: dict[type, Callable[[Node, Any, Millis], list[Effect]]] = {
     ev.TaskStarted: audits.on_task_started,
     ev.CostsKnown: audits.on_costs_known,
     ev.JobWithheld: audits.on_job_withheld,
-    ev.OwnCoresSet: audits.on_own_cores_set,
+    ev.OwnCoresSet: audits.on_cores_set,
     ev.OwnMachinesKnown: audits.on_own_machines_known,
     ev.SeriesContinued: audits.on_series_continued,
     ev.ChallengeAnswered: blobs.on_challenge_answered,

@@ -45,7 +45,7 @@ from p2pfleet.publisher.results.outcomes import Outcomes
 from p2pfleet.runtime.crypto.signing import stored_manifest
 
 REMOVED_PUBLIC: Final = "public-jobs"
-"""Releases up to 0.4.0 marked the public jobs here that they removed."""
+"""A folder with a mark for each public job that was removed before figures were kept."""
 _SETTLED, _CERTIFIED = LETTERS["settled"], LETTERS["certified"]
 
 
@@ -206,7 +206,7 @@ class TaskCounter:
 
 
 def _kind(layouts: Sequence[RowLayout]) -> str:
-    """Return the kind of a task's parts. Those of releases up to 0.4.0 have none."""
+    """Return the kind of a task's parts. A stored layout may have none."""
     kinds = {one.kind for one in layouts}
     if kinds & set(TIMED) and len(kinds) > 1:
         return ROWS

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from p2pfleet import __version__
 from p2pfleet.adapters.store import JsonFile
 from p2pfleet.config.network_file import NETWORK_FILE, load_network, save_network
 from p2pfleet.core.errors import P2pfleetError, usage_error
@@ -24,9 +25,10 @@ def parse_version(option: str, text: str) -> str:
     if release and RUNTIME.fullmatch(version):
         version += ".0" * (2 - version.count("."))
     if not (RELEASE if release else RUNTIME).fullmatch(version):
+        example = __version__ if release else "1.32.1"
         raise usage_error(
             f"{option} {text!r:.60} is not a valid version.",
-            f"Give the lowest version that may compute, as in {'0.6.1' if release else '1.32.1'}.",
+            f"Give the lowest version that may compute, as in {example}.",
         )
     return "" if is_any(version) else version
 

@@ -26,7 +26,7 @@ from p2pfleet.core.rules.terms import TRUSTED_STOP, trusted_checks
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.node.survey import ABLE, JobNeeds, Survey, survey
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.jobs.request import TRUSTED
+from p2pfleet.jobs.term_groups import TRUSTED
 from p2pfleet.ports.replies.jobs import Estimate, Figures, Findings, Forecast, QuorumForecast
 from p2pfleet.ports.sandbox import Execution
 from p2pfleet.publisher.submit.estimate.duration import LIMITS, Split, split
@@ -56,8 +56,8 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
     says why the others cannot. ``publishers`` is how many others have open jobs. ``checks`` is the
     median in the publisher's trust snapshot, ``None`` without one. ``cpu_w`` is the power of a busy
     thread, and ``told`` whether this machine's owner configured it. ``auditors`` is how many
-    cores this machine can use, and ``own_cores`` how many it gives the job. A ``weighted`` job has
-    the rule ``trusted``. ``hosts`` of the project are connected. ``own_slots`` are those of the
+    cores this machine can use, and ``publisher_cores`` how many it gives the job. A ``weighted``
+    job has the rule ``trusted``. ``hosts`` of the project are connected. ``own_slots`` are those of the
     publisher's own machines. A ``withheld`` job is offered to no volunteer.
     """
 
@@ -68,7 +68,7 @@ class NetworkCapacity(msgspec.Struct, frozen=True):
     told: bool
     survey: Survey | None = None
     auditors: int = 1
-    own_cores: int = 0
+    publisher_cores: int = 0
     line: Line = Line()
     weighted: bool = False
     hosts: int = 0
@@ -213,7 +213,7 @@ def estimate(
         "quorums": [_if_reachable(one, network) for one in quorums],
         "seconds_alone": _digits(prepared_s + job.here_s(network.auditors)),
         "preparation_seconds": _digits(prepared_s),
-        "own_cores": min(network.own_cores, network.auditors),
+        "own_cores": min(network.publisher_cores, network.auditors),
         "own_share": round(1 - share, 2),
         "limited_by": limit,
         "line": None
@@ -238,7 +238,7 @@ def estimate(
 
 def _if_reachable(forecast: QuorumForecast, network: NetworkCapacity) -> QuorumForecast:
     """Remove the duration of a quorum of two if nobody can give the second vote."""
-    can = forecast["quorum"] != 2 or len(network.slots) > 1 or network.own_cores
+    can = forecast["quorum"] != 2 or len(network.slots) > 1 or network.publisher_cores
     return forecast if can else {**forecast, "seconds": None}
 
 
@@ -342,12 +342,12 @@ def _course(
     """
     if weighted and replicas == 2 and len(network.slots) == 1:
         job, replicas = job.audited_in_full(), 1
-        network = replace(network, slots=()) if network.own_cores else network
+        network = replace(network, slots=()) if network.publisher_cores else network
     budget, executions = job.manifest.effort.budget, math.ceil(job.items * replicas)
     if budget is not None:
         executions = min(budget * job.batch, executions)
     settled, needs_s = int(executions / replicas + 1e-6), {}
-    audits, cores = job.audits(settled)[0], min(network.own_cores, network.auditors)
+    audits, cores = job.audits(settled)[0], min(network.publisher_cores, network.auditors)
     repeated = (2 - replicas) * audit.REPEATED_PERCENT / 100 if weighted else 0
     audits = min(settled, audits + round(repeated * settled))
     if (slots := sum(network.slots)) and (weighted or len(network.slots) >= replicas or not cores):
@@ -405,7 +405,7 @@ def _reasons(manifest: Manifest, network: NetworkCapacity, short: bool) -> dict[
     if tabs:
         some += f" and {_some(found.able_tabs, tabs)} browser tab{'s' * (tabs > 1)}"
     busy += "; a tab counts as one core of this machine, but is slower" if found.able_tabs else ""
-    cores = min(network.own_cores, network.auditors)
+    cores = min(network.publisher_cores, network.auditors)
     own = f"; {cores_text(cores)} here" if cores else ""
     here = (
         f"{some} connected now, {slots} units at once{busy}{own}; includes preparation, "

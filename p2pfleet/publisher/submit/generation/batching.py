@@ -10,4 +10,4 @@ from p2pfleet.publisher.submit.batching import Audience, batch_size
 def prompts_per_batch(request: SubmitRequest, load: Load, audience: Audience) -> tuple[int, str]:
     """Return the size as :func:`batch_size` does, or 1 where batches of prompts do not pay."""
     size, note = batch_size(request, load, audience)
-    return (1, "") if request.batch is None and size < LEAST_PROMPTS else (size, note)
+    return (1, "") if request.schedule.batch is None and size < LEAST_PROMPTS else (size, note)

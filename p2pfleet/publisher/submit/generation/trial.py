@@ -129,33 +129,39 @@ def checked(request: SubmitRequest) -> SubmitRequest:
         return request
     check_bounds(request.decoding)
     foreign = {
-        "ringers": request.ringers,
-        "split": request.split,
-        "tolerance": request.tolerances,
-        "unit_seconds": request.unit_seconds,
+        "ringers": request.checking.ringers,
+        "split": request.reading.split,
+        "tolerance": request.checking.tolerances,
+        "unit_seconds": request.reading.unit_seconds,
     }
     for term, value in foreign.items():
         if value:
             raise usage_error(f"{option(term)} does not apply to text generation.", "Leave it out.")
-    return replace(request, ringers=0)
+    return request.changed(ringers=0)
 
 
 def drafts(request: SubmitRequest) -> bool:
     """Whether a request generates text, and lets volunteers check answers in one pass."""
-    return request.decoding is not None and request.decoding.gap_ppm > 0 and not request.exact
+    return (
+        request.decoding is not None and request.decoding.gap_ppm > 0 and not request.checking.exact
+    )
 
 
 def may_be_short(request: SubmitRequest) -> bool:
     """Whether a request suits a short trial. A limit that it gives must be tested."""
-    return drafts(request) and (request.memory_mb, request.cpu_s, request.output_mb) == (None,) * 3
+    return (
+        drafts(request)
+        and (request.limits.memory_mb, request.limits.cpu_s, request.limits.output_mb)
+        == (None,) * 3
+    )
 
 
 def trial_key(bench: FittingBench, model: Cid, own_class: bytes) -> str:
     """Name everything but the text that a trial's findings depend on. Blocks."""
     request, decoding = bench.request, bench.request.decoding
     assert decoding is not None
-    limits = request.memory_mb, request.cpu_s, request.output_mb
-    check = request.exact, decoding.gap_ppm, decoding.temperature_ppm, decoding.top_p_ppm
+    limits = request.limits.memory_mb, request.limits.cpu_s, request.limits.output_mb
+    check = request.checking.exact, decoding.gap_ppm, decoding.temperature_ppm, decoding.top_p_ppm
     machine = build_id(), own_class, bench.holds_weights_once
     return sha256(repr((model, bench.options.weights, limits, check, machine)).encode()).hex()
 
@@ -192,7 +198,7 @@ class GenerationTrial(Trial):
         self.findings, self._cache, self._stored, self._short = findings, cache, stored, short
         assert request.decoding is not None
         self.prompts = Prompts(request.decoding)
-        self.comparison = Exact() if request.exact else SKETCH_TOLERANCE
+        self.comparison = Exact() if request.checking.exact else SKETCH_TOLERANCE
         self.first_us = self.slowest_us = 0
         self._worst_us = 0
         self._decoding = request.decoding
@@ -242,9 +248,9 @@ class GenerationTrial(Trial):
             if fault.kind == "model":
                 remedy = "If that is more than the model's context, lower the token limit."
             raise self._error(problem, remedy) from fault
-        if self._masked and not self._request.exact:
+        if self._masked and not self._request.checking.exact:
             self.comparison = CHOICES_TOLERANCE if found.uncheckable else PRUNED_TOLERANCE
-        if self._masked and self._request.private:
+        if self._masked and self._request.privacy.private:
             self.warnings += (PUBLIC_MASKS,)
         self._fit_limits(found.pace)
         if why := found.uncheckable:
@@ -394,7 +400,7 @@ class GenerationTrial(Trial):
 
     def _fit_limits(self, pace: Pace) -> None:
         """Record the most that a unit can use."""
-        bench, prompts, limits = self._bench, self.prompts, limits_of(self._request)
+        bench, prompts, limits = self._bench, self.prompts, limits_of(self._request.limits)
         self._worst_us = pace.worst_us(prompts.longest_text, prompts.longest_answer)
         self._worst_us += round(prompts.pictures.most_tokens * prompts.pictures.token_us)
         cpu_ms, usual_ms = self._worst_us // 1000, CPU.usual * CPU.scale

@@ -12,14 +12,13 @@ from p2pfleet.core.model.job import RunOptions, WeightBlob
 from p2pfleet.core.model.memory import CacheSize
 from p2pfleet.core.model.notes import Note
 from p2pfleet.core.rules.comparison import TIED_CHOICES
-from p2pfleet.core.wire.weights_range import without_trailer
 from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.models import resolve_model, store_model
 from p2pfleet.models.as_written import as_written
 from p2pfleet.models.cache import cached
 from p2pfleet.models.cached_files import onnx_paths
-from p2pfleet.models.generation.decoder import FEW_LOGITS_ENTRY, store_decoder, with_few_logits
+from p2pfleet.models.generation.decoder import store_decoder, with_few_logits
 from p2pfleet.models.generation.long_texts import CONFIG_FILES, repaired, short_tokens
 from p2pfleet.models.generation.packing import with_masks
 from p2pfleet.ports.bulk import Packs
@@ -31,8 +30,7 @@ Pin = Callable[[list[Cid]], None]
 
 _AS_WRITTEN = (
     "the model's quantised weights are multiplied as its file says, so results can differ from "
-    "those of ONNX Runtime's default settings. Results of releases up to 0.5.0 are not reused, and "
-    "their volunteers may skip the job"
+    "those of ONNX Runtime's default settings"
 )
 
 
@@ -42,30 +40,20 @@ class _Repaired(NamedTuple):
     data: bytes
     weights: tuple[WeightBlob, ...]
     notes: list[dict[str, Any]]
-    unrepaired: tuple[Cid, int] | None
 
 
 class JobModel:
     """An ONNX file as volunteers get it. Its methods and properties block.
 
     Attributes:
-        unrepaired: The decoder that releases up to 0.3.0 published, and the longest text that it
-            gets right.
-        copying: The decoder that releases up to 0.5.0 published, if it returned its whole cache.
         decodes: Whether the graph has a decoding loop, as Whisper's does.
     """
 
     def __init__(
-        self,
-        data: bytes,
-        weights: tuple[WeightBlob, ...] = (),
-        notes: tuple[str, ...] = (),
-        unrepaired: tuple[Cid, int] | None = None,
-        copying: JobModel | None = None,
+        self, data: bytes, weights: tuple[WeightBlob, ...] = (), notes: tuple[str, ...] = ()
     ) -> None:
-        self.copying = copying
         self._content: bytes | Packs = data
-        self.size, self.weights, self.notes, self.unrepaired = len(data), weights, notes, unrepaired
+        self.size, self.weights, self.notes = len(data), weights, notes
         self.decodes = TIED_CHOICES.encode() in data
         self._packed_bytes: dict[bool, int] = {}
 
@@ -98,11 +86,6 @@ class JobModel:
     def cid(self) -> Cid:
         """Its hash."""
         return cid_of(self.read())
-
-    @cached_property
-    def earlier_cid(self) -> Cid:
-        """Its hash in releases up to 0.3.0, which wrote no trailer and declared no few logits."""
-        return cid_of(without_trailer(self.read().removesuffix(FEW_LOGITS_ENTRY)))
 
     @cached_property
     def quantised(self) -> bool:
@@ -158,19 +141,16 @@ def read_job_model(
         data, weights, notes = store(path, partial(keep_blob, packs, pin=pin), separate=separate)
         if (corrected := as_written(data)) is not data:
             data, notes = corrected, (*notes, _AS_WRITTEN)
-        unrepaired = None
         if generates:
-            changed, length = repaired(data, path)
-            if length is not None:
-                data, unrepaired = changed, (cid_of(data), length)
-        return _Repaired(data, weights, [Note.of(one).as_json() for one in notes], unrepaired)
+            data = repaired(data, path)
+        return _Repaired(data, weights, [Note.of(one).as_json() for one in notes])
 
     def has_weights(found: _Repaired) -> bool:
         return bool(found.weights) and are_stored(blob.cid for blob in found.weights)
 
     def read() -> JobModel:
         # Other masks make another model, but with the same weights.
-        data, weights, told, unrepaired = cached(
+        data, weights, told = cached(
             "weights", (generates, drafts, separate), repair, files(),
             usable=has_weights, stored=_Repaired,
         )  # fmt: skip
@@ -179,9 +159,7 @@ def read_job_model(
             data = with_masks(data, masks)
         elif drafts:
             data = with_few_logits(data, weights)
-        if drafts and (changed := with_one_cache(data, weights)) != data:
-            return JobModel(changed, weights, notes, unrepaired, JobModel(data))
-        return JobModel(data, weights, notes, unrepaired)
+        return JobModel(with_one_cache(data, weights) if drafts else data, weights, notes)
 
     key = packs, generates, drafts, separate, masks
     return cached(

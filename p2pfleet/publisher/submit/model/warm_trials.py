@@ -11,7 +11,6 @@ from contextlib import AbstractContextManager, ExitStack
 from typing import NamedTuple
 
 import trio
-from msgspec.structs import replace
 
 from p2pfleet.core.model.ids import Cid
 from p2pfleet.jobs.request import SubmitRequest
@@ -53,7 +52,7 @@ class WarmTrials:
 
         def suits(loaded: Loaded) -> bool:
             # A private job's inputs must not stay in memory after it has ended.
-            if last is None or last.terms != _terms(request) or request.private:
+            if last is None or last.terms != _terms(request) or request.privacy.private:
                 return False
             return (
                 loaded.model == last.model == cid
@@ -78,10 +77,15 @@ class WarmTrials:
 
 def with_trial_time(request: SubmitRequest, bench: FittingBench) -> SubmitRequest:
     """Raise a fitted time limit to that of the trial, so that the job's children suit the next."""
-    return replace(request, cpu_s=max(request.cpu_s or 0, bench.limits.cpu_ms / CPU.scale))
+    return request.changed(cpu_s=max(request.limits.cpu_s or 0, bench.limits.cpu_ms / CPU.scale))
 
 
 def _terms(request: SubmitRequest) -> tuple[object, ...]:
-    limits = request.memory_mb, request.cpu_s, request.output_mb, request.unit_seconds
+    limits = (
+        request.limits.memory_mb,
+        request.limits.cpu_s,
+        request.limits.output_mb,
+        request.reading.unit_seconds,
+    )
     gap_ppm = None if request.decoding is None else request.decoding.gap_ppm
-    return limits, request.full_optimization, request.exact, gap_ppm
+    return limits, request.full_optimization, request.checking.exact, gap_ppm

@@ -69,7 +69,7 @@ class NativeCalls:
         self.unit_ms: float | None = None
         self._ramp = Ramp(self._fitting) if own else None
         self._calls = self.reserved = 0
-        self._own_cores = self._cores = self._background_calls = 0
+        self._granted_cores = self._cores = self._background_calls = 0
         self._turns: dict[trio.Lock, SandboxJob] = {}  # of the running groups
 
     def _limits_of(self, threads: int, group: bool = False) -> Limits:
@@ -116,8 +116,8 @@ class NativeCalls:
 
     def share(self, cores: int, left_ms: int) -> None:
         """Run background units on ``cores`` cores, in a job that has ``left_ms`` of work left."""
-        if (cores := min(cores, self._pool.slots)) != self._own_cores:
-            self._own_cores, self._cores = cores, self._divide(cores, self._workload)
+        if (cores := min(cores, self._pool.slots)) != self._granted_cores:
+            self._granted_cores, self._cores = cores, self._divide(cores, self._workload)
         if self._ramp is not None:
             self._ramp.expect(left_ms / 1000)
 
@@ -231,8 +231,8 @@ class NativeCalls:
         job = self._job.id.hex()[:8]
         log.warning("job %s goes on without threads, and more slowly: %s", job, fault.reason)
         self._workload = ONE_THREAD
-        children = self._divide(self._own_cores or self._pool.slots, ONE_THREAD)
-        self._cores = children if self._own_cores else 0
+        children = self._divide(self._granted_cores or self._pool.slots, ONE_THREAD)
+        self._cores = children if self._granted_cores else 0
 
     async def _group(self, step: Step, cores: int) -> None:
         step.threads = self.threads

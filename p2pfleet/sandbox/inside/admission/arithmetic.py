@@ -54,7 +54,7 @@ def declared_mode(model: OnnxModel) -> str:
 
 
 def conversion_of(wire: Wire, model: OnnxModel) -> Conversion:
-    """Decide on a model's int8 weights. Without a mode, its results must stay those of 0.5.0."""
+    """Decide on a model's int8 weights. Stored jobs without a mode must keep their results."""
     mode = declared_mode(model)
     if not quantises(model):
         return "never" if mode else "always"

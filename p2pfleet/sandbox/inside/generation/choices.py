@@ -1,4 +1,4 @@
-"""The probabilities of choices under a mask of version 1, which release 0.4.0 publishes."""
+"""The probabilities of choices under a mask of version 1, which stored jobs may have."""
 
 from __future__ import annotations
 

@@ -28,8 +28,8 @@ SUITE = b"p2pfleet-numeric-1"
 _MACHINE = os.uname().machine if hasattr(os, "uname") else sys.version
 ARM = bool(re.search("arm64|aarch64", _MACHINE, re.I))
 WITHOUT_KLEIDIAI = b" without KleidiAI"
-"""Hashed next on ARM. Releases up to 0.3.0 use KleidiAI there, which changes the results of 4-bit
-models even on processors where it changes none of the suite."""
+"""Hashed next on ARM. KleidiAI changes the results of 4-bit models even on processors where it
+changes none of the suite, so a class that was stored with it must differ."""
 
 OpenSession = Callable[[bytes], Any]
 _OPEN: OpenSession = partial(open_session, entries=UNSIGNED_ENTRIES)

@@ -41,7 +41,7 @@ class _Candidate:
 def exact_choice(table: Table, specs: Sequence[TensorSpec]) -> Choice | None:
     """Return the columns of a Parquet file that needs neither a guess nor a conversion.
 
-    Release 0.1.0 accepted only such files, and they must keep giving the same units.
+    It goes before any guess, so that such a file always gives the same units.
     """
     if table.format != "parquet":
         return None

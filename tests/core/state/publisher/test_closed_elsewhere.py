@@ -20,7 +20,7 @@ def test_a_job_that_another_copy_completed_is_closed_also_after_a_restart(settle
 
     def resumable():
         driver = SimpleNamespace(node=paula.node, durable=trio.lowlevel.checkpoint)
-        request = SimpleNamespace(resume=True, resume_completed=True)
+        request = SimpleNamespace(resume=True, is_local=True)
         submitter = SimpleNamespace(_driver=driver, _unfetched=list)
         return trio.run(Submitter.resumable, submitter, request)
 

@@ -48,7 +48,7 @@ def on_costs_known(node: NodeState, event: ev.CostsKnown, now: Millis) -> list[E
     return []
 
 
-def on_own_cores_set(node: NodeState, event: ev.OwnCoresSet, now: Millis) -> list[Effect]:
+def on_cores_set(node: NodeState, event: ev.OwnCoresSet, now: Millis) -> list[Effect]:
     job = node.jobs.get(event.job)
     if job is None or job.publisher is None:
         return []
