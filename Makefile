@@ -121,8 +121,8 @@ format: $(VENV)/.stamp
 
 # Four groups; each test is in one. `make test` runs QUICK, and `make test-rest` runs SIMULATED (it
 # only computes), WAITING (it often waits for processes and timers) and whatever no list names.
-QUICK := $(addprefix tests/,e2e/test_main_job.py api cli client config convert core docs evidence \
-    jobs local node publisher runtime spec system tables tasks testnet training \
+QUICK := $(addprefix tests/,e2e/test_main_job.py api cli config convert core docs evidence \
+    local node publishing runtime spec system tables tasks testnet training \
     adapters/meter adapters/store adapters/telemetry)
 SIMULATED := $(addprefix tests/,sim conformance properties core/test_chaos.py core/test_cluster.py \
     sound/test_damage.py)

@@ -43,9 +43,9 @@ from p2pfleet.api.terms import Terms
 from p2pfleet.api.trio_client import Job, KnownModel, TrioClient, open_client
 from p2pfleet.core.errors import P2pfleetError, for_caller
 from p2pfleet.evidence.error_bound import ErrorBound, error_bound_of
-from p2pfleet.jobs.keywords import merged
 from p2pfleet.ports.sandbox import ModelSignature
-from p2pfleet.publisher.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
+from p2pfleet.publishing.node.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
+from p2pfleet.publishing.records.keywords import merged
 from p2pfleet.tables.inputs import Array
 from p2pfleet.tasks.task import Task
 from p2pfleet.training import ADAM, Fitted, Optimizer, Plan, Round, fit

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from p2pfleet.core.errors import P2pfleetError, for_caller
-from p2pfleet.jobs.keywords import request_from
+from p2pfleet.publishing.records.keywords import request_from
 
 
 class UnitFailed(P2pfleetError):

@@ -19,10 +19,10 @@ import numpy as np
 from numpy.lib import format as npy
 
 from p2pfleet.core.errors import P2pfleetError, usage_error
-from p2pfleet.jobs.term_groups import MAX_NAME_CHARS
 from p2pfleet.models import ModelSource, hub_spec, read_model, resolve_model
 from p2pfleet.node.scratch import scratch_folder
 from p2pfleet.ports.sandbox import ModelSignature
+from p2pfleet.publishing.records.term_groups import MAX_NAME_CHARS
 from p2pfleet.tables.inputs import Array
 
 

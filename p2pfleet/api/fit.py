@@ -11,8 +11,8 @@ from p2pfleet.api.errors import UnitFailed
 from p2pfleet.api.files import Arrays, Model, model_bytes, write_arrays
 from p2pfleet.api.trio_client import Job
 from p2pfleet.core.errors import P2pfleetError, usage_error
-from p2pfleet.jobs.keywords import merged
 from p2pfleet.ports.sandbox import ExecutionFault
+from p2pfleet.publishing.records.keywords import merged
 from p2pfleet.training import Fitted, Plan, Step, fit
 
 

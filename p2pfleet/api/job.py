@@ -16,14 +16,12 @@ import trio
 
 from p2pfleet.api.errors import UnitFailed, fresh
 from p2pfleet.api.files import Files
-from p2pfleet.client.single_file import JobResults, ThreadLink
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest
 from p2pfleet.evidence.error_bound import ErrorBound, JobPart, error_bound_of
 from p2pfleet.evidence.failures import failure_text, name_of
 from p2pfleet.evidence.folder import check_results_folder, destination
 from p2pfleet.evidence.row_text import counted
 from p2pfleet.extras import require
-from p2pfleet.jobs.group import unit_names
 from p2pfleet.node.own_publishers import remember_publisher
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import (
@@ -35,8 +33,9 @@ from p2pfleet.ports.replies.jobs import (
     latest_job,
     with_retries,
 )
-from p2pfleet.publisher.results.answers import AnswerStream, portions
-from p2pfleet.publisher.results.outcomes import (
+from p2pfleet.publishing.command.single_file import JobResults, ThreadLink
+from p2pfleet.publishing.node.results.answers import AnswerStream, portions
+from p2pfleet.publishing.node.results.outcomes import (
     ANSWERS,
     ANSWERS_MAX,
     CHANGES,
@@ -44,7 +43,8 @@ from p2pfleet.publisher.results.outcomes import (
     Answer,
     Changes,
 )
-from p2pfleet.publisher.submit.no_volunteer_timeout import NoVolunteerTimeout, is_over
+from p2pfleet.publishing.node.submit.no_volunteer_timeout import NoVolunteerTimeout, is_over
+from p2pfleet.publishing.records.group import unit_names
 from p2pfleet.tables.inputs import Array
 
 if TYPE_CHECKING:

@@ -24,8 +24,6 @@ from p2pfleet.api.trio_client import TrioClient, open_client
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.network import NetworkFile
-from p2pfleet.jobs.group import first_job
-from p2pfleet.jobs.job_note import SUBMITTED
 from p2pfleet.local.cache import KeptFolder, Purpose, kept_folder, key_of
 from p2pfleet.local.cached_jobs import cancel_others, remove_job, trim
 from p2pfleet.local.cluster import MAX_NODES, LocalNetwork
@@ -34,6 +32,8 @@ from p2pfleet.local.temporary import temporary_network
 from p2pfleet.node.data_dir import DataDir, make_folder, remembered_network
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.ports.control import Link
+from p2pfleet.publishing.records.group import first_job
+from p2pfleet.publishing.records.job_note import SUBMITTED
 
 log = logging.getLogger(__name__)
 

@@ -17,7 +17,7 @@ from p2pfleet.api.errors import fresh
 from p2pfleet.api.job import UnitResult
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.evidence.error_bound import ErrorBound, JobPart
-from p2pfleet.jobs.request import Series
+from p2pfleet.publishing.records.request import Series
 from p2pfleet.tables.inputs import Array
 
 Outputs = dict[str, Array]

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import trio
 
-from p2pfleet.client.single_file import JobResults, ThreadLink
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.output_names import ARRAY_FORMATS, FORMATS, evidence_path
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.ports.control import Link
+from p2pfleet.publishing.command.single_file import JobResults, ThreadLink
+from p2pfleet.publishing.records.output_names import ARRAY_FORMATS, FORMATS, evidence_path
 from p2pfleet.system.console import quote
 from p2pfleet.tasks.task import task_results
 

@@ -33,14 +33,14 @@ from p2pfleet.api.tasks import (
     segments,
 )
 from p2pfleet.api.terms import Terms
-from p2pfleet.client.destination import task_destination
-from p2pfleet.client.task_request import TaskSource
 from p2pfleet.convert.precision import Precision
 from p2pfleet.core.errors import usage_error
 from p2pfleet.evidence.error_bound import ErrorBound
 from p2pfleet.evidence.folder import check_writable
-from p2pfleet.jobs.keywords import merged, request_from
 from p2pfleet.local.nodes import wants_volunteers
+from p2pfleet.publishing.command.destination import task_destination
+from p2pfleet.publishing.command.task_request import TaskSource
+from p2pfleet.publishing.records.keywords import merged, request_from
 from p2pfleet.tables.inputs import Array
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed

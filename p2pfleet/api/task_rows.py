@@ -11,16 +11,13 @@ from typing import Any
 import numpy as np
 import trio
 
+from p2pfleet.api.data_frames import frame_of
 from p2pfleet.api.errors import UnitFailed
-from p2pfleet.api.frames import frame_of
 from p2pfleet.api.job import Progress, TrioJob
 from p2pfleet.api.status import STATUS_EVERY_S
 from p2pfleet.api.task_methods import Reader, TaskCall
 from p2pfleet.api.task_run import Rate, Wait, run_task
 from p2pfleet.api.tasks import documents
-from p2pfleet.client.disk_need import disk_needs, disk_warnings
-from p2pfleet.client.preparation import Preparation
-from p2pfleet.client.single_file import JobResults, ThreadLink
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.bound_words import worded
 from p2pfleet.core.model.notes import AT_STAKE, PACKING, VOTING, Note
@@ -32,7 +29,10 @@ from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.own_publishers import remember_publisher
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import JOB, JobView, SubmitReply, with_retries
-from p2pfleet.publisher.submit.no_volunteer_timeout import lone_text, says_alone
+from p2pfleet.publishing.command.disk_need import disk_needs, disk_warnings
+from p2pfleet.publishing.command.preparation import Preparation
+from p2pfleet.publishing.command.single_file import JobResults, ThreadLink
+from p2pfleet.publishing.node.submit.no_volunteer_timeout import lone_text, says_alone
 from p2pfleet.system.nurseries import background
 from p2pfleet.tables.inputs.row_index import taken
 from p2pfleet.tables.outputs.result_rows import FILE, NONE, Rows

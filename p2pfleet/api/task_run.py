@@ -8,13 +8,13 @@ from pathlib import Path
 from typing import Protocol
 
 from p2pfleet.api.so_far import tell_so_far
-from p2pfleet.client.completion import Completion
-from p2pfleet.client.preparation import Preparation
-from p2pfleet.client.token_rate import TokenRate
 from p2pfleet.core.model.notes import Note
 from p2pfleet.evidence.row_text import missed_bound, spoiled_lines
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import JobView, SubmitReply, with_retries
+from p2pfleet.publishing.command.completion import Completion
+from p2pfleet.publishing.command.preparation import Preparation
+from p2pfleet.publishing.command.token_rate import TokenRate
 from p2pfleet.system.nurseries import background
 
 Rate = Callable[[], Awaitable[str]]

@@ -35,34 +35,6 @@ class Terms(TypedDict, total=False):
             ``confidence``: 2 % of the units, at most 30 s of work; otherwise none).
         model_class: Category of work. Volunteers' reputation is tracked per class. In a task, 'any'
             stands for the task's kind, such as 'task:embed'. Default: ``'any'``.
-        purpose: One short sentence on what the job is for. Volunteers see it and may choose by it.
-        subject: The job's field of research. One of astronomy, biology, chemistry, climate,
-            machine-learning, mathematics, medicine, physics, other. Default: ``'other'``.
-        licence: SPDX licence of the model and the results, e.g. CC-BY-4.0.
-        own_cores: Cores of this machine that compute the job beside the volunteers (default: all; 0
-            on a testnet, and for a job that is detached or has a ``budget``). 0 leaves it to
-            volunteers.
-        memory_mb: Memory limit per unit, in MiB (default: fitted from a trial run, at least 512).
-        cpu_s: CPU time limit per unit, in seconds (default: fitted, at least 60).
-        output_mb: Output size limit per unit, in MiB (default: fitted, at least 64).
-        lease_s: Seconds a volunteer may hold a unit without returning a result (default: fitted, at
-            least 30).
-        window_s: Seconds a volunteer waits for other commitments before revealing its result. Raise
-            it if volunteers differ in speed (default: 5, or the time of a longer batch; in text
-            generation at most 20).
-        shards: Number of shards, each computed by its own volunteers (default: one per 16 connected
-            volunteers, more for a long job, two if the upload limits it). Raise it if the network
-            is larger than this node sees.
-        batch: Number of units that are scheduled and sent together; each keeps its own result
-            (default: up to 2 s of work, 20 s in a long job, 8 minutes in long text generation). 1
-            turns batches off.
-        expires_h: Hours until the job ends, and its uncollected results are deleted. By default its
-            work ends after 14 days or more, and results are kept for 180 days.
-        priority: Priority among your own jobs. It does not affect other publishers' jobs. One of
-            low, normal, high. Default: ``'normal'``.
-        deadline: Stop computing at this time and fail unfinished units: 6h, or 2027-03-01T18:00.
-        budget: Stop after this many unit executions in the whole job; the remaining units then
-            fail. Volunteers that start units at the same time can exceed it.
         strict: Treat the trial run's warnings as errors, such as sensitivity to rounding. A command
             also refuses input with warnings, such as a doubtful header.
         private: Encrypt inputs and outputs (not the model) so that only a unit's volunteers can
@@ -70,6 +42,34 @@ class Terms(TypedDict, total=False):
         volunteers: With ``private``: give keys only to these peer ids.
         key_delegate: With ``private``: a volunteer that distributes keys while this machine is
             offline, and can read all data. Its owner must run: p2pfleet work allow YOUR-PEER.
+        purpose: One short sentence on what the job is for. Volunteers see it and may choose by it.
+        subject: The job's field of research. One of astronomy, biology, chemistry, climate,
+            machine-learning, mathematics, medicine, physics, other. Default: ``'other'``.
+        licence: SPDX licence of the model and the results, e.g. CC-BY-4.0.
+        deadline: Stop computing at this time and fail unfinished units: 6h, or 2027-03-01T18:00.
+        budget: Stop after this many unit executions in the whole job; the remaining units then
+            fail. Volunteers that start units at the same time can exceed it.
+        memory_mb: Memory limit per unit, in MiB (default: fitted from a trial run, at least 512).
+        cpu_s: CPU time limit per unit, in seconds (default: fitted, at least 60).
+        output_mb: Output size limit per unit, in MiB (default: fitted, at least 64).
+        lease_s: Seconds a volunteer may hold a unit without returning a result (default: fitted, at
+            least 30).
+        own_cores: Cores of this machine that compute the job beside the volunteers (default: all; 0
+            on a testnet, and for a job that is detached or has a ``budget``). 0 leaves it to
+            volunteers.
+        priority: Priority among your own jobs. It does not affect other publishers' jobs. One of
+            low, normal, high. Default: ``'normal'``.
+        batch: Number of units that are scheduled and sent together; each keeps its own result
+            (default: up to 2 s of work, 20 s in a long job, 8 minutes in long text generation). 1
+            turns batches off.
+        shards: Number of shards, each computed by its own volunteers (default: one per 16 connected
+            volunteers, more for a long job, two if the upload limits it). Raise it if the network
+            is larger than this node sees.
+        window_s: Seconds a volunteer waits for other commitments before revealing its result. Raise
+            it if volunteers differ in speed (default: 5, or the time of a longer batch; in text
+            generation at most 20).
+        expires_h: Hours until the job ends, and its uncollected results are deleted. By default its
+            work ends after 14 days or more, and results are kept for 180 days.
         resume: In ``publish``, continue an identical unfinished job instead of starting a new one.
             Tasks reuse earlier rows unless it is ``False``.
     """
@@ -84,23 +84,23 @@ class Terms(TypedDict, total=False):
     max_wrong: float | str
     ringers: int
     model_class: str
-    purpose: str
-    subject: str
-    licence: str
-    own_cores: int
-    memory_mb: int
-    cpu_s: float
-    output_mb: int
-    lease_s: float
-    window_s: float
-    shards: int
-    batch: int
-    expires_h: float
-    priority: str
-    deadline: str
-    budget: int
     strict: bool
     private: bool
     volunteers: Sequence[str]
     key_delegate: str
+    purpose: str
+    subject: str
+    licence: str
+    deadline: str
+    budget: int
+    memory_mb: int
+    cpu_s: float
+    output_mb: int
+    lease_s: float
+    own_cores: int
+    priority: str
+    batch: int
+    shards: int
+    window_s: float
+    expires_h: float
     resume: bool

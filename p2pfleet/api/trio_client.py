@@ -33,13 +33,13 @@ from typing import Any, Unpack, cast
 import numpy as np
 import trio
 
-from p2pfleet.api.batching import SubmitBatcher
 from p2pfleet.api.errors import checked_terms, fresh
 from p2pfleet.api.files import Arrays, Files, Model, named, write_arrays
 from p2pfleet.api.job import JobWarning, TrioJob, warn_caller
 from p2pfleet.api.link import EmbeddedLink, open_link
 from p2pfleet.api.pending import Outputs, PendingUnit
 from p2pfleet.api.status import Status
+from p2pfleet.api.submit_batcher import SubmitBatcher
 from p2pfleet.api.task_methods import (
     Items,
     Reader,
@@ -51,8 +51,6 @@ from p2pfleet.api.task_methods import (
 )
 from p2pfleet.api.task_rows import TaskRows
 from p2pfleet.api.terms import Terms
-from p2pfleet.client.preparation import Preparation
-from p2pfleet.client.task_request import start_task
 from p2pfleet.config.node_file import default_data_dir
 from p2pfleet.convert import Converter
 from p2pfleet.convert.preflight import Preflight
@@ -60,9 +58,6 @@ from p2pfleet.core.errors import P2pfleetError, for_caller, usage_error
 from p2pfleet.core.model.notes import Note
 from p2pfleet.evidence.error_bound import ErrorBound
 from p2pfleet.evidence.row_text import counted
-from p2pfleet.jobs.input_files import input_files, input_paths
-from p2pfleet.jobs.keywords import check_complete, merged, request_from, with_files
-from p2pfleet.jobs.request import Series, SubmitRequest
 from p2pfleet.local.cache import row_folders
 from p2pfleet.local.gpu_volunteer import GpuVolunteer, usable_gpus
 from p2pfleet.local.nodes import local_terms
@@ -71,7 +66,12 @@ from p2pfleet.ports.control import ControlMethod, Link
 from p2pfleet.ports.replies.jobs import CAPACITY, ESTIMATE, SUBMIT, Capacity, Findings, SubmitReply
 from p2pfleet.ports.replies.sandbox import SIGNATURE
 from p2pfleet.ports.sandbox import ModelSignature
-from p2pfleet.publisher.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
+from p2pfleet.publishing.command.preparation import Preparation
+from p2pfleet.publishing.command.task_request import start_task
+from p2pfleet.publishing.node.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
+from p2pfleet.publishing.records.input_files import input_files, input_paths
+from p2pfleet.publishing.records.keywords import check_complete, merged, request_from, with_files
+from p2pfleet.publishing.records.request import Series, SubmitRequest
 from p2pfleet.system.sleep import staying_awake
 from p2pfleet.tables.inputs import Array
 from p2pfleet.tables.inputs.bundle_file import SUFFIX, lent, write_bundles

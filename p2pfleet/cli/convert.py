@@ -13,8 +13,9 @@ from typing import TYPE_CHECKING
 import click
 
 from p2pfleet.cli.options import with_output
-from p2pfleet.cli.output import Output, can_ask, duration, exit_codes
+from p2pfleet.cli.output import Output, can_ask, exit_codes
 from p2pfleet.core.errors import usage_error
+from p2pfleet.core.model.amounts import duration
 from p2pfleet.durable_file import os_errors_explained
 
 if TYPE_CHECKING:

@@ -245,7 +245,7 @@ def _explain(error: BaseException, output: Output) -> int:
     for leaf in leaves:
         if isinstance(leaf, P2pfleetError):
             if leaf.code == ExitCode.NO_NODE and output.place is not None:
-                from p2pfleet.cli.node.service import correct_start_advice
+                from p2pfleet.service.installed import correct_start_advice
 
                 correct_start_advice(leaf, output.place)
             output.error(leaf)
@@ -347,7 +347,7 @@ def main() -> NoReturn:
     try:
         cli.main()
     except SystemExit as end:
-        embedded = sys.modules.get("p2pfleet.cli.embedded")
+        embedded = sys.modules.get("p2pfleet.local.embedded")
         if embedded is not None and embedded.wrecks:
             # A node did not close in time; neither might its threads, nor the interpreter quietly.
             sys.stdout.flush()

@@ -12,8 +12,8 @@ import click
 
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import suggest, usage_error
-from p2pfleet.jobs.effort import span_ms
 from p2pfleet.node.data_dir import DataDir
+from p2pfleet.publishing.records.effort import span_ms
 
 FILE = click.Path(path_type=Path, dir_okay=False)
 FOLDER = click.Path(path_type=Path, file_okay=False)

@@ -171,15 +171,3 @@ def flop(operations: int) -> str:
     while value >= 1000 and len(prefixes) > 1:
         value, prefixes = value / 1000, prefixes[1:]
     return f"{value:.3g} {prefixes[0]}FLOP"
-
-
-def duration(seconds: float) -> str:
-    """A time span for people: ``45 s``, ``3 min 10 s``, ``2 h 5 min``, ``3 d 4 h``."""
-    whole = max(0, round(seconds))
-    if whole < 60:
-        return f"{whole} s"
-    if whole < 3600:
-        return f"{whole // 60} min {whole % 60} s"
-    if whole < 48 * 3600:
-        return f"{whole // 3600} h {whole % 3600 // 60} min"
-    return f"{whole // 86400} d {whole % 86400 // 3600} h"

@@ -10,12 +10,11 @@ import click
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.node.agreement import agreement_text, consent_to_change
 from p2pfleet.cli.node.profiles.choice import KINDS, change_lines, finish_car
-from p2pfleet.cli.node.service import service_of
 from p2pfleet.cli.options import machines_folder
 from p2pfleet.cli.output import Output, can_ask, exit_codes
 from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
-from p2pfleet.node.agreement.terms import agreement_rows, summary_rows
+from p2pfleet.node.agreement.agreement_text import agreement_rows, summary_rows
 from p2pfleet.node.data_dir import PROFILES
 from p2pfleet.node.profiles import (
     VEHICLE,
@@ -27,6 +26,7 @@ from p2pfleet.node.profiles import (
     profile_of,
 )
 from p2pfleet.node.project.folders import apply_projects, home_of
+from p2pfleet.service.installed import service_of
 
 _CAR_RULES_END = (
     "The car's rules end: the node no longer pauses for driving, for the car's charge or range, or "

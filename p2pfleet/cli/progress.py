@@ -8,13 +8,14 @@ import time
 from functools import partial
 from typing import TYPE_CHECKING
 
-from p2pfleet.cli.output import Output, duration
-from p2pfleet.client.host_room import LIMITS, lacking_text
+from p2pfleet.cli.output import Output
+from p2pfleet.core.model.amounts import duration
 from p2pfleet.evidence.row_text import ROW, counted
 from p2pfleet.evidence.task_summary import count_text, summary_of
 from p2pfleet.ports.replies.jobs import JobView, Summary, cores_here
-from p2pfleet.publisher.parts.course import PAUSED
-from p2pfleet.publisher.submit.no_volunteer_timeout import (
+from p2pfleet.publishing.command.host_room import LIMITS, lacking_text
+from p2pfleet.publishing.node.parts.course import PAUSED
+from p2pfleet.publishing.node.submit.no_volunteer_timeout import (
     NO_HOST,
     WITHHELD,
     done_units,

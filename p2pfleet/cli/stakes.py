@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from p2pfleet.cli.hints import command
-from p2pfleet.cli.output import duration
+from p2pfleet.core.model.amounts import duration
 from p2pfleet.evidence.row_text import ROW, at_stake_text, counted
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.replies.jobs import JobView, SilentView

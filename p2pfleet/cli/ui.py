@@ -77,7 +77,7 @@ def ui(
     with a fixed token, or for other machines, cannot start the node, leave, upgrade or uninstall.
     """
     from p2pfleet.cli.desktop.launcher import only_server
-    from p2pfleet.cli.node.service import start_command
+    from p2pfleet.service.installed import start_command
     from p2pfleet.system.login import start_detached
     from p2pfleet.ui.server import TOKEN_VARIABLE, serving
     from p2pfleet.ui.upkeep import Operation, Upkeep, program

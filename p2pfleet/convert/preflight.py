@@ -17,9 +17,9 @@ from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.core.model.memory import SMALL_CACHE_BYTES
 from p2pfleet.core.model.needs import GENERATION, IN_PLACE, STATES, WEIGHTS
 from p2pfleet.evidence.report.markup import span
-from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.models.reading import MAX_FOLDED_BYTES
 from p2pfleet.ports.replies.jobs import Capacity
+from p2pfleet.publishing.records.request import SubmitRequest
 from p2pfleet.system import HAS_NAMESPACES, usable_memory
 
 LARGE_BYTES: Final = 10**9

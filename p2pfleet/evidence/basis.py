@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.audit import COUNTS, AuditTally, RowTally, SamplingHistory
 from p2pfleet.core.wire.messages import Manifest
-from p2pfleet.evidence.batches import Batching
+from p2pfleet.evidence.item_numbers import Batching
 from p2pfleet.ports.replies.jobs import BasisView
 from p2pfleet.runtime.basis import basis_view
 

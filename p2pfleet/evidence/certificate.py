@@ -33,11 +33,11 @@ from p2pfleet.evidence.row_text import counted
 from p2pfleet.evidence.summary import opened
 from p2pfleet.evidence.verdicts import Verdicts, recorded
 from p2pfleet.evidence.verify import rule_in_words
-from p2pfleet.jobs.earlier_votes import EarlierVotes
-from p2pfleet.jobs.job_note import is_copy
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.replies.certificates import AuditKind, Proof, Role, Signature, SignerView
 from p2pfleet.ports.store import Store, StoredJob
+from p2pfleet.publishing.records.earlier_votes import EarlierVotes
+from p2pfleet.publishing.records.job_note import is_copy
 from p2pfleet.runtime.crypto.signing import open_sealed, stored_manifest
 from p2pfleet.runtime.views.peers import MEANINGS
 

@@ -14,12 +14,12 @@ from p2pfleet.core.model.audit import COUNTS, AuditTally, SamplingHistory
 from p2pfleet.core.model.bound_words import ROW_WORD, sentence_of
 from p2pfleet.core.rules.error_bound import CONFIDENCE, escaped_limit
 from p2pfleet.evidence.basis import tally_of
-from p2pfleet.jobs.usage import most_rows
 from p2pfleet.ports.replies.jobs import BasisView, JobView
+from p2pfleet.publishing.records.usage import most_rows
 from p2pfleet.runtime.basis import bound_text, caveats_text, executed_text
 
 if TYPE_CHECKING:
-    from p2pfleet.jobs.usage import Uses
+    from p2pfleet.publishing.records.usage import Uses
 
 
 @dataclass(frozen=True, slots=True)

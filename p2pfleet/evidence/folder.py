@@ -10,7 +10,7 @@ from pathlib import Path
 
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.extras import require
-from p2pfleet.jobs.output_names import (
+from p2pfleet.publishing.records.output_names import (
     ARRAY_FORMATS,
     FORMAT_NAMES,
     FORMATS,

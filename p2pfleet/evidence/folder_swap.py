@@ -15,7 +15,7 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.evidence.folder import STAGING, clear_staging
 from p2pfleet.evidence.reader import read_report
 from p2pfleet.evidence.writer import OWN_NAMES, REPORT, RETRY
-from p2pfleet.jobs.output_names import job_name
+from p2pfleet.publishing.records.output_names import job_name
 from p2pfleet.system.files import replace, sync_folder
 from p2pfleet.tables.outputs.output_guard import Kept, OutputGuard, kept_path
 

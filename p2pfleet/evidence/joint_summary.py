@@ -9,7 +9,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from p2pfleet.evidence.summary import DISPUTES_TOLD, POINTS_MAX, Account, Course, JobSummary, Share
-from p2pfleet.jobs.group import JobGroup, Member
+from p2pfleet.publishing.records.group import JobGroup, Member
 
 
 def joint_energy(found: Sequence[Mapping[str, Any] | None]) -> dict[str, Any] | None:

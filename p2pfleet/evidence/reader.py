@@ -30,7 +30,7 @@ from p2pfleet.core.wire.verified import (
     VerifiedManifest,
     VerifiedSnapshot,
 )
-from p2pfleet.evidence.batches import Batching
+from p2pfleet.evidence.item_numbers import Batching
 from p2pfleet.evidence.writer import (
     BATCH_FORMAT,
     BATCH_HASHED,
@@ -57,7 +57,7 @@ from p2pfleet.evidence.writer import (
     UnitLine,
     malformed_path,
 )
-from p2pfleet.jobs.output_names import MAX_REPORT_BYTES
+from p2pfleet.publishing.records.output_names import MAX_REPORT_BYTES
 from p2pfleet.runtime.crypto.signing import open_sealed, signed_results
 from p2pfleet.tables.outputs.misfits import MALFORMED
 

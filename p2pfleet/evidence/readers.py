@@ -13,7 +13,7 @@ from p2pfleet.core.model.ids import JobId, PeerId, cid_sha256, peer_text
 from p2pfleet.core.model.job import MembersTable, PrivateTable, UnitTable
 from p2pfleet.core.wire.messages import Claim, Commit, Frame, Gave, Keep, Read, Reveal
 from p2pfleet.core.wire.verified import VerifiedVisitor
-from p2pfleet.evidence.batches import Batching
+from p2pfleet.evidence.item_numbers import Batching
 from p2pfleet.ports.store import Store
 from p2pfleet.runtime.crypto.signing import open_sealed
 

@@ -8,7 +8,7 @@ from typing import cast
 
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.wire.batches import Item, failure
-from p2pfleet.evidence.batches import NOT_A_BATCH, Batching
+from p2pfleet.evidence.item_numbers import NOT_A_BATCH, Batching
 from p2pfleet.ports.sandbox import TensorSpec
 from p2pfleet.runtime.crypto.private_jobs import UnitCipher
 from p2pfleet.sandbox.inside.bundle import BadBundle, BundleReader, Entry

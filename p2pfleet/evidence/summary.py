@@ -32,12 +32,12 @@ from p2pfleet.core.wire.messages import (
     frame_hash,
 )
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
-from p2pfleet.evidence.batches import Batching
+from p2pfleet.evidence.item_numbers import Batching
 from p2pfleet.evidence.readers import JobRows, rows_read
 from p2pfleet.evidence.verdicts import Verdicts, recorded
-from p2pfleet.jobs.job_note import is_copy
 from p2pfleet.ports.control import ControlMethod
 from p2pfleet.ports.store import Store, StoredJob
+from p2pfleet.publishing.records.job_note import is_copy
 
 DISPUTES_TOLD = 100
 POINTS_MAX = 200

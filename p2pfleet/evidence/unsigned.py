@@ -8,7 +8,7 @@ from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
 from p2pfleet.evidence.writer import MALFORMED_FOLDER, RETRY
-from p2pfleet.jobs.output_names import FORMATS
+from p2pfleet.publishing.records.output_names import FORMATS
 
 _DATA = {
     *FORMATS, "arrow", "feather", "h5", "hdf5", "json", "mat", "ndjson", "npy", "ods", "pickle",

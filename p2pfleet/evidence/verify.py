@@ -26,8 +26,8 @@ from p2pfleet.core.wire.messages import Certificate, Endorse, Manifest, OpenRing
 from p2pfleet.core.wire.tensors import digest_of
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedManifest, VerifiedSnapshot
 from p2pfleet.evidence.basis import checked_basis, restated
-from p2pfleet.evidence.batches import Batching
 from p2pfleet.evidence.error_bound import joint_basis, used_basis
+from p2pfleet.evidence.item_numbers import Batching
 from p2pfleet.evidence.reader import (
     Problems,
     Report,
@@ -62,9 +62,9 @@ from p2pfleet.evidence.writer import (
     malformed_path,
     part_folder,
 )
-from p2pfleet.jobs.group import JobGroup
-from p2pfleet.jobs.job_note import RetryOf
-from p2pfleet.jobs.usage import Usage, each_once, unpacked
+from p2pfleet.publishing.records.group import JobGroup
+from p2pfleet.publishing.records.job_note import RetryOf
+from p2pfleet.publishing.records.usage import Usage, each_once, unpacked
 from p2pfleet.runtime.crypto.private_jobs import encrypted_output
 from p2pfleet.tables.outputs.unit_file import outputs_path, read_outputs_file
 

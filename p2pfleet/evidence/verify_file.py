@@ -18,7 +18,7 @@ from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.evidence.file_evidence import FORMAT, TAGS, SignedFile, unpacked
 from p2pfleet.evidence.reader import newer_format, read_report
 from p2pfleet.evidence.verify import Verification, examine
-from p2pfleet.jobs.output_names import FORMATS, format_of
+from p2pfleet.publishing.records.output_names import FORMATS, format_of
 from p2pfleet.tables.inputs.reading import open_regular
 from p2pfleet.tables.outputs.row_digests import (
     JSON,

@@ -52,15 +52,15 @@ from p2pfleet.core.wire.messages import (
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.durable_file import os_errors_explained, replace_file
 from p2pfleet.evidence.basis import restated
-from p2pfleet.evidence.batches import NOT_A_BATCH, Batching, Failure, failures_among
 from p2pfleet.evidence.failures import VOID
+from p2pfleet.evidence.item_numbers import NOT_A_BATCH, Batching, Failure, failures_among
 from p2pfleet.evidence.screening import Expected, opened_items, screened
 from p2pfleet.evidence.summary import course_at, opened
 from p2pfleet.evidence.verdicts import VerdictRow, recorded
-from p2pfleet.jobs.usage import each_once, packed
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.replies.jobs import JobView
 from p2pfleet.ports.store import Store, StoredJob
+from p2pfleet.publishing.records.usage import each_once, packed
 from p2pfleet.runtime.crypto.private_jobs import KEY_BYTES, JobCipher
 from p2pfleet.runtime.crypto.signing import Signer, stored_manifest
 from p2pfleet.tables.outputs.unit_file import outputs_path, write_many_outputs, write_outputs

@@ -24,12 +24,12 @@ from p2pfleet.config.node_file import default_data_dir
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.durable_file import make_folder, os_errors_explained, replace_file
-from p2pfleet.jobs.earlier_keys import earlier_folders
-from p2pfleet.jobs.job_note import SUBMITTED
-from p2pfleet.jobs.usage import RowFolder
 from p2pfleet.node.project.folders import project_folders
 from p2pfleet.node.scratch import SCRATCH
 from p2pfleet.node.signals import Interruptions
+from p2pfleet.publishing.records.earlier_keys import earlier_folders
+from p2pfleet.publishing.records.job_note import SUBMITTED
+from p2pfleet.publishing.records.usage import RowFolder
 from p2pfleet.system.files import cache_folder, is_own, locked, user_id
 
 SAVED_DAYS = 30

@@ -6,7 +6,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.local.cache import KeptFolder
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import JOBS, REMOVE, JobView, fold_retries, with_retries
-from p2pfleet.publisher.submit.no_volunteer_timeout import is_over
+from p2pfleet.publishing.node.submit.no_volunteer_timeout import is_over
 
 
 def is_finished(job: JobView) -> bool:

@@ -66,8 +66,8 @@ def car_view(status: Status) -> CarView | None:
     read = {name: one["value"] for name, one in status["readings"].items()}
     if not {"is_moving", "is_on_wifi", "state_of_charge_pct"} <= read.keys():
         return None
-    standing: Place = "parked" if read["is_on_wifi"] else "away"
-    place: Place = "driving" if read["is_moving"] else standing
+    stationary: Place = "parked" if read["is_on_wifi"] else "away"
+    place: Place = "driving" if read["is_moving"] else stationary
     return {"place": place, "charge_pct": round(read["state_of_charge_pct"])}
 
 

@@ -30,7 +30,7 @@ from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.local.cars import begin_day, remove_car, send_car, set_up_car
 from p2pfleet.local.fork_server import PROGRAM, ForkedProcess, ForkServer
 from p2pfleet.local.identities import create_descending_identities
-from p2pfleet.local.records import (
+from p2pfleet.local.testnet_file import (
     ASK_TIMEOUT_S,
     RECORD_FILE,
     NodeRecord,

@@ -37,7 +37,7 @@ from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.node import STATUS, Status
 from p2pfleet.ports.replies.sandbox import NativeGpusView
-from p2pfleet.publisher.own_machines import GPU_FOLDER
+from p2pfleet.publishing.node.own_machines import GPU_FOLDER
 from p2pfleet.runtime.crypto import membership
 from p2pfleet.system import usable_memory
 from p2pfleet.system.processes import DETACHED

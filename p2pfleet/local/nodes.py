@@ -6,9 +6,9 @@ import math
 
 from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.config.toml_file import write_file
-from p2pfleet.jobs.request import SubmitRequest
-from p2pfleet.jobs.term_groups import LEAST_LIMITS, VOLUNTEER_MEMORY_MB
 from p2pfleet.local.cluster import LocalNetwork
+from p2pfleet.publishing.records.request import SubmitRequest
+from p2pfleet.publishing.records.term_groups import LEAST_LIMITS, VOLUNTEER_MEMORY_MB
 from p2pfleet.system import usable_cores, usable_memory
 
 MAX_VOLUNTEERS = 4

@@ -10,10 +10,10 @@ from typing import cast
 from p2pfleet.adapters.control.client import ControlClient, NoAnswer
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.evidence.task_summary import summary_of
-from p2pfleet.jobs.job_note import SUBMITTED
 from p2pfleet.local.cache import local_publishers
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.replies.jobs import JOBS, JobView, stopped
+from p2pfleet.publishing.records.job_note import SUBMITTED
 
 ENDED = "its command has ended; run that again for the remaining rows"
 SUSPENDED = "its command is suspended (Ctrl-Z); continue it with 'fg'"

@@ -31,8 +31,6 @@ from p2pfleet.core.wire.verified import VerifiedAdmission
 from p2pfleet.installation import relaunch, saved_data
 from p2pfleet.installation.environment import delete_replaced
 from p2pfleet.installation.layout import own_installation
-from p2pfleet.jobs.job_note import SUBMITTED
-from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.models.scratch_folders import ModelFolders, caching_models
 from p2pfleet.node.assembly.car_link import follow_car
 from p2pfleet.node.assembly.parts import Folder, Parts, open_parts
@@ -61,7 +59,9 @@ from p2pfleet.node.scratch import scratch_folder
 from p2pfleet.node.service import NodeService
 from p2pfleet.node.workers.remote import RemoteControl
 from p2pfleet.ports.replies.node import ProjectNotice
-from p2pfleet.publisher.own_machines import own_machines
+from p2pfleet.publishing.node.own_machines import own_machines
+from p2pfleet.publishing.records.job_note import SUBMITTED
+from p2pfleet.publishing.records.request import SubmitRequest
 from p2pfleet.runtime.clock import SystemClock, watch_clock
 from p2pfleet.runtime.crypto.membership import ADMISSION_FILE, check_signatures, read_admission
 from p2pfleet.runtime.crypto.roster_gate import RosterGate, shown_by

@@ -112,8 +112,8 @@ class BanService:
         """Save and apply the list that the core holds. As a host, tell where visitors come from."""
         node = self._driver.node
         async with self._changing:
-            if node.owner_bans != self._list:
-                self._list = node.owner_bans
+            if node.ban_lists.of_owner != self._list:
+                self._list = node.ban_lists.of_owner
                 await self._apply()
             if self._list is not None and self._list != self._saved:
                 if node.is_host:
@@ -128,7 +128,9 @@ class BanService:
                 await self._change(self._bans)
             if node.consent.retired:
                 await self._follow_recovery()
-        if node.is_host and node.host_blocks.get(node.me) != (blocks := self._own_blocks()):
+        if node.is_host and node.ban_lists.host_blocks.get(node.me) != (
+            blocks := self._own_blocks()
+        ):
             await self._driver.carry_out(ev.BlocksReceived(node.me, blocks))
 
     def _begin_history(self, saved: VerifiedBanList) -> None:
@@ -153,8 +155,8 @@ class BanService:
                 await self._driver.carry_out(
                     ev.BanListReceived(node.me, self._kept_list, before_ms)
                 )
-        if self._owns and node.kept_bans is not None:
-            file, listed = adopted_file(self._folder), node.kept_bans.bans
+        if self._owns and node.ban_lists.of_earlier_key is not None:
+            file, listed = adopted_file(self._folder), node.ban_lists.of_earlier_key.bans
             adopted = await trio.to_thread.run_sync(file.load)
             if adopted is not None and adopted < listed.sequence:
                 own = {one.who: one for one in self._bans or ()}
@@ -191,7 +193,7 @@ class BanService:
     def _visitors(self) -> tuple[Counter[str], dict[str, list[PeerId]]]:
         """Return the connected tabs and the recent keys of each block, here and at the hosts."""
         node, tabs, keys = self._driver.node, self._gate.tabs(), self._gate.keys_by_block()
-        for host, told in node.host_blocks.items():
+        for host, told in node.ban_lists.host_blocks.items():
             for one in told.blocks if host != node.me else ():
                 tabs[one.block] += one.tabs * node.membership.here(host)
                 keys.setdefault(one.block, []).extend(one.keys)
@@ -204,7 +206,7 @@ class BanService:
         node, names = self._driver.node, self._names.view(hidden=True)
         agreed: Counter[PeerId] = Counter()
         contradicted: Counter[PeerId] = Counter()
-        for (_, peer), record in node.standing.current.items():
+        for (_, peer), record in node.reputations.current.items():
             agreed[peer] += record.agreed
             contradicted[peer] += record.contradicted
         own = self._bans or ()
@@ -287,11 +289,11 @@ class BanService:
         """List the pages of the hosts that have not confirmed this owner's latest bans."""
         await self.review()
         node = self._driver.node
-        if node.consent.description is None or node.owner_bans is None or not self._owns:
+        if node.consent.description is None or node.ban_lists.of_owner is None or not self._owns:
             return []
         hosts = hosts_in(node.consent.description.description.addresses)
-        sequence = node.owner_bans.bans.sequence
-        return [host.page for host in hosts if node.bans_at_hosts.get(host.peer) != sequence]
+        sequence = node.ban_lists.of_owner.bans.sequence
+        return [host.page for host in hosts if node.ban_lists.at_hosts.get(host.peer) != sequence]
 
     async def _change(self, bans: Bans) -> None:
         with trio.CancelScope(shield=True):  # what is saved must also be in force
@@ -315,8 +317,8 @@ class BanService:
             tuple(visitors)[: ms.BANNED_VISITORS_MAX],
             tuple(one.block for one in bans if one.block),
         )
-        if node.owner_bans is not None:
-            known = node.owner_bans.bans
+        if node.ban_lists.of_owner is not None:
+            known = node.ban_lists.of_owner.bans
             if known == replace(body, sequence=known.sequence):
                 return
             body = replace(body, sequence=max(body.sequence, known.sequence + 1))
@@ -335,7 +337,7 @@ class BanService:
 
     async def _apply(self) -> None:
         node, bans = self._driver.node, (*(self._bans or ()), *self._owners)
-        if self._bans is None and not bans and node.bans is None:
+        if self._bans is None and not bans and node.ban_lists.applied is None:
             return
         volunteers = tuple(sorted({parse_peer(one.peer) for one in bans if one.peer} - {node.me}))
         visitors = tuple(sorted({parse_peer(key) for one in bans for key in one.visitors}))

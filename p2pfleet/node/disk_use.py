@@ -14,8 +14,8 @@ from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.model.ids import Cid, JobId
 from p2pfleet.core.wire.tables import decode_table, options_of
-from p2pfleet.jobs.job_note import SUBMITTED, note_path
 from p2pfleet.ports.store import Store
+from p2pfleet.publishing.records.job_note import SUBMITTED, note_path
 
 log = logging.getLogger(__name__)
 

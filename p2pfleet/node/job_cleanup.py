@@ -28,11 +28,11 @@ from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.messages import Frame, KeptManifest, Reveal
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.durable_file import os_errors_explained
-from p2pfleet.jobs.job_note import note_path
 from p2pfleet.node.disk_use import input_blobs, open_packs
 from p2pfleet.ports.store import Store, StoredJob
-from p2pfleet.publisher.results.items import failures_path
-from p2pfleet.publisher.submit.rows.staging import discard_staged
+from p2pfleet.publishing.node.results.items import failures_path
+from p2pfleet.publishing.node.submit.rows.staging import discard_staged
+from p2pfleet.publishing.records.job_note import note_path
 from p2pfleet.runtime.crypto.signing import stored_manifest
 from p2pfleet.tables.inputs.row_index import row_index_path
 

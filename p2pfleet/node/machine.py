@@ -196,7 +196,7 @@ class Machine:
             actuator=self,
             tell=self.tell,
             units=lambda: self.under_way,
-            book=PolicyStateFile(config.data_dir),
+            store=PolicyStateFile(config.data_dir),
             departures=config.departures,
             traffic=traffic,
             running=RunningPrograms().find,

@@ -140,16 +140,21 @@ class OwnMachines:
     """Stores the list of the owner's other machines, and queries them."""
 
     def __init__(
-        self, me: PeerId, book: MachineStore, network: OpenNetwork, reporter: Reporter, clock: Clock
+        self,
+        me: PeerId,
+        store: MachineStore,
+        network: OpenNetwork,
+        reporter: Reporter,
+        clock: Clock,
     ) -> None:
-        self._me, self._book, self._network = me, book, network
+        self._me, self._store, self._network = me, store, network
         self._reporter, self._clock = reporter, clock
         self._known: tuple[OwnMachine, ...] = ()
         self._changing = trio.Lock()
 
     async def load(self) -> None:
         """Load the stored list. Raises :class:`P2pfleetError`."""
-        self._known = await trio.to_thread.run_sync(self._book.load)
+        self._known = await trio.to_thread.run_sync(self._store.load)
         self._accompany()
 
     async def add(self, name: str, peer: str) -> None:
@@ -196,7 +201,7 @@ class OwnMachines:
     ) -> None:
         async with self._changing:
             changed = change(self._known)
-            await trio.to_thread.run_sync(self._book.save, changed)
+            await trio.to_thread.run_sync(self._store.save, changed)
             self._known = changed
         self._accompany()
 

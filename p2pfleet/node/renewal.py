@@ -23,8 +23,8 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import JobId, peer_text
 from p2pfleet.core.wire.messages import Sealed
 from p2pfleet.durable_file import os_errors_explained, replace_file, sync_folder
-from p2pfleet.jobs.earlier_keys import FOLDER_PREFIX
 from p2pfleet.node.data_dir import folder_option
+from p2pfleet.publishing.records.earlier_keys import FOLDER_PREFIX
 
 IDENTITY_FILE: Final = identity.IDENTITY_FILE
 NEXT_FILE: Final = "identity.next"

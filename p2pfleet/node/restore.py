@@ -40,9 +40,9 @@ from p2pfleet.core.wire.verified import (
     VerifiedSnapshot,
     VerifiedVisitor,
 )
-from p2pfleet.jobs.job_note import JobNote, is_copy
 from p2pfleet.ports.replies.jobs import INTERRUPTED
 from p2pfleet.ports.store import Store, StoredJob
+from p2pfleet.publishing.records.job_note import JobNote, is_copy
 from p2pfleet.runtime.crypto.membership import opened_pages
 from p2pfleet.runtime.crypto.requirements import opened_requirement
 from p2pfleet.runtime.crypto.signing import open_sealed

@@ -22,7 +22,7 @@ from p2pfleet.core.errors import DiskTrouble, ForeignJob, usage_error
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.model.notes import Note
 from p2pfleet.durable_file import explain_os_error
-from p2pfleet.jobs.earlier_keys import archived_job
+from p2pfleet.publishing.records.earlier_keys import archived_job
 
 Handler = Callable[..., Awaitable[Any]]
 _declared: set[Handler] = set()

@@ -23,9 +23,9 @@ from p2pfleet.core.rules.consent import unaccepted
 from p2pfleet.core.rules.shards import units_of
 from p2pfleet.core.wire.messages import Manifest, RevealItem
 from p2pfleet.core.wire.verified import VerifiedManifest
-from p2pfleet.sim.batches import Batches
 from p2pfleet.sim.disk import Disk
 from p2pfleet.sim.kernel import Kernel
+from p2pfleet.sim.outputs import Batches
 from p2pfleet.sim.scenario import MachineKind
 from p2pfleet.sim.signatures import opened
 

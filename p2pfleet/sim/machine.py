@@ -24,7 +24,6 @@ from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.verified import VerifiedFrame
-from p2pfleet.sim.batches import Batches, Lie, draft_effort, right_tokens
 from p2pfleet.sim.compute import (
     NETWORK,
     Answer,
@@ -38,6 +37,7 @@ from p2pfleet.sim.disk import Disk, frame_key
 from p2pfleet.sim.greedy import ignore_assignments
 from p2pfleet.sim.kernel import Clock, Kernel
 from p2pfleet.sim.network import Network
+from p2pfleet.sim.outputs import Batches, Lie, draft_effort, right_tokens
 from p2pfleet.sim.scenario import MachineKind
 from p2pfleet.sim.signatures import delivered, heard, opened, peer_of, signed, unseal
 from p2pfleet.sim.tabs import TABS_CLASS, SimulatedTab, Tabs

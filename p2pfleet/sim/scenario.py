@@ -19,7 +19,7 @@ from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import RunOptions, Trust
 from p2pfleet.core.model.rows import NO_ROWS, RowLayout
 from p2pfleet.core.rules import terms
-from p2pfleet.sim.batches import ANSWER_TOKENS
+from p2pfleet.sim.outputs import ANSWER_TOKENS
 
 MAX_FILE_BYTES = 64 * 1024
 MACHINES_MAX = 512

@@ -1,6 +1,7 @@
 """Keep the machine from sleeping when it is left alone. The display may still turn off.
 
-Every hold belongs to a thread or a pipe, so the system ends it if this process dies.
+Every hold belongs to a thread or a pipe, so the system ends it if this process dies. Linux does
+not use wakepy, which asks only some desktops' session buses, and never logind.
 """
 
 from __future__ import annotations
@@ -26,7 +27,6 @@ DELAY_S = 5.0
 ANSWER_S = 30.0
 WHY = "A job is running"
 SLEEP_STATES = Path("/sys/power/state")
-_ES_CONTINUOUS, _ES_SYSTEM_REQUIRED = 0x80000000, 0x1
 
 problems: list[str] = []
 """Why a hold has failed in this process: one sentence, until a hold succeeds."""
@@ -67,9 +67,7 @@ def staying_awake(tell: Callable[[str], object] = log.warning) -> Iterator[None]
 
 
 def inhibitor() -> list[str]:
-    """Return the command that prevents sleep while its argument runs; empty if none is needed."""
-    if sys.platform == "darwin":
-        return ["/usr/bin/caffeinate", "-i"]
+    """Return Linux's command that prevents sleep while its argument runs; empty if needless."""
     if not text(SLEEP_STATES):  # a kernel that cannot sleep, as on many servers and boards
         return []
     # Not "idle", which would also keep some desktops from locking the screen.
@@ -81,19 +79,17 @@ def inhibitor() -> list[str]:
     return command
 
 
-if sys.platform == "win32":
+if sys.platform != "linux":
 
     @contextmanager
     def _held() -> Iterator[None]:
-        import ctypes
+        from wakepy import ActivationError, keep
 
-        change = ctypes.WinDLL("kernel32").SetThreadExecutionState
-        if not change(ctypes.c_uint(_ES_CONTINUOUS | _ES_SYSTEM_REQUIRED)):
-            raise OSError("Windows refuses it")
         try:
-            yield
-        finally:
-            change(ctypes.c_uint(_ES_CONTINUOUS))
+            with keep.running(on_fail="error"):
+                yield
+        except ActivationError as error:
+            raise OSError("the system refuses it") from error
 
 else:
 

@@ -18,9 +18,9 @@ from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import MAX_UNITS
 from p2pfleet.core.rules.terms import LAST_PART_SIZE, leaves_last_part, part_is_full
 from p2pfleet.durable_file import os_errors_explained
-from p2pfleet.jobs.group import ExpectedRows
-from p2pfleet.jobs.term_groups import MAX_NAME_CHARS
 from p2pfleet.models import ModelSource
+from p2pfleet.publishing.records.group import ExpectedRows
+from p2pfleet.publishing.records.term_groups import MAX_NAME_CHARS
 from p2pfleet.tables.inputs import Array, bundle_from_arrays
 from p2pfleet.tables.inputs.bundle_file import SUFFIX, BundleWriter
 from p2pfleet.tables.inputs.carried import expanded

@@ -14,8 +14,8 @@ from itertools import islice
 from pathlib import Path
 
 from p2pfleet.core.errors import usage_error
-from p2pfleet.jobs.input_files import check_exists
-from p2pfleet.jobs.own_outputs import OwnOutputs, is_result, some
+from p2pfleet.publishing.records.input_files import check_exists
+from p2pfleet.publishing.records.own_outputs import OwnOutputs, is_result, some
 from p2pfleet.tables.inputs.file_state import InputFile
 from p2pfleet.tables.inputs.formats import is_table
 from p2pfleet.tables.inputs.formats.opening import FOLDER_FORMATS, table_suffix

@@ -16,10 +16,10 @@ from typing import Any, Final, NamedTuple
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.durable_file import os_errors_explained
-from p2pfleet.jobs.usage import KEY_BYTES, KEY_ENTRY, WHOLE_UNIT, Found
 from p2pfleet.models.as_written import needs_changes
 from p2pfleet.models.cache import cached
 from p2pfleet.models.cached_files import cached_model_files, file_sha256
+from p2pfleet.publishing.records.usage import KEY_BYTES, KEY_ENTRY, WHOLE_UNIT, Found
 from p2pfleet.tables.inputs import Array
 from p2pfleet.tables.inputs.row_index import Reference
 

@@ -56,8 +56,8 @@ class Downloads:
 
 
 def _write(reader: NodeReader, job: str, kind: str, folder: Path) -> Path:
-    from p2pfleet.client.job_report import page_of_job
-    from p2pfleet.client.single_file import JobResults
+    from p2pfleet.publishing.command.job_report import page_of_job
+    from p2pfleet.publishing.command.single_file import JobResults
     from p2pfleet.tables.outputs.output_guard import OutputGuard
 
     path = folder.with_suffix(f".{kind}")

@@ -12,13 +12,13 @@ from typing import Final
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.local.cluster import HERE, LOG_FILE, STOP_TIMEOUT_S, LocalNetwork
 from p2pfleet.local.fork_server import PROGRAM
-from p2pfleet.local.records import NodeRecord, layout_of
+from p2pfleet.local.testnet_file import NodeRecord, layout_of
 from p2pfleet.node.data_dir import DataDir, check_network, ready_folder
 from p2pfleet.ports.replies.jobs import SUBMIT
 from p2pfleet.ports.replies.node import STATUS
+from p2pfleet.publishing.records.request import SubmitRequest
 from p2pfleet.resources import resource_path
 from p2pfleet.system import usable_cores
 from p2pfleet.system.files import opened

@@ -16,7 +16,7 @@ from p2pfleet.core.model.ids import peer_text
 from p2pfleet.local.cache import local_publisher_of, local_publishers
 from p2pfleet.local.cars import car_view
 from p2pfleet.local.cluster import LocalNetwork
-from p2pfleet.local.records import NodeRecord, ProcessState
+from p2pfleet.local.testnet_file import NodeRecord, ProcessState
 from p2pfleet.node.data_dir import DEFAULT_NETWORK, remembered_network
 from p2pfleet.node.project.description import PROJECT_FILE, read_project
 from p2pfleet.node.project.folders import project_folders

@@ -23,7 +23,7 @@ from p2pfleet.ports.replies.jobs import (
     with_retries,
 )
 from p2pfleet.ports.replies.peers import REPUTATION
-from p2pfleet.publisher.results.outcomes import FOLLOW
+from p2pfleet.publishing.node.results.outcomes import FOLLOW
 from p2pfleet.ui.pages import LIVE_S
 from p2pfleet.ui.reader import Entry, NodeReader
 

@@ -19,10 +19,9 @@ from typing import Any, Final
 
 from p2pfleet.adapters.control.client import ControlClient, NoNode, NotReady
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.part_messages import split_part_name
 from p2pfleet.local.cars import car_view, script_of
 from p2pfleet.local.fork_server import PROGRAM
-from p2pfleet.local.records import Kind
+from p2pfleet.local.testnet_file import Kind
 from p2pfleet.node.data_dir import DEFAULT_NETWORK, folder_option
 from p2pfleet.node.project.folders import has_project
 from p2pfleet.node.project.transitions import starting_node
@@ -43,6 +42,7 @@ from p2pfleet.ports.replies.peers import (
     PublisherCredit,
     did_text,
 )
+from p2pfleet.publishing.records.part_messages import split_part_name
 from p2pfleet.system.console import quote
 from p2pfleet.ui.fleet import Fleet, Member
 from p2pfleet.ui.members import roster

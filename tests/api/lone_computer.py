@@ -24,24 +24,25 @@ from p2pfleet.core.model.ids import NetworkId, PeerId, cid_from_sha256, cid_of, 
 from p2pfleet.core.model.notes import Note
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.tables import options_of
-from p2pfleet.evidence.batches import Batching, failures_among, items_in
+from p2pfleet.evidence.item_numbers import Batching, failures_among, items_in
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.sandbox import ExecutionFault, Sandbox
-from p2pfleet.publisher.results.items import LETTERS
-from p2pfleet.publisher.results.outcomes import Answer, Changes
-from p2pfleet.publisher.submit.estimate import NetworkCapacity, estimate
-from p2pfleet.publisher.submit.packing import read_input
-from p2pfleet.publisher.submit.prepare import (
+from p2pfleet.publishing.node.results.items import LETTERS
+from p2pfleet.publishing.node.results.outcomes import Answer, Changes
+from p2pfleet.publishing.node.submit.estimate import NetworkCapacity, estimate
+from p2pfleet.publishing.node.submit.packing import read_input
+from p2pfleet.publishing.node.submit.prepare import (
     NodeServices,
     PreparedJob,
     PublisherContext,
     prepare,
     read_signature,
 )
-from p2pfleet.publisher.submit.submission import limits_of
-from p2pfleet.publisher.submit.submitter import answer, request_of, told_of
+from p2pfleet.publishing.node.submit.submission import limits_of
+from p2pfleet.publishing.node.submit.submitter import answer, told_of
+from p2pfleet.publishing.records.request import SubmitRequest
 from p2pfleet.runtime.basis import basis_view
-from p2pfleet.runtime.executor.batches import run_batch
+from p2pfleet.runtime.executor.run_units import run_batch
 from p2pfleet.sandbox import SandboxConfig, open_sandbox
 from p2pfleet.tables.inputs.row_index import row_index_path
 from tests.cli.fake_node import DONE, NOBODY
@@ -113,7 +114,7 @@ class LoneComputer:
         return msgspec.json.decode(msgspec.json.encode(found, enc_hook=Note.as_json))
 
     async def _signature(self, **params: Any) -> Any:
-        asked = request_of({"inputs": [], "name": "model", **params})
+        asked = SubmitRequest.from_flat({"inputs": [], "name": "model", **params})
         return await read_signature(asked.model, limits_of(asked.limits), self._sandbox)
 
     async def _estimate(self, **params: Any) -> Any:
@@ -123,7 +124,7 @@ class LoneComputer:
         return {**estimate(draft.manifest, draft.first, here), **told_of([draft]), "offers": NOBODY}
 
     async def _draft(self, params: dict[str, Any]) -> PreparedJob:
-        request = request_of(params)
+        request = SubmitRequest.from_flat(params)
         return await prepare(
             NodeServices(self._packs, self._sandbox, lambda salt: bytes(32)),
             request,

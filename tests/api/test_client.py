@@ -21,11 +21,11 @@ from onnx import TensorProto, helper
 
 import p2pfleet
 from p2pfleet import Client, Job, P2pfleetError, UnitFailed, as_completed, open_client
-from p2pfleet.api import batching
+from p2pfleet.api import submit_batcher as batching
 from p2pfleet.api.files import Files
 from p2pfleet.api.terms import Terms
 from p2pfleet.core.model.audit import AuditTally
-from p2pfleet.publisher.submit.submission import SubmitRequest
+from p2pfleet.publishing.node.submit.submission import SubmitRequest
 from tests.api.lone_computer import LoneComputer
 from tests.sandbox import models
 from tests.support.waiting import wait_until

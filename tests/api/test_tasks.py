@@ -55,17 +55,6 @@ def test_embed_returns_vectors_in_input_order_and_warns_of_gaps(
     assert bound.sentence in told
 
 
-def test_an_unfinished_job_of_0_2_0_gets_its_units_again(
-    client: Client, computers: list[LoneComputer], model: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    first = "batch 000000, row 2"
-    monkeypatch.setattr(
-        "p2pfleet.client.unfinished.EarlierTasks.first_unit_names", lambda data_dir: {first}
-    )
-    np.testing.assert_allclose(client.embed(model, TEXTS), VECTORS, atol=1e-5)
-    assert computers[0].new_jobs[-1].draft.names[0] == first
-
-
 def test_a_failed_unit_is_reported_and_the_others_are_kept(client: Client, model: Path) -> None:
     path = model / "tokenizer.json"
     path.write_text(path.read_text().replace('"red": 5', '"red": 99'))
@@ -159,7 +148,7 @@ def test_mistakes_name_the_argument(client: Client, model: Path) -> None:
 def test_inputs_and_destinations_are_checked_before_a_download(
     client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pfleet.client.task_request.find_model", lambda *_: 1 / 0)
+    monkeypatch.setattr("p2pfleet.publishing.command.task_request.find_model", lambda *_: 1 / 0)
     monkeypatch.setattr("p2pfleet.api.files.resolve_model", lambda *_, **__: 1 / 0)
     (file := tmp_path / "a.wav").touch()
     with pytest.raises(P2pfleetError, match="does not exist"):

@@ -29,7 +29,7 @@ from p2pfleet.convert import loading
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.models.generation.decoder import store_decoder
 from p2pfleet.models.generation.packing import with_masks
-from p2pfleet.publisher.submit.generation.trial import PRUNED_TOLERANCE
+from p2pfleet.publishing.node.submit.generation.trial import PRUNED_TOLERANCE
 from p2pfleet.runtime.executor.comparison import verdict
 from p2pfleet.runtime.executor.drafts import PUBLISHER_GAPS, skippable_under
 from p2pfleet.sandbox.inside.generation.choices import ChoiceTree

@@ -34,7 +34,7 @@ ITEMS = {"tiny": 100_000, "features": 400, "minilm": 400}
 TOP = 10
 LOOP = "trio's loop, waking threads, other libraries"
 AREAS = {
-    "p2pfleet/publisher/submit/": "cutting and trying the job, before it is announced",
+    "p2pfleet/publishing/node/submit/": "cutting and trying the job, before it is announced",
     "p2pfleet/core/state/": "the core: claims, commitments, votes, certificates",
     "p2pfleet/adapters/network/bulk/": "blobs on their way: TLS, hashes, files",
     "p2pfleet/runtime/executor/outputs": "making and opening commitments",

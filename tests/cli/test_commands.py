@@ -15,8 +15,9 @@ import pytest
 from click.shell_completion import ShellComplete
 
 from p2pfleet.cli.main import cli
-from p2pfleet.cli.output import duration, table
+from p2pfleet.cli.output import table
 from p2pfleet.core.errors import ExitCode
+from p2pfleet.core.model.amounts import duration
 from p2pfleet.node.logs import clean, log_to_file, log_to_stderr, logged_aside
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import JOB, FakeNode

@@ -22,11 +22,12 @@ from p2pfleet.adapters.store.data_folder import lock_data_dir
 from p2pfleet.adapters.store.packs import FilePacks
 from p2pfleet.adapters.store.policy_state_file import POLICY_STATE_FILE
 from p2pfleet.adapters.store.sqlite_store import SqliteStore
-from p2pfleet.cli.doctor import command, installation, machine, network, sensors, start
-from p2pfleet.cli.doctor.finding import CheckContext
+from p2pfleet.cli.doctor import command
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.network import SignedRequirement
+from p2pfleet.doctor import installation, machine, network, sensors, start
+from p2pfleet.doctor.finding import CheckContext
 from p2pfleet.node.app import open_node
 from p2pfleet.node.telemetry_setup import read_sources
 from p2pfleet.node.work_filter import WORK_FILE

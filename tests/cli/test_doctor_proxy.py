@@ -8,8 +8,8 @@ from functools import partial
 import pytest
 import trio
 
-from p2pfleet.cli.doctor import network, proxy
-from p2pfleet.cli.doctor.finding import Finding
+from p2pfleet.doctor import network, proxy
+from p2pfleet.doctor.finding import Finding
 
 GREETING = b"\x13/multistream/1.0.0\n"
 TARGET = "node.invalid", 4741

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from p2pfleet.adapters.store.data_folder import FolderInUse, lock_data_dir
-from p2pfleet.cli.embedded import supervise
+from p2pfleet.local.embedded import supervise
 
 
 def test_a_command_that_loses_the_race_for_a_folder_can_catch_that(tmp_path):

@@ -14,10 +14,10 @@ import pytest
 import trio
 
 from p2pfleet.adapters.telemetry import broker, http_client
-from p2pfleet.cli.doctor import local_network as check
-from p2pfleet.cli.doctor.finding import CheckContext, Finding
-from p2pfleet.cli.node import login_service
 from p2pfleet.core.model.ids import peer_text
+from p2pfleet.doctor import local_network as check
+from p2pfleet.doctor.finding import CheckContext, Finding
+from p2pfleet.service import login_service
 from p2pfleet.system import local_network
 from p2pfleet.system.login import LaunchAgent
 from tests.adapters.network.harness import identity, node, trio_test

@@ -15,8 +15,8 @@ from p2pfleet.cli import progress
 from p2pfleet.cli.jobs.row_summary import row_summary
 from p2pfleet.cli.output import Output
 from p2pfleet.cli.progress import JobProgress
-from p2pfleet.publisher.results import throughput
-from p2pfleet.publisher.submit.no_volunteer_timeout import alone_text
+from p2pfleet.publishing.node.results import throughput
+from p2pfleet.publishing.node.submit.no_volunteer_timeout import alone_text
 from p2pfleet.system.clocks import SleepWatch
 from tests.cli.fake_node import job
 

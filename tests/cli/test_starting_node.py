@@ -13,9 +13,9 @@ import pytest
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.adapters.store.data_folder import FolderInUse, lock_data_dir, lock_early
-from p2pfleet.cli.doctor.finding import CheckContext
-from p2pfleet.cli.doctor.network import peers
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.doctor.finding import CheckContext
+from p2pfleet.doctor.network import peers
 from p2pfleet.system.lock_holder import machine_name
 from p2pfleet.ui.pages import status_of
 from tests.support.cli.projects import NEW

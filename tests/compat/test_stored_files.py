@@ -54,7 +54,7 @@ def test_a_store_of_version_15_opens_whole_and_its_unfinished_job_goes_on(tmp_pa
     view = ended_view(node.ended[finished.job])
     assert (view["state"], view["settled"]) == ("completed", 6)
     assert "quorum of 2 volunteers alone" in view["basis"]["sentence"]
-    records = [node.standing.record(peer) for peer in node.standing.peers()]
+    records = [node.reputations.record(peer) for peer in node.reputations.peers()]
     assert sorted((each.agreed, each.contradicted) for each in records) == [(0, 6), (6, 0), (6, 0)]
     assert node.jobs[unfinished.job].settlement.votes == 9
     effects = node.handle(ev.Tick(), now + 2 * STALLED_MS)

@@ -16,7 +16,7 @@ from p2pfleet.convert.loading import LoadedModel
 from p2pfleet.convert.loss import PASSAGE
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import WeightBlob
-from p2pfleet.publisher.submit.generation.memory import with_one_cache
+from p2pfleet.publishing.node.submit.generation.memory import with_one_cache
 from p2pfleet.sandbox.inside.generation.names import ADDED, LOGITS_FROM
 from p2pfleet.sandbox.inside.generation.sampling import sketch
 from p2pfleet.tasks.generate import Generate

@@ -271,15 +271,11 @@ def test_python_warns_of_a_large_loss(model):
         client.generate(model, ["Hello"], precision="int4", max_tokens=1)
 
 
-def test_a_conversion_of_an_earlier_release_is_kept_for_its_jobs_with_a_warning(model):
-    folder, warnings = cached(model, "int4", 0.01, without="rounding"), []
-    converter = Converter(warn=warnings.append)
-    assert rounded(model, "int4", converter).parent == folder
-    assert [str(folder) in one and "delete" in one and "GPU" in one for one in warnings] == [True]
-    rounded(shutil.move(folder, "mine"), None, converter)
-    assert "convert the original again" in warnings[1]
-    rounded(model, "int4", converter)
-    assert sum("earlier release" in one for one in warnings) == 2
+def test_weights_that_were_rounded_by_an_earlier_method_are_not_taken_from_the_cache(model):
+    folder = cached(model, "int4", 0.01)
+    assert conversion._is_whole(folder)
+    shutil.rmtree(folder)
+    assert not conversion._is_whole(cached(model, "int4", 0.01, without="rounding"))
 
 
 def test_what_cannot_be_rounded_is_refused(model, tmp_path):

@@ -13,11 +13,11 @@ from p2pfleet.convert import Converter, find_model
 from p2pfleet.convert.footprint import Footprint, parameters, token_bytes
 from p2pfleet.convert.preflight import Preflight
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.system import Memory
 from p2pfleet.tasks.generate import Generate
 from tests.cli.conftest import home, invoke, node  # noqa: F401
 from tests.support.models.hub import COMMIT, Hub, hub  # noqa: F401
+from tests.support.requests import flat_request
 
 QWEN3_4B = {
     "architectures": ["Qwen3ForCausalLM"], "model_type": "qwen3", "torch_dtype": "bfloat16",
@@ -74,7 +74,7 @@ def attempt(found, precision=None, patient=False):
         warnings.extend(more_warnings)
         notes.extend(more_notes)
 
-    check = Preflight(SubmitRequest(), found and (lambda _: found), tell, patient)
+    check = Preflight(flat_request(), found and (lambda _: found), tell, patient)
     with pytest.raises((Reached, P2pfleetError)) as raised:
         find_model("hf:org/name", Generate(), Converter(announce=check), precision)
     error = raised.value
@@ -178,7 +178,7 @@ def test_only_layers_with_attention_have_a_cache():
 
 
 def test_a_small_model_asks_nobody():
-    Preflight(SubmitRequest(), pytest.fail, pytest.fail)(Footprint("m", GB // 2, GB // 2, True))
+    Preflight(flat_request(), pytest.fail, pytest.fail)(Footprint("m", GB // 2, GB // 2, True))
 
 
 def test_a_large_onnx_file_is_described_before_its_download(qwen):

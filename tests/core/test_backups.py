@@ -62,7 +62,7 @@ def test_what_it_had_committed_to_is_run_no_more_and_given_back_to_the_others() 
     assert ms.Release((0,)) in entries(told)
     assert executed_units(told) == []
     assert commits(told) == reveals(told) == []
-    assert again.node.standing.proved == {}
+    assert again.node.reputations.proved == {}
 
 
 def test_a_debt_that_nobody_else_works_off_is_run_once_more_and_counts_in_the_next_attempt() -> (

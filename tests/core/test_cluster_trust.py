@@ -109,4 +109,4 @@ def test_two_answers_told_to_two_peers_are_a_proof_in_everybodys_hands_and_outla
     cluster.start("carol")
     node = cluster["carol"].node
     assert node is not None
-    assert list(node.standing.proved) == [peer("mallory")]
+    assert list(node.reputations.proved) == [peer("mallory")]

@@ -20,7 +20,7 @@ import click
 from p2pfleet import api, export, resources, training
 from p2pfleet.api.task_methods import TaskMethods
 from p2pfleet.cli.main import _GROUPS, cli
-from p2pfleet.jobs.request import TERMS
+from p2pfleet.publishing.records.request import TERMS
 from tests.docs.privacy import privacy_page
 from tests.docs.reference_models import models_page
 

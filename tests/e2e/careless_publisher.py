@@ -16,18 +16,18 @@ from typing import Any
 
 import trio
 
-from p2pfleet.cli.embedded import supervise
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.model.comparison import Tolerance
 from p2pfleet.core.model.ids import Digest, cid_of, sha256
 from p2pfleet.core.model.job import Exact, UnitInput, UnitTable
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest
+from p2pfleet.local.embedded import supervise
 from p2pfleet.node.app import RunningNode, SubmitRequest, open_node
 from p2pfleet.ports.bulk import Packs
-from p2pfleet.publisher.submit.model.job_model import Pin
-from p2pfleet.publisher.submit.prepare import PreparedJob, PublisherContext
-from p2pfleet.publisher.submit.submission import lease_ms, limits_of, stop_of
+from p2pfleet.publishing.node.submit.model.job_model import Pin
+from p2pfleet.publishing.node.submit.prepare import PreparedJob, PublisherContext
+from p2pfleet.publishing.node.submit.submission import lease_ms, limits_of, stop_of
 
 
 async def prepare_unseen(
@@ -56,7 +56,7 @@ async def prepare_unseen(
         units=len(units),
         total_bytes=offset,
         limits=limits_of(request.limits),
-        comparison=Tolerance() if request.tolerance else Exact(),
+        comparison=Tolerance() if request.checking.tolerance else Exact(),
         stop=stop_of(request.checking),
         shards=1,
         lease_ms=lease_ms(request.limits),

@@ -35,7 +35,7 @@ from p2pfleet.cli.main import cli
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.evidence.verify import verify_results
-from p2pfleet.publisher.submit.fingerprint import Fingerprint
+from p2pfleet.publishing.node.submit.fingerprint import Fingerprint
 from tests.e2e.local import real_priority
 from tests.sandbox import models
 from tests.support.waiting import wait_until

@@ -9,8 +9,8 @@ import numpy as np
 
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.wire.batches import encode_batch
-from p2pfleet.evidence.batches import Batching
-from p2pfleet.publisher.results.outcomes import Answer, Changes
+from p2pfleet.evidence.item_numbers import Batching
+from p2pfleet.publishing.node.results.outcomes import Answer, Changes
 from tests.cli.fake_node import DONE
 from tests.evidence.stored_job import bundle
 

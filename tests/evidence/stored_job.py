@@ -17,9 +17,9 @@ from p2pfleet.core.wire.batches import encode_batch
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.tables import with_options
 from p2pfleet.core.wire.tensors import Tensor, encode_bundle
-from p2pfleet.jobs.part_messages import SUBMIT_PART
 from p2pfleet.node.data_dir import join_network
 from p2pfleet.ports.replies.jobs import SUBMIT
+from p2pfleet.publishing.records.part_messages import SUBMIT_PART
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.tables.inputs.row_index import row_index_path
 from tests.spec.folders import PARAMETERS, SIGNERS, UNITS, Folder

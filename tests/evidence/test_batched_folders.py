@@ -14,7 +14,7 @@ from p2pfleet.core.model.job import RunOptions, UnitInput, UnitTable
 from p2pfleet.core.wire.batches import encode_batch
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.tables import with_options
-from p2pfleet.evidence.batches import Batching, Failure
+from p2pfleet.evidence.item_numbers import Batching, Failure
 from p2pfleet.evidence.report.build import check_page, make_page
 from p2pfleet.evidence.verify import examine, verify_results
 from p2pfleet.evidence.writer import CERTIFICATES, FAILURES, REPORT, SIGNATURE, TABLE

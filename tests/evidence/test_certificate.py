@@ -20,8 +20,8 @@ from p2pfleet.core.wire.tensors import digest_of
 from p2pfleet.evidence.certificate import proof_at, ranked_units
 from p2pfleet.evidence.failures import VOID
 from p2pfleet.evidence.verify import verify_results
-from p2pfleet.jobs.earlier_votes import EarlierVotes
 from p2pfleet.ports.store import StoredJob
+from p2pfleet.publishing.records.earlier_votes import EarlierVotes
 from tests.evidence.stored_job import bundle, store_job
 from tests.spec.folders import ALICE, BAD, BOB, CAROL, CLOSE, GOOD, MALLORY, PUBLISHER, Folder
 

@@ -17,7 +17,7 @@ from p2pfleet.evidence.expected import ExpectedOutputs
 from p2pfleet.evidence.report.build import check_page, make_page
 from p2pfleet.evidence.screening import screened
 from p2pfleet.evidence.verify import examine, verify_results
-from p2pfleet.jobs.output_names import FORMATS
+from p2pfleet.publishing.records.output_names import FORMATS
 from tests.evidence.stored_job import bundle, resuming, store_job
 from tests.generation.tiny_model import tokenizer, write_model
 from tests.support.jobs.results import BATCHED, F32, JUNK, doubled, doubler

@@ -22,7 +22,7 @@ import trio
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.job import Limits
-from p2pfleet.publisher.submit.conditioning import examine
+from p2pfleet.publishing.node.submit.conditioning import examine
 from p2pfleet.resources import resource_path
 from p2pfleet.sandbox import SandboxConfig, open_sandbox
 from p2pfleet.sandbox.inside.model import open_session

@@ -18,7 +18,7 @@ from tokenizers import Tokenizer
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.wire.generation import draft_of, prompt_bundle, with_draft
 from p2pfleet.models.generation.decoder import store_decoder
-from p2pfleet.publisher.submit.generation.trial import SKETCH_TOLERANCE
+from p2pfleet.publishing.node.submit.generation.trial import SKETCH_TOLERANCE
 from p2pfleet.runtime.executor.comparison import verdict
 from p2pfleet.sandbox.inside.numeric import numeric_class
 from p2pfleet.tables.inputs import arrays_from_bundle

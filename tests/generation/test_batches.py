@@ -17,15 +17,15 @@ from p2pfleet.core.wire.batches import encode_batch
 from p2pfleet.core.wire.generation import decode_drafts, draft_of, encode_drafts, prompt_bundle
 from p2pfleet.core.wire.tables import decode_table
 from p2pfleet.core.wire.tensors import decode_bundle
-from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.ports.sandbox import Execution
-from p2pfleet.publisher.submit.batching import Audience
-from p2pfleet.publisher.submit.generation.batching import prompts_per_batch
+from p2pfleet.publishing.node.submit.batch_size import Audience
+from p2pfleet.publishing.node.submit.generation.prompt_batches import prompts_per_batch
 from p2pfleet.runtime.crypto.private_jobs import encrypted_length
 from tests.runtime.conftest import packs  # noqa: F401
 from tests.runtime.fake_sandbox import FakeChild
 from tests.runtime.workbench import JOB, bench, ref_to
 from tests.sandbox.guarded import guarded
+from tests.support.requests import flat_request
 from tests.support.runtime.screening import AUDITED, CIPHER, answer, own_job, screen
 
 OPTIONS = RunOptions(3, 3, decoding=Decoding(3))
@@ -45,7 +45,7 @@ PROMPTS = encode_batch([prompt_bundle([token]) for token in (10, 20, 30)])
 )
 def test_prompts_are_batched_only_where_it_pays(prompts, prompt_ms, volunteers, size):
     load = Load(prompts, 300 * prompts, 300, 1_500, 1000 * prompt_ms, False, prompts_that_fit(64))
-    assert prompts_per_batch(SubmitRequest("model"), load, Audience(volunteers)) == (size, "")
+    assert prompts_per_batch(flat_request("model"), load, Audience(volunteers)) == (size, "")
 
 
 @pytest.mark.parametrize("length", [1, 100, 256, 6_000])

@@ -11,7 +11,7 @@ from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import Limits, RunOptions, WeightBlob
 from p2pfleet.core.wire.generation import prompt_bundle, with_draft
 from p2pfleet.models.generation.decoder import store_decoder
-from p2pfleet.publisher.submit.generation.trial import SKETCH_TOLERANCE
+from p2pfleet.publishing.node.submit.generation.trial import SKETCH_TOLERANCE
 from p2pfleet.runtime.executor.comparison import verdict
 from p2pfleet.sandbox.inside.generation import caches
 from p2pfleet.sandbox.inside.generation.caches import PaddedCache, SharedCache

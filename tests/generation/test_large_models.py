@@ -19,18 +19,18 @@ from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.state.node.survey import JobNeeds
 from p2pfleet.core.wire.generation import prompt_bundle
-from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.local import nodes
 from p2pfleet.node.signals import Interruptions
-from p2pfleet.publisher.submit.estimate import figures
-from p2pfleet.publisher.submit.generation.timing import Pace, trial_tokens, usual_rows
-from p2pfleet.publisher.submit.limits import Usage, fitted, trial_cpu_ms
+from p2pfleet.publishing.node.submit.estimate import forecast as figures
+from p2pfleet.publishing.node.submit.generation.timing import Pace, trial_tokens, usual_rows
+from p2pfleet.publishing.node.submit.limits import Usage, fitted, trial_cpu_ms
 from p2pfleet.sandbox.job import ChildJob
 from p2pfleet.system import Memory
 from p2pfleet.tables.inputs import arrays_from_bundle
 from p2pfleet.tables.inputs.bundle_file import SUFFIX, write_bundles
 from tests.generation.tiny import decoder
 from tests.support.jobs.publisher import publisher, running  # noqa: F401
+from tests.support.requests import flat_request
 
 MIB, HOUR_MS = 2**20, 3_600_000
 WEIGHTS = 2400 * MIB
@@ -56,7 +56,7 @@ def draft(publisher, monkeypatch):  # noqa: F811
         prompts = ([3] * common + [5 + n % 2] * (100 - common) for n in range(count))
         write_bundles(file, list(map(prompt_bundle, prompts)))
         request = publisher.request(decoder(), decoding=Decoding(answer), **terms)
-        return publisher.run(publisher.submitter.draft, replace(request, inputs=(str(file),)))
+        return publisher.run(publisher.submitter.draft, request.changed(inputs=(str(file),)))
 
     return make
 
@@ -112,7 +112,7 @@ def test_a_large_models_steps_slow_down_later_and_its_groups_are_smaller():
 
 
 def test_seven_slots_of_a_16_gb_machine_fit_beside_the_weights():
-    limit_mb = fitted(SubmitRequest("m"), Usage(WEIGHTS + 520 * MIB, 0, 0, WEIGHTS)).memory_mb
+    limit_mb = fitted(flat_request("m"), Usage(WEIGHTS + 520 * MIB, 0, 0, WEIGHTS)).memory_mb
     assert limit_mb == 2432 + 704
 
 
@@ -150,5 +150,5 @@ def test_local_volunteers_divide_the_memory(monkeypatch, tmp_path, quorum, share
     for module in local_network, nodes:
         monkeypatch.setattr(module, "write_file", lambda _, text: written.append(text))
     monkeypatch.setattr(local_network.LocalNetwork, "up", Mock())
-    with local_network.local_run(Interruptions(), SubmitRequest(quorum=quorum)):
+    with local_network.local_run(Interruptions(), flat_request(quorum=quorum)):
         assert {tomllib.loads(text)["total_memory_mb"] for text in written} == {share_mb}

@@ -13,11 +13,11 @@ import trio
 from msgspec.structs import replace
 
 from p2pfleet import Client, P2pfleetError
-from p2pfleet.client.preparation import Preparation
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import WeightBlob
 from p2pfleet.core.wire.generation import prompt_bundle, with_draft
-from p2pfleet.publisher.submit.generation import memory
+from p2pfleet.publishing.command.preparation import Preparation
+from p2pfleet.publishing.node.submit.generation import memory
 from p2pfleet.tables.inputs.bundle_file import SUFFIX, write_bundles
 from p2pfleet.tasks import long_rows
 from tests.e2e.local import document, p2pfleet

@@ -2,19 +2,13 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
-
 import numpy as np
 import pytest
-from msgspec.structs import replace
 
 from p2pfleet.core.wire.generation import prompt_bundle, with_draft
-from p2pfleet.jobs.job_note import JobNote
 from p2pfleet.models import ModelSource
 from p2pfleet.models.generation.decoder import store_decoder
-from p2pfleet.models.generation.long_texts import repaired, usable_context
-from p2pfleet.publisher.submit.fingerprint import SameJob
-from p2pfleet.publisher.submit.model import job_model
+from p2pfleet.models.generation.long_texts import repaired, short_tokens, usable_context
 from p2pfleet.tasks.generate import Generate
 from p2pfleet.tasks.task import prepare_task
 from tests.generation.tiny import LAYOUTS, Plain, decoder, prompt_files, tokens_of
@@ -49,7 +43,7 @@ def test_an_unrepaired_model_is_right_only_while_the_text_is_short(path):
 
 
 def test_the_reference_loop_reads_a_text_again_when_it_turns_long(path):
-    loop = Loop(repaired(path.read_bytes(), path).model, ANSWER)
+    loop = Loop(repaired(path.read_bytes(), path), ANSWER)
     assert [tokens_of(loop(one)) for one in INPUTS] == answers()
     loop(INPUTS[2])
     assert loop.calls == [256, 40, 1, 1, 1, 1, 256, 45, 1, 1]
@@ -100,9 +94,9 @@ def test_a_draft_that_fails_beyond_the_limit_spoils_no_short_row(path):
 
 
 def test_a_repair_changes_nothing_for_short_texts_and_is_made_once(path):
-    model, same_up_to = repaired(path.read_bytes(), path)
-    assert same_up_to == SHORT_TOKENS
-    assert repaired(model, path) == (model, None)
+    model = repaired(path.read_bytes(), path)
+    assert short_tokens(model) == SHORT_TOKENS
+    assert repaired(model, path) == model
     # Releases do not know the new input, and leave it at its default.
     before, after = (Plain(one).step(TEXT[:SHORT_TOKENS])[0] for one in (path.read_bytes(), model))
     assert np.array_equal(before, after)
@@ -155,12 +149,12 @@ def test_the_builders_attention_gets_its_window_and_a_whole_cache(tmp_path, attr
 )
 def test_a_window_that_does_not_apply_leaves_the_model_as_it_is(tmp_path, config):
     model = decoder("genai")
-    assert repaired(model, write(tmp_path, model, config=config)) == (model, None)
+    assert repaired(model, write(tmp_path, model, config=config)) == model
 
 
 def request_for(publisher, length, **terms):  # noqa: F811
     request = publisher.request(phi("genai"), decoding=ANSWER, **terms)
-    return replace(request, inputs=prompt_files(publisher.files, [TEXT[:5], TEXT[:length]]))
+    return request.changed(inputs=prompt_files(publisher.files, [TEXT[:5], TEXT[:length]]))
 
 
 @pytest.mark.parametrize(
@@ -173,39 +167,13 @@ def test_only_a_job_with_a_long_text_keeps_releases_away(publisher, length, term
     assert bool(found.options.decoding.gap_ppm) == (not terms), "it passes its own check"
 
 
-@pytest.mark.parametrize(("length", "resumed"), [(293, True), (294, False)])
-def test_a_releases_job_is_resumed_unless_its_answers_are_wrong(
-    publisher, monkeypatch, length, resumed  # noqa: F811
-):  # fmt: skip
-    request, submitter = request_for(publisher, length), publisher.submitter
-    with monkeypatch.context() as patch:
-        patch.setattr(job_model, "repaired", lambda model, _: (model, None))
-        fingerprint = publisher.run(submitter.draft, request).fingerprint
-    unfinished = {bytes(32): JobNote(fingerprint=fingerprint, request={"name": request.name})}
-
-    async def draft():
-        async with submitter._staging(request) as staged:
-            await submitter._draft(request, *staged, unfinished)
-
-    with pytest.raises(SameJob) if resumed else nullcontext():
-        publisher.run(draft)
-
-
-def test_a_large_model_has_few_logits_and_a_releases_job_with_it_is_resumed(publisher, monkeypatch):  # noqa: F811
+def test_a_large_model_has_few_logits(publisher, monkeypatch):  # noqa: F811
     request, submitter = request_for(publisher, 20), publisher.submitter
-    request = replace(request, model=publisher.request(decoder("genai")).model)
+    request = request.changed(model=publisher.request(decoder("genai")).model)
     small = publisher.run(submitter.draft, request)
     monkeypatch.setattr("p2pfleet.models.generation.decoder.FEW_LOGITS_BYTES", -1)
     large = publisher.run(submitter.draft, request)
     assert set(large.table.needs) - set(small.table.needs) == {"few_logits"}
-    known = JobNote(fingerprint=small.fingerprint, request={"name": request.name})
-
-    async def draft():
-        async with submitter._staging(request) as staged:
-            await submitter._draft(request, *staged, {bytes(32): known})
-
-    with pytest.raises(SameJob):
-        publisher.run(draft)
 
 
 def test_a_row_beyond_what_a_graph_gets_right_has_an_error_with_the_limit(tmp_path):

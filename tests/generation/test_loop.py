@@ -17,7 +17,7 @@ from p2pfleet.core.wire.generation import (
     with_draft,
 )
 from p2pfleet.ports.sandbox import ExecutionFault
-from p2pfleet.publisher.submit.generation.trial import SKETCH_TOLERANCE
+from p2pfleet.publishing.node.submit.generation.trial import SKETCH_TOLERANCE
 from p2pfleet.runtime.executor.comparison import verdict
 from p2pfleet.sandbox.inside.generation.loop import CHUNK_TOKENS
 from p2pfleet.sandbox.inside.units import ModelError

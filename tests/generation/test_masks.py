@@ -12,7 +12,7 @@ from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.wire.generation import UnitDecoding, prompt_bundle
 from p2pfleet.models.generation.decoder import FEW_LOGITS_ENTRY
-from p2pfleet.publisher.submit.generation.trial import CHOICES_TOLERANCE
+from p2pfleet.publishing.node.submit.generation.trial import CHOICES_TOLERANCE
 from p2pfleet.runtime.executor.comparison import verdict
 from p2pfleet.runtime.executor.signature import check_answer
 from p2pfleet.sandbox.inside.generation.choices import ChoiceTree
@@ -201,7 +201,7 @@ def test_masks_change_the_job_that_a_request_resumes_and_a_private_job_warns(pub
         file = publisher.files / f"masks-{len(list(publisher.files.iterdir()))}"
         file.write_text(text)
         request = publisher.request(decoder(), decoding=GREEDY, masks=str(file), **terms)
-        request = replace(request, inputs=prompt_files(publisher.files, PROMPTS[:1]))
+        request = request.changed(inputs=prompt_files(publisher.files, PROMPTS[:1]))
         return publisher.run(publisher.submitter.draft, request)
 
     first, same, other = (drafted(one) for one in (table(), table(), table(classes=(1, 0))))

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from p2pfleet import Client, P2pfleetError
-from p2pfleet.publisher.submit.generation.trial import GenerationTrial
+from p2pfleet.publishing.node.submit.generation.trial import GenerationTrial
 from p2pfleet.tasks.generate import units
 from tests.e2e.local import p2pfleet, running_testnet
 from tests.generation.tiny_model import write_model

@@ -17,8 +17,8 @@ from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.needs import PICTURES
 from p2pfleet.core.rules.tabs import GPU_ACCEPTS
 from p2pfleet.core.wire.generation import PackedTile, prompt_bundle
-from p2pfleet.publisher.submit.generation.trial import Prompts
-from p2pfleet.publisher.submit.items import Sample
+from p2pfleet.publishing.node.submit.generation.trial import Prompts
+from p2pfleet.publishing.node.submit.items import Sample
 from p2pfleet.sandbox.inside.generation.answer import Answer
 from p2pfleet.sandbox.inside.generation.names import PIXELS, SEEN
 from p2pfleet.sandbox.inside.generation.pictures import loop_period, pack, with_pictures

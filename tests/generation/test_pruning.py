@@ -9,7 +9,7 @@ from p2pfleet.core.model.job import RunOptions
 from p2pfleet.core.rules.comparison import allowance, within
 from p2pfleet.core.wire.generation import draft_of, prompt_bundle
 from p2pfleet.core.wire.tensors import Tensor, encode_bundle
-from p2pfleet.publisher.submit.generation.trial import CHOICES_TOLERANCE, PRUNED_TOLERANCE
+from p2pfleet.publishing.node.submit.generation.trial import CHOICES_TOLERANCE, PRUNED_TOLERANCE
 from p2pfleet.runtime.executor.comparison import tie_may_explain, verdict
 from p2pfleet.runtime.executor.drafts import Drafts, skippable_under
 from p2pfleet.sandbox.inside.generation.masks import read_masks

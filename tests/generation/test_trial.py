@@ -20,25 +20,25 @@ from p2pfleet.core.model.needs import accepted_needs
 from p2pfleet.core.rules.admission import table_fault
 from p2pfleet.core.rules.consent import unaccepted
 from p2pfleet.core.wire.generation import UnitDecoding, draft_of, prompt_bundle
-from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.models import reading
-from p2pfleet.publisher.submit.generation.findings import (
+from p2pfleet.publishing.node.submit.generation.findings import (
     TRIALS_FILE,
     Findings,
     StoredTrial,
     StoredTrials,
 )
-from p2pfleet.publisher.submit.generation.timing import Pace
-from p2pfleet.publisher.submit.generation.trial import SKETCH_TOLERANCE, GenerationTrial
-from p2pfleet.publisher.submit.limits import Usage, fitted
-from p2pfleet.publisher.submit.model.job_model import JobModel
-from p2pfleet.publisher.submit.model.warm_trials import WarmTrials
-from p2pfleet.publisher.submit.prepare import NodeServices, prepare
+from p2pfleet.publishing.node.submit.generation.timing import Pace
+from p2pfleet.publishing.node.submit.generation.trial import SKETCH_TOLERANCE, GenerationTrial
+from p2pfleet.publishing.node.submit.limits import Usage, fitted
+from p2pfleet.publishing.node.submit.model.job_model import JobModel
+from p2pfleet.publishing.node.submit.model.warm_trials import WarmTrials
+from p2pfleet.publishing.node.submit.prepare import NodeServices, prepare
 from p2pfleet.sandbox.config import ENGINE_SINCE
 from p2pfleet.tables.inputs.bundle_file import SUFFIX, write_bundles
 from tests.generation.tiny import VOCABULARY, decoder, prompt_files
 from tests.sandbox import models
 from tests.support.jobs.publisher import publisher, running  # noqa: F401
+from tests.support.requests import flat_request
 
 DECODING = Decoding(40, (2,), 700_000, 900_000, 5)
 PROMPTS = [[5, 6, 7], list(range(10, 40)), [9] * 12]
@@ -49,7 +49,7 @@ def draft(publisher):  # noqa: F811
     def make(model=None, prompts=PROMPTS, decoding=DECODING, **terms):
         terms = {"audit": 0.1, **terms}  # or each draft has a note on its full audit
         request = publisher.request(model or decoder(), decoding=decoding, **terms)
-        request = replace(request, inputs=prompt_files(publisher.files, prompts))
+        request = request.changed(inputs=prompt_files(publisher.files, prompts))
         return publisher.run(publisher.submitter.draft, request)
 
     return make
@@ -76,7 +76,7 @@ def test_a_long_job_has_batches_of_prompts(publisher):  # noqa: F811
     request = replace(publisher.request(decoder(), decoding=Decoding(256)), inputs=(str(file),))
 
     def drafted(**terms):
-        return publisher.run(publisher.submitter.draft, replace(request, **terms))
+        return publisher.run(publisher.submitter.draft, request.changed(**terms))
 
     found = drafted(batch=1_000)
     assert (found.options.batch, found.manifest.units) == (25, 80), "25 answers fill a draft"
@@ -110,7 +110,7 @@ def test_other_jobs_regenerate_within_the_publishers_class(
 ):  # fmt: skip
     if hidden:
         monkeypatch.setattr(
-            "p2pfleet.publisher.submit.model.job_model.is_quantised", lambda model: False
+            "p2pfleet.publishing.node.submit.model.job_model.is_quantised", lambda model: False
         )
     found, own = (
         draft(decoder(dynamic=dynamic), **terms),
@@ -271,14 +271,16 @@ def test_a_given_limit_and_a_model_that_copies_its_cache_are_measured(draft, off
 
 
 def test_a_model_that_fails_a_short_trial_gets_a_whole_one_every_time(draft, offline, monkeypatch):
-    monkeypatch.setattr("p2pfleet.publisher.submit.generation.trial._distance", lambda *_: 1.0)
+    monkeypatch.setattr(
+        "p2pfleet.publishing.node.submit.generation.trial._distance", lambda *_: 1.0
+    )
     assert [draft(decoder("genai")).options.decoding.gap_ppm for _ in range(2)] == [0, 0]
     assert offline == ["load", 12, 70] * 2
 
 
 def test_separate_weights_do_not_push_a_limit_past_default_volunteers():
     usage = Usage(1900 * 2**20, weights_bytes=900 * 2**20)
-    assert fitted(SubmitRequest("model.onnx"), usage).memory_mb == 2048
+    assert fitted(flat_request("model.onnx"), usage).memory_mb == 2048
 
 
 def test_without_audits_every_class_may_regenerate(draft):

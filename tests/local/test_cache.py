@@ -93,17 +93,13 @@ def test_the_oldest_saved_results_make_room_but_never_the_latest(
         assert trimmed("m") == set(f"uvw{stay}4")
 
 
-def test_only_its_command_gets_the_folder_of_a_release_until_that_job_is_saved() -> None:
+def test_a_folder_without_a_record_is_kept_and_given_to_no_command() -> None:
     path = cache.homes()[0] / f"{key_of('old')}-1"
     path.mkdir(parents=True)
     (path / "unfinished-job").write_text("1")
-    for saved in (False, True):
-        assert run("m", "2").parent != path
-        with claim("m", "old") as folder:
-            assert (folder.path, folder.is_of_release, folder.is_interrupted) == (path, True, True)
-            folder.keep("1", saved)
-    with claim("m", "new") as folder:
-        assert (folder.path, folder.is_of_release) == (path, False)
+    with claim("m", "old") as folder:
+        assert folder.path != path
+    assert not cache.KeptFolder(path).is_saved
 
 
 def test_a_damaged_record_loses_no_unsaved_work() -> None:

@@ -114,23 +114,27 @@ async def test_the_owners_ban_of_a_block_ends_a_hosts_tab_and_voids_its_votes(tm
     meet(owner.bench, HOST)
     with host.gate.visit(CAROL, "11.0.0.1"):
         await host.bans.review()
-    await owner.take(ev.BlocksReceived(HOST, host.node.host_blocks[HOST]))
+    await owner.take(ev.BlocksReceived(HOST, host.node.ban_lists.host_blocks[HOST]))
     (block,) = (await owner.bans.volunteers())["blocks"]
     assert (block["block"], block["tabs"]) == ("11.0.0.0/24", 1)
 
     await owner.bans.project_ban("11.0.0.7")
     assert await owner.bans.hosts_without_bans() == ["https://a.example"]
-    listed = owner.node.owner_bans
+    listed = owner.node.ban_lists.of_owner
     for one, source in ((host, OWNER), (colleague, HOST), (owner, HOST)):
         await one.take(ev.BanListReceived(source, listed))
     assert await owner.bans.hosts_without_bans() == []
     with pytest.raises(TabRefused):
         host.gate.check("11.0.0.200")
-    assert owner.node.bans.visitors == colleague.node.bans.visitors == (CAROL,)
+    assert (
+        owner.node.ban_lists.applied.visitors
+        == colleague.node.ban_lists.applied.visitors
+        == (CAROL,)
+    )
 
     await owner.bans.project_unban("11.0.0.7")
-    await colleague.take(ev.BanListReceived(HOST, owner.node.owner_bans))
-    assert colleague.node.bans.visitors == ()
+    await colleague.take(ev.BanListReceived(HOST, owner.node.ban_lists.of_owner))
+    assert colleague.node.ban_lists.applied.visitors == ()
 
 
 @pytest.mark.parametrize(("me", "banned"), [(PAULA, ()), (HOST, (BOB,))])
@@ -138,7 +142,7 @@ async def test_the_owners_ban_of_a_block_ends_a_hosts_tab_and_voids_its_votes(tm
 async def test_a_publisher_can_ignore_the_owners_bans_but_a_host_cannot(tmp_path, me, banned):
     node = Member(tmp_path, me, follows_owner=False)
     await node.take(ev.BanListReceived(OWNER, ban_list(BOB)))
-    assert (node.node.bans.volunteers if node.node.bans else ()) == banned
+    assert (node.node.ban_lists.applied.volunteers if node.node.ban_lists.applied else ()) == banned
 
 
 @trio_test()
@@ -146,5 +150,5 @@ async def test_an_owner_that_lost_its_bans_takes_them_back_from_a_host(tmp_path)
     owner = Member(tmp_path, OWNER)
     await owner.take(ev.BanListReceived(HOST, ban_list(BOB, sequence=9)))
     await owner.bans.project_ban(peer_text(ALICE))
-    listed = owner.node.owner_bans.bans
+    listed = owner.node.ban_lists.of_owner.bans
     assert (listed.volunteers, listed.sequence) == ((BOB, ALICE), 10)

@@ -22,7 +22,7 @@ from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.core.rules.energy.words import RULES
 from p2pfleet.node.car.answers import Answers, connection
 from p2pfleet.node.car.labels import LABELS
-from p2pfleet.node.car.terms import CONDITIONS, terms
+from p2pfleet.node.car.rules_text import CONDITIONS, terms
 from p2pfleet.node.car.trial import Trial
 from p2pfleet.node.telemetry_setup import read_sources
 from p2pfleet.resources import resource_path

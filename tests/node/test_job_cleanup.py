@@ -20,7 +20,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import JobId, cid_of
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node.job_cleanup import FinishedJobs
-from p2pfleet.publisher.submit.rows.staging import StagedRows
+from p2pfleet.publishing.node.submit.rows.staging import StagedRows
 from tests.support.node.stored_jobs import MODEL, TABLE, Publisher
 
 

@@ -38,8 +38,8 @@ from p2pfleet.core.rules import commitment
 from p2pfleet.core.rules.admission import ringers_hash
 from p2pfleet.core.wire.messages import OpenRingers, RevealItem, Ringer, Sealed
 from p2pfleet.core.wire.verified import VerifiedFrame
-from p2pfleet.jobs.job_note import JobNote
 from p2pfleet.node.restore import _noted, restore
+from p2pfleet.publishing.records.job_note import JobNote
 from p2pfleet.runtime.crypto.signing import open_sealed
 from tests.runtime.signed_bodies import (
     BOB,

@@ -138,7 +138,7 @@ async def _house(folder: Path, port: int, metering: Metering) -> dict[str, Any]:
 
     controller = PowerController(
         Preferences(), (), SystemClock(), actuator=Hands(), tell=tell, units=lambda: 0,
-        book=PolicyStateFile(folder),
+        store=PolicyStateFile(folder),
     )  # fmt: skip
 
     try:

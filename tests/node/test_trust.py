@@ -39,7 +39,7 @@ async def test_trust_joins_a_refused_job_and_ends_with_its_children(tmp_path, le
         async with open_node(theirs) as volunteer:
             machine, core = volunteer.machine, volunteer.job_service.driver.node
             job = await submit(lab, tmp_path, tolerance=False, audit=0)
-            await until(lambda: core.book.refused)
+            await until(lambda: core.registry.refused)
             with pytest.raises(P2pfleetError, match="not one of the project's publishers"):
                 await volunteer.call("trust", peers=[key, peer_text(BOB)])
             assert not unconfined

@@ -11,10 +11,10 @@ import zipfile
 from pathlib import Path
 
 from p2pfleet import __version__
-from p2pfleet.cli.installation import running
 from p2pfleet.installation.build import PACKAGE
 from p2pfleet.installation.layout import Installation
 from p2pfleet.ui.public.archive import own_archive
+from p2pfleet.upgrade import running
 from tests.packaging import wheels
 from tests.support.waiting import wait_until
 

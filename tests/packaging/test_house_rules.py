@@ -43,8 +43,8 @@ def _complaints(folder: Path, *command: str) -> str:
 # stand inside a function: a lazy import is an import.
 PLANTED = {
     "runtime/planted.py": ("import p2pfleet.adapters.store", "Package layers"),
-    "publisher/planted.py": ("import p2pfleet.client", "Package layers"),
-    "node/assembly/planted.py": ("import p2pfleet.client", "Package layers"),
+    "publisher/planted.py": ("import p2pfleet.publishing.command", "Package layers"),
+    "node/assembly/planted.py": ("import p2pfleet.publishing.command", "Package layers"),
     "tables/planted.py": ("import p2pfleet.config", "Models, tables and the sandbox"),
     "ports_planted.py": ("", "Package layers"),
     "core/wire/planted.py": ("import p2pfleet.core.state", "Core layers"),

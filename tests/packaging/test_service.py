@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from p2pfleet.cli.node.systemd_unit import unit_text
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
+from p2pfleet.service.systemd_unit import unit_text
 from p2pfleet.testnet.netns import obstacle
 from tests.adapters.browser.real_tab import ENGINE, needs_tabs
 from tests.packaging.conftest import CHECKOUT

@@ -14,11 +14,11 @@ from pathlib import Path
 import psutil
 import pytest
 
-from p2pfleet.cli.installation import running
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.installation.saved_data import SAVED
 from p2pfleet.node.data_dir import set_up
 from p2pfleet.testnet.netns import Internet
+from p2pfleet.upgrade import running
 from tests.compat.conftest import old  # noqa: F401
 from tests.e2e.hosts import Tag, wants_hosts
 from tests.packaging import old_python
@@ -151,7 +151,7 @@ class Volunteer:
 
 
 AUTOSTART = """
-from p2pfleet.cli.node.login_service import login_service
+from p2pfleet.service.login_service import login_service
 from p2pfleet.cli.output import Output
 from p2pfleet.config.node_file import load_config
 from p2pfleet.node.telemetry_setup import read_sources

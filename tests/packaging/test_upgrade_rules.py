@@ -22,7 +22,7 @@ from click.testing import CliRunner
 
 from p2pfleet import __version__
 from p2pfleet.adapters.control.client import ControlClient
-from p2pfleet.cli.installation import download, running, uninstall, upgrade
+from p2pfleet.cli.installation import uninstall, upgrade
 from p2pfleet.cli.main import cli
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.installation import environment, installer, saved_data
@@ -32,6 +32,7 @@ from p2pfleet.installation.layout import Installation
 from p2pfleet.installation.tools import Failure
 from p2pfleet.node.project.description.source import parse_source
 from p2pfleet.ui.public.command import install_command
+from p2pfleet.upgrade import download, running
 from tests.cli.fake_node import serving
 from tests.support.browser.public_page import git, hosted
 
@@ -161,7 +162,7 @@ def test_only_what_was_shown_and_agreed_to_is_installed(ours, tmp_path, monkeypa
 
 
 def test_plain_http_needs_the_digest(ours, tmp_path, monkeypatch):
-    monkeypatch.setattr("p2pfleet.node.project.description.page_fetch.is_local", lambda _: False)
+    monkeypatch.setattr("p2pfleet.system.web.is_local", lambda _: False)
     monkeypatch.setattr(upgrade, "can_ask", lambda _: True)
     digest = hashlib.sha256((file := archive(tmp_path / "www", "1.0.0")).read_bytes()).hexdigest()
     with hosted(file.parent) as url:

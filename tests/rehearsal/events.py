@@ -200,7 +200,7 @@ def the_trusted_volunteer_lies(project: Project) -> None:
     def agreed() -> int:  # unknown while the laptop has no node
         return project.record_of("liar").get("agreed") or 0
 
-    project.work_until("the liar is trusted", lambda: project.standing("liar") == "trusted")
+    project.work_until("the liar is trusted", lambda: project.reputations("liar") == "trusted")
     enough = project.work_until("its results are counted", agreed) + TRUSTED_UNITS
     project.work_until("rows rest on it", lambda: agreed() >= enough)
     (project.volunteers["liar"].home / "lies").touch()

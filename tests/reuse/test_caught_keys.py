@@ -16,14 +16,14 @@ import trio
 
 from p2pfleet import Client
 from p2pfleet.adapters.control.client import ControlClient
-from p2pfleet.client import completion
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.events import TaskStarted
 from p2pfleet.evidence.failures import VOID
-from p2pfleet.jobs.job_note import JobNote
 from p2pfleet.ports.replies.jobs import JOB, with_retries
-from p2pfleet.publisher.submit import submitter
-from p2pfleet.publisher.submit.no_volunteer_timeout import is_over
+from p2pfleet.publishing.command import completion
+from p2pfleet.publishing.node.submit import submitter
+from p2pfleet.publishing.node.submit.no_volunteer_timeout import is_over
+from p2pfleet.publishing.records.job_note import JobNote
 from p2pfleet.tasks.medium import TEXTS as MEDIUM
 from p2pfleet.tasks.text.encoder import TextEncoder
 from tests.e2e.local import affine_model, finished, node, publisher, running_testnet
@@ -347,7 +347,7 @@ def test_answers_of_a_private_task_are_generated_again(fleet):
 
 def test_a_changed_input_is_not_read_again(fleet):
     fleet.publisher.stop()
-    fleet.patch.setattr("p2pfleet.publisher.parts.publisher.KEPT_INPUT_BYTES", 0)
+    fleet.patch.setattr("p2pfleet.publishing.node.parts.task_publisher.KEPT_INPUT_BYTES", 0)
     fleet.only("liar", "--liar")
     fleet.at_the_end(lambda: (fleet.catch("liar"), Path("in.csv").write_text("id,text\n1,red\n")))
     assert embed(ROWS, *UNCHECKED, code=1)["rows"] == {"total": 48, "failed": 48}
@@ -364,8 +364,8 @@ def test_a_budget_is_not_exceeded_for_void_rows(fleet):
 @pytest.mark.parametrize("kind", [list, iter])
 def test_deleted_inputs_are_read_again_and_those_of_an_iterator_are_kept(fleet, kind, capsys):
     fleet.publisher.stop()
-    fleet.patch.setattr("p2pfleet.publisher.parts.publisher.KEPT_INPUT_BYTES", 0)
-    fleet.patch.setattr("p2pfleet.publisher.parts.publisher.SPARE_DISK_BYTES", 0)
+    fleet.patch.setattr("p2pfleet.publishing.node.parts.task_publisher.KEPT_INPUT_BYTES", 0)
+    fleet.patch.setattr("p2pfleet.publishing.node.parts.task_publisher.SPARE_DISK_BYTES", 0)
     fleet.only("liar", "--liar")
     fleet.at_the_end(lambda: fleet.catch("liar"))
     events = recorded_plans(fleet.patch)
@@ -392,7 +392,7 @@ def test_the_jobs_of_map_share_their_start(fleet):
     fleet.publisher.stop()
     fleet.only("honest")
     events = recorded_plans(fleet.patch)
-    fleet.patch.setattr("p2pfleet.api.batching.UNITS_MAX", 2)
+    fleet.patch.setattr("p2pfleet.api.submit_batcher.UNITS_MAX", 2)
     with Client(volunteer_timeout_s=None, quorum=1) as client:
         items = [{"x": np.ones((1, 16), np.float32)}] * 6
         for future in client.map(affine_model(Path("affine.onnx")), items):

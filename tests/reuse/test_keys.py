@@ -12,11 +12,11 @@ from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.core.model.comparison import OutputTolerance
 from p2pfleet.core.rules.terms import TASK_STOP, TRUSTED_STOP
 from p2pfleet.evidence.row_text import missed_bound
-from p2pfleet.jobs.request import TERMS, SubmitRequest, rule_terms
-from p2pfleet.jobs.usage import KEY_ENTRY, WHOLE_UNIT, Usage, most_rows, packed
-from p2pfleet.publisher.reuse.terms import terms_hash, votes_needed, weaker_term
-from p2pfleet.publisher.reuse.usable import cause_text
-from p2pfleet.publisher.submit.submission import comparable, stop_of
+from p2pfleet.publishing.node.reuse.usable import cause_text
+from p2pfleet.publishing.node.reuse.weaker_terms import terms_hash, votes_needed, weaker_term
+from p2pfleet.publishing.node.submit.submission import comparable, stop_of
+from p2pfleet.publishing.records.request import TERMS, rule_terms
+from p2pfleet.publishing.records.usage import KEY_ENTRY, WHOLE_UNIT, Usage, most_rows, packed
 from p2pfleet.tasks import row_keys
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
@@ -26,6 +26,7 @@ from p2pfleet.tasks.task import prepare_task
 from p2pfleet.tasks.transcribe import Transcribe
 from tests.generation import tiny_model
 from tests.sound import tiny as sound
+from tests.support.requests import flat_request
 from tests.tasks import tiny
 
 
@@ -119,7 +120,7 @@ STRICTER = {
 
 @pytest.mark.parametrize("term", STRICTER)
 def test_weaker_terms_do_not_meet_stricter_ones(term):
-    weak, strict = (SubmitRequest(**one) for one in STRICTER[term])
+    weak, strict = (flat_request(**one) for one in STRICTER[term])
     assert weaker_term(weak, 100, 50_000, strict) == term
     assert weaker_term(strict, 100, 50_000, strict) == weaker_term(weak, 100, 50_000, weak) == ""
     unordered = term in ("model_class", "tolerance", "private")
@@ -129,7 +130,7 @@ def test_weaker_terms_do_not_meet_stricter_ones(term):
 @pytest.mark.parametrize("detached", [False, True])
 def test_which_rules_meet_the_default(detached):
     def unmet(earlier, asked):
-        return weaker_term(SubmitRequest(**earlier), 100, 50_000, SubmitRequest(**asked))
+        return weaker_term(flat_request(**earlier), 100, 50_000, flat_request(**asked))
 
     default, trusted = {"weighted": not detached}, {"weighted": True, "quorum": "trusted"}
     assert [unmet(one, default) for one in (trusted, {}, {"quorum": 2}, SURE)] == [""] * 4
@@ -139,25 +140,25 @@ def test_which_rules_meet_the_default(detached):
 
 
 def test_a_strangers_single_vote_is_reused_only_where_it_was_asked_for():
-    default, trusted = SubmitRequest(weighted=True), SubmitRequest(weighted=True, quorum="trusted")
-    of_0_7 = SubmitRequest(**rule_terms(TRUSTED_STOP, {"quorum": None, "confidence": None}))
+    default, trusted = flat_request(weighted=True), flat_request(weighted=True, quorum="trusted")
+    of_0_7 = flat_request(**rule_terms(TRUSTED_STOP, {"quorum": None, "confidence": None}))
     assert of_0_7 == trusted
-    earlier = trusted, SubmitRequest(**SURE), default
+    earlier = trusted, flat_request(**SURE), default
     assert [votes_needed(one, default) for one in earlier] == [2, 2, 1]
-    assert [votes_needed(one, SubmitRequest(quorum=2)) for one in earlier] == [2, 2, 2]
+    assert [votes_needed(one, flat_request(quorum=2)) for one in earlier] == [2, 2, 2]
     assert [votes_needed(one, trusted) for one in earlier] == [1, 1, 1]
 
 
 def test_the_default_rule_is_no_term_and_needs_audits():
-    plain, weighted = SubmitRequest(), SubmitRequest(weighted=True)
+    plain, weighted = flat_request(), flat_request(weighted=True)
     assert (terms_hash(plain), comparable(plain)) == (terms_hash(weighted), comparable(weighted))
     assert stop_of(weighted.checking) == TASK_STOP
-    assert stop_of(SubmitRequest(weighted=True, quorum="trusted").checking) == TRUSTED_STOP
-    assert stop_of(SubmitRequest(weighted=True, audit=0).checking) == stop_of(plain.checking)
+    assert stop_of(flat_request(weighted=True, quorum="trusted").checking) == TRUSTED_STOP
+    assert stop_of(flat_request(weighted=True, audit=0).checking) == stop_of(plain.checking)
 
 
 def test_more_audits_than_the_default_meet_it():
-    assert weaker_term(SubmitRequest(max_wrong=0.001), 100_000, 43_000, SubmitRequest()) == ""
+    assert weaker_term(flat_request(max_wrong=0.001), 100_000, 43_000, flat_request()) == ""
 
 
 @pytest.mark.parametrize(("share", "warned"), [(0.01, 0), (0.011, 1), (None, 1)])
@@ -199,5 +200,5 @@ def test_a_usage_that_does_not_add_up_is_refused(uses, repeats):
     ],
 )
 def test_the_note_says_how_the_earlier_job_differed(asked, said):
-    earlier, later = SubmitRequest("m", ()), SubmitRequest("m", (), **asked)
+    earlier, later = flat_request("m", ()), flat_request("m", (), **asked)
     assert said in cause_text(weaker_term(earlier, 100, 100_000, later))

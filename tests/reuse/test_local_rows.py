@@ -37,7 +37,7 @@ def generate(prompts, *options, name="in.parquet"):
 def test_the_command_and_two_open_clients_share_their_rows(capsys, monkeypatch):
     monkeypatch.setattr(TextEncoder, "window", 256)
     monkeypatch.setattr("p2pfleet.tasks.builder.part_is_full", lambda _, size, *__: size > 0)
-    monkeypatch.setattr("p2pfleet.client.reuse.copies.JOB_ITEMS", 5)
+    monkeypatch.setattr("p2pfleet.publishing.command.reuse.copies.JOB_ITEMS", 5)
     embed(TEXTS[:600], "--local")
     with Client.local() as first, Client.local() as second:
         for client, texts, reused in (first, TEXTS[:700:2], 300), (second, TEXTS[699::-1], 650):

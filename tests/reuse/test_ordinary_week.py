@@ -28,7 +28,7 @@ from onnx import numpy_helper
 
 from p2pfleet import Client
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.jobs.job_note import JobNote
+from p2pfleet.publishing.records.job_note import JobNote
 from p2pfleet.tables.inputs.row_index import read_row_index
 from p2pfleet.tasks.medium import TEXTS
 from p2pfleet.tasks.text.encoder import TextEncoder

@@ -11,8 +11,8 @@ import pytest
 import trio
 
 from p2pfleet import Client
-from p2pfleet.client.preparation import Preparation
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.publishing.command.preparation import Preparation
 from p2pfleet.tasks.text.encoder import TextEncoder
 from tests.compat.interrupted import computed_units
 from tests.e2e.local import document, publisher, running_testnet

@@ -135,7 +135,7 @@ def test_what_is_not_durable_is_not_announced_and_is_once_there_is_room(
             await wires.gossiped.wait()
             assert len(real.jobs()) == 1
             assert wires.alone == [True, False]
-            await until(lambda: not (disk.reason or driver.node.hindered))
+            await until(lambda: not (disk.reason or driver.node.disk_trouble))
             assert orders.paused[-1] is False
             assert await driver.durable_unless_stalled()
             nursery.cancel_scope.cancel()

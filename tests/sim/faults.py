@@ -87,7 +87,7 @@ class FaultyHome(Home):
             with uncollected():
                 self.kernel.run(self.kernel.now + 24 * 3_600_000)
             assert self.settled == self.workload.rows
-        caught = self.laptop.node.standing.caught.keys()
+        caught = self.laptop.node.reputations.caught.keys()
         assert caught <= {liar.peer for liar in self.liars}
         return table_bound(self), len(caught) == len(self.liars)
 

@@ -20,7 +20,7 @@ def results(cluster, job):
             continue
         proof = decode(row.detail, Certificate, MAX_FRAME_BYTES)
         voters = [] if proof.audit else [authors[vote.frame] for vote in proof.votes]
-        if not machine.node.standing.voids(voters, cluster.published[job].issued_ms):
+        if not machine.node.reputations.voids(voters, cluster.published[job].issued_ms):
             right = proof.digest in machine.right_digests(job, unit)
             wrong = 0 if right else len(batches.wrong_rows(job, unit, proof.digest))
             yield unit, batches.rows(job, unit), wrong

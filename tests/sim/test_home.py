@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from p2pfleet.adapters.network.bulk import pieces, super_seeding, tls_socket
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.core.model.ids import cid_of
-from p2pfleet.publisher.submit import packing
+from p2pfleet.publishing.node.submit import packing
 from p2pfleet.runtime import uploads
 from p2pfleet.runtime.executor import cached_weights, input_cache, input_search
 from p2pfleet.sim import network
@@ -137,7 +137,7 @@ def test_a_lone_newcomer_shortens_a_job_of_prompts() -> None:
     setting = Setting(volunteers=1, slots=8, speeds=(1, 1), arrive_s=0, stay_s=0, shards=2)
     home, checks = Home(workload, replace(setting, quorum="trusted"), 1), []
     peer = home.volunteers[0].peer
-    home.kernel.at(150_000, lambda: checks.append(home.laptop.node.standing.record(peer).checks))
+    home.kernel.at(150_000, lambda: checks.append(home.laptop.node.reputations.record(peer).checks))
     assert home.run().speed_up > 1.5
     assert checks[0] >= 10, "its checks go before the publisher's own group"
 

@@ -11,16 +11,13 @@ import pytest
 from tokenizers import Tokenizer, pre_tokenizers
 
 from p2pfleet import P2pfleetError
-from p2pfleet.client import task_request
-from p2pfleet.client.unfinished import EarlierTasks
-from p2pfleet.convert import Converter, whisper_graph
+from p2pfleet.convert import whisper_graph
 from p2pfleet.convert.proof import Mismatch, _same_tokens
 from p2pfleet.core.rules.comparison import TIE_MARGINS, TIED_CHOICES
-from p2pfleet.jobs.request import SubmitRequest
-from p2pfleet.models import ModelSource, read_parts
-from p2pfleet.publisher.submit.fitting_bench import DEFAULT_NODE, FittingBench
-from p2pfleet.publisher.submit.limits import Usage, fitted
-from p2pfleet.publisher.submit.model.job_model import JobModel
+from p2pfleet.models import read_parts
+from p2pfleet.publishing.node.submit.fitting_bench import DEFAULT_NODE, FittingBench
+from p2pfleet.publishing.node.submit.limits import Usage, fitted
+from p2pfleet.publishing.node.submit.model.job_model import JobModel
 from p2pfleet.tables.outputs.output_guard import OutputGuard
 from p2pfleet.tasks.sound.windows import NAME, RECORDING
 from p2pfleet.tasks.task import prepare_task
@@ -31,6 +28,7 @@ from p2pfleet.tasks.transcribe.subtitles import write_subtitles
 from p2pfleet.tasks.transcribe.vocabulary import prompt_tokens, vocabulary_text
 from tests.sound import tiny
 from tests.sound.tiny import FRENCH, RATE, TRANSCRIBE, bursts, computed, wav
+from tests.support.requests import flat_request
 
 
 @pytest.fixture(scope="module")
@@ -249,27 +247,8 @@ def test_a_conversion_of_release_0_4_0_gets_the_inputs_of_that_release(model):
     assert hashlib.sha256(data).hexdigest()[:16] == "d600ae41d603a2af"
 
 
-@pytest.mark.parametrize(("unfinished", "resume"), [(True, True), (True, False), (False, True)])
-def test_the_earlier_conversion_is_used_only_to_resume_its_job(
-    tmp_path, monkeypatch, model, unfinished, resume
-):
-    old = ModelSource(tiny.whisper(tmp_path / "old") / "model.onnx", "old")
-    found = ModelSource(model / "model.onnx", "new", earlier=old)
-    monkeypatch.setattr(task_request, "find_model", lambda *_: found)
-    monkeypatch.setattr(
-        EarlierTasks, "has_longer_job", lambda _, name, n: unfinished and name == "transcribe new"
-    )
-    source = task_request.TaskSource(model, wav(tmp_path / "a.wav", bursts(2)), None, False)
-    request = SubmitRequest("", (), "", resume=resume)
-    parts = task_request.start_task(
-        Transcribe(), source, request, tmp_path / "data", tmp_path, Converter(), lambda _: None
-    )
-    parts.close()
-    assert parts.first.name == f"transcribe {'old' if unfinished and resume else 'new'}"
-
-
 def test_the_time_limit_allows_for_windows_that_take_many_passes(model):
-    request, limits = SubmitRequest("m", (), "job"), []
+    request, limits = flat_request("m", (), "job"), []
     for name in ("vad.onnx", "model.onnx"):
         bench = FittingBench(JobModel((model / name).read_bytes()), request, None, DEFAULT_NODE)
         limits += (

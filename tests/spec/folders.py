@@ -31,7 +31,7 @@ from p2pfleet.core.wire.messages import (
 )
 from p2pfleet.core.wire.tensors import Tensor, digest_of, encode_bundle
 from p2pfleet.core.wire.verified import VerifiedFrame, VerifiedSnapshot
-from p2pfleet.evidence.batches import Batching
+from p2pfleet.evidence.item_numbers import Batching
 from p2pfleet.evidence.reader import read_manifest
 from p2pfleet.evidence.verify import Verification, verify_results
 from p2pfleet.evidence.writer import REPORT, SIGNATURE, PublishedJob, SignatureText, write_results

@@ -15,7 +15,7 @@ import pytest
 from p2pfleet.system import sleep
 from tests.support.waiting import wait_until
 
-unix = pytest.mark.skipif(sys.platform == "win32", reason="Windows starts no program for a hold")
+unix = pytest.mark.skipif(sys.platform != "linux", reason="other systems use wakepy")
 INHIBIT = """#!/bin/sh
 if [ -e "$0.refuses" ]; then echo "Failed to inhibit: Access denied" >&2; exit 1; fi
 echo $$ "$@" > "$0.new"; mv "$0.new" "$0.held"
@@ -106,9 +106,6 @@ def test_each_system_gets_its_own_command(held: Path, monkeypatch):
     assert sleep.inhibitor()[-2:] == ["--inhibit", "suspend"]
     sleep.SLEEP_STATES.write_text("\n")
     assert sleep.inhibitor() == []
-    with monkeypatch.context() as patch:
-        patch.setattr(sys, "platform", "darwin")
-        assert sleep.inhibitor() == ["/usr/bin/caffeinate", "-i"]
 
 
 if sys.platform == "win32":

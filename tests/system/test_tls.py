@@ -252,8 +252,8 @@ _CONNECTS = re.compile(
 _OWN_CONTEXTS = {
     "system/tls.py",
     "adapters/browser/http.py",  # a server
-    "node/project/web/certificate.py",  # checks that a server can load its certificate
-    "adapters/network/bulk/certificate.py",  # nodes know each other by key
+    "node/project/web/tls_certificate.py",  # checks that a server can load its certificate
+    "adapters/network/bulk/tls_identity.py",  # nodes know each other by key
 }
 
 

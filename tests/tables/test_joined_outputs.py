@@ -14,8 +14,8 @@ from safetensors.numpy import load_file
 
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.wire.tensors import ITEM_BYTES
-from p2pfleet.jobs.output_names import FORMATS
 from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
+from p2pfleet.publishing.records.output_names import FORMATS
 from p2pfleet.tables.outputs import result_rows, table_writers
 from p2pfleet.tables.outputs.joined import write_joined
 from tests.tables.whole_file import read_input_file

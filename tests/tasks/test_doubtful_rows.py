@@ -12,11 +12,11 @@ import pytest
 from pyarrow import feather, parquet
 
 from p2pfleet import P2pfleetError
-from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
-from p2pfleet.publisher.submit.items import InputFiles
+from p2pfleet.publishing.node.submit.items import InputFiles
 from p2pfleet.tasks.embed import Embed
 from p2pfleet.tasks.sources import read_source
+from tests.support.requests import flat_request
 from tests.tasks.tiny import run, text_model
 
 ROWS = [("é", "the cat", "one"), ("b", "the \udc81 cat", "two"), ("c", "the cat", "th\udc81ree")]
@@ -84,7 +84,7 @@ def test_submit_warns_of_units_and_a_confirmed_guess_is_the_same_job(tmp_path: P
     spec = TensorSpec("x", "float32", (None, 2))
 
     def read(**given: object) -> tuple[str, list[str]]:
-        request = SubmitRequest(inputs=(str(tmp_path / "t.csv"),), strict=True, **given)
+        request = flat_request(inputs=(str(tmp_path / "t.csv"),), strict=True, **given)
         files = InputFiles(request, ModelSignature((spec,), (spec,)), None)
         assert len(list(files.read())) == 1
         return files.marks.of(request, bytes(32)), files.notes

@@ -11,7 +11,7 @@ import pytest
 from PIL import Image
 
 from p2pfleet import P2pfleetError
-from p2pfleet.client.task_request import TaskSource
+from p2pfleet.publishing.command.task_request import TaskSource
 from p2pfleet.tasks.embed import Embed
 
 PICTURE = Image.new("RGB", (4, 4))

@@ -13,11 +13,10 @@ import pytest
 import soundfile
 from PIL import Image
 
-from p2pfleet.client.task_request import TaskSource, start_task
 from p2pfleet.convert import Converter
-from p2pfleet.jobs.input_files import watched
-from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.ports.sandbox import ModelSignature, TensorSpec
+from p2pfleet.publishing.command.task_request import TaskSource, start_task
+from p2pfleet.publishing.records.input_files import watched
 from p2pfleet.tables.inputs import Split, file_state, units_from_files
 from p2pfleet.tables.inputs.file_state import InputChanged, Snapshot
 from p2pfleet.tasks.embed import Embed
@@ -27,6 +26,7 @@ from p2pfleet.tasks.sound.reader import read_sound
 from p2pfleet.tasks.sources import BadItem
 from p2pfleet.tasks.task_input import TaskInput
 from tests.support.jobs.task_inputs import aged, items
+from tests.support.requests import flat_request
 from tests.tasks.tiny import text_model
 
 TEXTS = ["a " + hashlib.shake_128(b"%d" % at).hexdigest(1000) for at in range(2000)]
@@ -173,7 +173,7 @@ def test_a_started_task_keeps_its_table(tmp_path):
 
     source = TaskSource(text_model(tmp_path / "model"), path, None, False)
     converter = Converter(lambda _: False, print, False)
-    parts = start_task(Saving(), source, SubmitRequest(), tmp_path, tmp_path, converter, print)
+    parts = start_task(Saving(), source, flat_request(), tmp_path, tmp_path, converter, print)
     with closing(parts):
         assert parts.first.count == 2
     assert "in.txt" in source.state.changes()[0]

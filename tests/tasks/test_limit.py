@@ -7,8 +7,8 @@ import itertools
 import pyarrow as pa
 import pytest
 
-from p2pfleet.client.task_request import TaskSource
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.publishing.command.task_request import TaskSource
 from p2pfleet.tables.inputs.bundle_file import read_bundles
 from p2pfleet.tasks.generate import Generate
 from p2pfleet.tasks.task import prepare_task

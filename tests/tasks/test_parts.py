@@ -11,10 +11,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from p2pfleet.client.task_request import TaskSource, start_task
 from p2pfleet.convert import Converter
 from p2pfleet.core.rules.terms import PART_BYTES, PART_UNITS, part_is_full
-from p2pfleet.jobs.request import SubmitRequest
+from p2pfleet.publishing.command.task_request import TaskSource, start_task
 from p2pfleet.sim.home.jobs import part_rows
 from p2pfleet.sim.home.setting import WORKLOADS
 from p2pfleet.tables.inputs.bundle_file import read_bundles
@@ -27,6 +26,7 @@ from p2pfleet.tasks.task import prepare_task
 from p2pfleet.tasks.task_input import TaskInput
 from p2pfleet.tasks.text.encoder import TextEncoder
 from tests.generation.tiny_model import write_model
+from tests.support.requests import flat_request
 from tests.tasks.tiny import text_model
 
 WINDOW = 256
@@ -55,7 +55,7 @@ def test_parts_double_and_have_every_row_once(
     model: Path, tmp_path: Path, texts: Iterable[str], windows: list[int]
 ) -> None:
     parts: list[PreparedTask] = []
-    cuts = Cuts(lambda name, units: True, parts.append)
+    cuts = Cuts(parts.append)
     parts.append(prepare_task(Embed(), model, texts, tmp_path, cuts=cuts))
     batches = [list(read_row_index(part.rows)) for part in parts]
     rows = [[row for one in found for row in one.columns["row"].to_pylist()] for found in batches]
@@ -81,7 +81,7 @@ def test_a_term_about_the_whole_job_keeps_it_whole(
 ) -> None:
     source = TaskSource(model, ["red"] * (2 * WINDOW), None, False)
     converter = Converter(lambda _: False, lambda _: None, False)
-    request = SubmitRequest(**terms)
+    request = flat_request(**terms)
     parts = start_task(Embed(), source, request, tmp_path, tmp_path, converter, lambda _: None)
     with closing(parts):
         assert parts.first.count == (2 * WINDOW if terms else WINDOW)
@@ -89,7 +89,7 @@ def test_a_term_about_the_whole_job_keeps_it_whole(
 
 def cut(task, model, source, folder):
     parts = []
-    last = prepare_task(task, model, source, folder, cuts=Cuts(lambda *_: True, parts.append))
+    last = prepare_task(task, model, source, folder, cuts=Cuts(parts.append))
     return [*parts, last]
 
 
@@ -120,24 +120,22 @@ def test_prompts_are_cut_and_keep_their_units(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("prompts", "small_end", "sizes"),
+    ("prompts", "sizes"),
     [
-        (3840, True, [256, 512, 1024, 1536, 512]),
-        (3840, False, [256, 512, 1024, 2048]),
-        (2560, True, [256, 512, 1024, 768]),
+        (3840, [256, 512, 1024, 1536, 512]),
+        (2560, [256, 512, 1024, 768]),
     ],
 )
 def test_a_task_of_prompts_has_a_small_last_part_also_in_the_simulator(
-    tmp_path, monkeypatch, prompts, small_end, sizes
+    tmp_path, monkeypatch, prompts, sizes
 ):
     monkeypatch.setattr(units, "FIRST_PART_ANSWERS", 256)
     model, parts = write_model(tmp_path / "model"), []
-    cuts = Cuts(lambda *_: True, parts.append, small_end=lambda: small_end)
+    cuts = Cuts(parts.append)
     parts.append(prepare_task(Generate(max_tokens=4), model, ["a"] * prompts, tmp_path, cuts=cuts))
     assert [part.count for part in parts] == list(accumulate(sizes))
-    if small_end:
-        workload = replace(WORKLOADS["smollm3"], first_part_rows=256)
-        assert [part_rows(workload, n, sum(sizes[n:])) for n in range(len(sizes))] == sizes
+    workload = replace(WORKLOADS["smollm3"], first_part_rows=256)
+    assert [part_rows(workload, n, sum(sizes[n:])) for n in range(len(sizes))] == sizes
 
 
 def test_a_sample_comes_from_all_over_the_input(model, tmp_path):

@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 
 from p2pfleet import Client
-from p2pfleet.publisher.results.answers import AnswerStream
+from p2pfleet.publishing.node.results.answers import AnswerStream
 
 pytestmark = [pytest.mark.long, pytest.mark.e2e]
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import csv
-import hashlib
 import re
 import shlex
 import subprocess
@@ -17,13 +16,9 @@ import pytest
 from onnx import TensorProto
 
 from p2pfleet import P2pfleetError
-from p2pfleet.publisher.submit.fingerprint import Fingerprint
-from p2pfleet.tables.inputs.bundle_file import read_bundles
-from p2pfleet.tasks.classify import Classify
-from p2pfleet.tasks.embed import Embed
-from p2pfleet.tasks.task import Task, prepare_task, task_results
+from p2pfleet.tasks.task import task_results
 from tests.support.jobs.task_inputs import PACKAGE, tasks_of_the_package
-from tests.tasks.tiny import TABLE, _save, info, node, picture_model, text_model, tokens_of
+from tests.tasks.tiny import TABLE, _save, info, node, text_model, tokens_of
 
 TOY = Path(__file__).with_name("toy_task.py")
 PAGE = Path(__file__).parents[2] / "docs" / "adding-a-task.md"
@@ -160,27 +155,3 @@ def test_an_unknown_kind_is_refused_by_name(kind: str) -> None:
 
 TEXTS = [" ".join(["red", "cat", "dog"][: number % 4]) for number in range(50)]
 PICTURES = [np.full((8, 8, 3), number, np.uint8) for number in range(20)]
-
-
-@pytest.mark.parametrize(
-    ("task", "rows", "first", "model", "inputs"),
-    [
-        (Embed(), TEXTS, "row 4 and 4 more", "07a3beb60b075da1", "6988aa4360596856"),
-        (Classify(), TEXTS, "row 4 and 4 more", "e5181c2accb022a8", "6988aa4360596856"),
-        (Classify(), PICTURES, "row 1 and 1 more", "b7220e16ba1fce88", "f46ef3f5c745caab"),
-    ],
-)
-def test_a_job_that_0_2_0_started_keeps_the_fingerprint_that_resumes_it(
-    tmp_path: Path, task: Task, rows: list[object], first: str, model: str, inputs: str
-) -> None:
-    """The hashes are those of release 0.2.0, which wrote one .npz file for each unit."""
-    if rows is PICTURES:
-        folder = picture_model(tmp_path / "tiny", batch=2)
-    else:
-        folder = text_model(tmp_path / "tiny", pooled="logits" * isinstance(task, Classify))
-    files = prepare_task(task, folder, rows, tmp_path, unfinished={f"batch 000000, {first}"})
-    marks = Fingerprint()
-    for name, bundle in read_bundles(files.inputs):
-        marks.add(name, bundle)
-    assert hashlib.sha256(files.model.read_bytes()).hexdigest()[:16] == model
-    assert marks.inputs[:16] == inputs

@@ -182,9 +182,12 @@ def test_all_prompts_have_one_date_which_a_resumed_job_keeps(monkeypatch):
         def now(cls, tz=None):
             return cls(2030, 1, next(days))
 
-    def prepared(source, *unfinished):
+    def prepared(source, mark=""):
         folder = Path(tempfile.mkdtemp(dir="."))
-        return prepare_task(Generate(), "tiny", source, folder, unfinished=unfinished)
+        key, _, date = mark.partition(" ")
+        return prepare_task(
+            Generate(), "tiny", source, folder, marks=lambda _, asked: date * (asked == key)
+        )
 
     monkeypatch.setattr(chat_template, "datetime", Clock)
     template('{{ strftime_now("%d %B %Y") }}' + TEMPLATE)
@@ -192,5 +195,5 @@ def test_all_prompts_have_one_date_which_a_resumed_job_keeps(monkeypatch):
     first = prepared(rows)
     assert {text[:15] for text in texts(first)} == {"01 January 2030"}
     mark = next(read_row_index(first.rows)).task["resume_mark"]
-    assert units(prepared(rows, "000000", mark)) == units(first)
+    assert units(prepared(rows, mark)) == units(first)
     assert texts(prepared(["other"], mark))[0].startswith("03 January")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import itertools
 import json
 import tempfile
@@ -19,16 +18,17 @@ from p2pfleet.tasks.builder import PreparedTask
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
 from p2pfleet.tasks.task import Task, prepare_task
+from p2pfleet.tasks.text.encoder import TextEncoder
 from tests.support.models.echo import TEXTS, echo_model
-from tests.tasks.tiny import WORDS, pair_model, text_model, write
+from tests.tasks.tiny import WORDS, pair_model, write
 
 
 def both_forms(task: Task, model: Path, rows: list[Any]) -> tuple[PreparedTask, PreparedTask]:
-    """Prepare a new job, and the same one as release 0.3.0 began it."""
+    """Prepare a job, and the same one with the inputs that the model declares."""
     new = prepare_task(task, model, rows, Path(tempfile.mkdtemp(dir=model.parent)))
-    first, _ = next(read_bundles(new.inputs))
-    folder, names = Path(tempfile.mkdtemp(dir=model.parent)), [first.replace("item", "call")]
-    return new, prepare_task(task, model, rows, folder, unfinished=names)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(TextEncoder, "narrow", lambda *_: None)
+        return new, prepare_task(task, model, rows, Path(tempfile.mkdtemp(dir=model.parent)))
 
 
 def check_same_results(task: Task, model: Path, rows: list[Any]) -> dict[str, int]:
@@ -81,11 +81,3 @@ def test_pairs_and_labels_give_the_same_scores(tmp_path: Path, batch: int | str)
     pairs = list(itertools.pairwise(texts))
     assert check_same_results(Classify(), model, pairs) == {"tokens": 1}
     assert check_same_results(Classify(labels="red,blue cat"), model, texts) == {"tokens": 1}
-
-
-def test_a_job_that_release_0_3_0_began_gets_that_releases_files(tmp_path: Path) -> None:
-    _, old = both_forms(Embed(), text_model(tmp_path / "model"), ["red cat", "dog"] * 20)
-    digest = hashlib.sha256(old.model.read_bytes())
-    for name, bundle in read_bundles(old.inputs):
-        digest.update(name.encode() + bundle)
-    assert digest.hexdigest()[:16] == "2b9b4e17e2866629", "computed with 645a7a3"

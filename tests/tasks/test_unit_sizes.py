@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import json
-import sqlite3
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
 
-from p2pfleet.client.unfinished import EarlierTasks
 from p2pfleet.tables.inputs import arrays_from_bundle
 from p2pfleet.tables.inputs.bundle_file import read_bundles
 from p2pfleet.tasks import builder
@@ -20,7 +16,6 @@ from p2pfleet.tasks.embed import Embed
 from p2pfleet.tasks.graph import Graph
 from p2pfleet.tasks.task import prepare_task
 from p2pfleet.tasks.text.encoder import TextEncoder
-from tests.compat.released import Release
 from tests.tasks.tiny import picture_model, run, text_model, tokens_of, unit
 
 MINILM_WEIGHTS = 10_700_000
@@ -34,9 +29,9 @@ def model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return text_model(tmp_path / "tiny")
 
 
-def rows_of_units(model: Path, rows: list[Any], *unfinished: str) -> list[int]:
+def rows_of_units(model: Path, rows: list[Any]) -> list[int]:
     task = Embed() if isinstance(rows[0], str) else Classify()
-    files = prepare_task(task, model, rows, model.parent, unfinished=unfinished)
+    files = prepare_task(task, model, rows, model.parent)
     units = (arrays_from_bundle(one, len(one)) for _, one in read_bundles(files.inputs))
     return [len(next(iter(arrays.values()))) for arrays in units]
 
@@ -47,20 +42,6 @@ def test_calls_hold_512_tokens_and_results_keep_their_order(model: Path) -> None
     assert max(one["tokens"].size for one in found.units) in range(508, 513)
     expected = [unit(tokens_of(text).mean(0)) for text in texts]
     np.testing.assert_allclose(found.rows, expected, atol=1e-5)
-
-
-@pytest.mark.parametrize(
-    ("unfinished", "sizes"),
-    [
-        ("batch 000000, row 1 and 511 more", [512] * 16),
-        ("batch 000000, row 7 and 511 more", [128] * 64),
-        ("call 000000, row 1 and 127 more", [128] * 64),
-    ],
-)
-def test_only_the_same_job_of_0_2_0_gets_its_large_units(
-    model: Path, unfinished: str, sizes: list[int]
-) -> None:
-    assert rows_of_units(model, TEXTS, unfinished) == sizes
 
 
 def test_a_very_large_job_continues_with_large_units(
@@ -76,19 +57,3 @@ def test_a_very_large_job_continues_with_large_units(
 def test_a_call_holds_one_picture(tmp_path: Path, unfinished: str, sizes: list[int]) -> None:
     model = picture_model(tmp_path / "tiny", side=224)
     assert rows_of_units(model, [np.zeros((8, 8, 3), np.uint8)] * 128, unfinished) == sizes
-
-
-def test_unfinished_jobs_are_found_in_a_data_folder_of_0_2_0(tmp_path: Path) -> None:
-    release, data = Release("0.2.0"), tmp_path / "data"
-    assert EarlierTasks(data).first_unit_names() == set()
-    release.unpack(tmp_path)
-    job = release.facts["jobs"]["embed"]["id"]
-    first = json.loads((data / "submitted" / f"{job}.json").read_text())["unit_names"][0]
-    assert first.startswith("batch 000000, row ")
-    assert first not in EarlierTasks(data).first_unit_names()
-    with closing(sqlite3.connect(data / "node.sqlite")) as store:
-        store.execute("UPDATE jobs SET state = 'active' WHERE job = ?", [bytes.fromhex(job)])
-        store.commit()
-        assert first in EarlierTasks(data).first_unit_names()
-    (data / "node.sqlite").write_text("damaged" * 100)
-    assert EarlierTasks(data).first_unit_names() == set()

@@ -10,7 +10,7 @@ import pytest
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.job import Confidence
 from p2pfleet.core.rules.certificate import holds
-from p2pfleet.publisher.submit.submission import stop_of
+from p2pfleet.publishing.node.submit.submission import stop_of
 from p2pfleet.resources import resource_path
 from p2pfleet.sim.fleet.assumptions import is_fleet
 from p2pfleet.sim.scenario import MAX_FILE_BYTES, ScenarioError, is_simulation
@@ -43,7 +43,11 @@ def test_a_scenario_becomes_a_request_with_absolute_paths() -> None:
     request = scenario.request()
     assert request.model == str(DIGITS / "digits.onnx")
     assert request.inputs == (str(DIGITS / "digits.npz"),)
-    assert (request.quorum, request.split, request.confidence) == (2, "0:50", None)
+    assert (request.checking.quorum, request.reading.split, request.checking.confidence) == (
+        2,
+        "0:50",
+        None,
+    )
     assert (scenario.honest, scenario.history, scenario.slots) == (4, 7, 1)
     assert scenario.expect.wrong_settled_max == 0
 

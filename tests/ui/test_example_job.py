@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from p2pfleet.local.records import NodeRecord
+from p2pfleet.local.testnet_file import NodeRecord
 from p2pfleet.ui.example_job import STEADY, STEADY_UNITS, example_request
 
 

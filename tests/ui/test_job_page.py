@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.publisher.results.items import LETTERS
+from p2pfleet.publishing.node.results.items import LETTERS
 from p2pfleet.ui.job_page import CELLS_MAX, STATE_LETTERS, JobPages, unit_map
 from p2pfleet.ui.reader import NodeReader
 

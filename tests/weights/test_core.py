@@ -15,7 +15,7 @@ from p2pfleet.core.rules.admission import table_fault
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Drop, Keep
 from p2pfleet.core.wire.tables import with_options
-from p2pfleet.publisher.submit.retry import Retried, Source, StoredUnits
+from p2pfleet.publishing.node.submit.retry import Retried, Source, StoredUnits
 from p2pfleet.runtime.executor.inputs import packs_known
 from tests.core.bench import only
 from tests.core.samples import MALLORY, PAULA

@@ -11,11 +11,11 @@ from pyarrow import parquet
 
 from p2pfleet.adapters.store.blob_files import link_equal
 from p2pfleet.adapters.store.packs import FilePacks
-from p2pfleet.client import task_request
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.local import cache
 from p2pfleet.models import skeleton
 from p2pfleet.models.protobuf import text
+from p2pfleet.publishing.command import task_request
 from p2pfleet.tasks.embed import Embed
 from p2pfleet.tasks.row_keys import ModelKey, Reuse
 from p2pfleet.tasks.task import prepare_task

@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.long, pytest.mark.usefixtures("windows")]
 
 PROGRAM = """
 import contextlib, ctypes, io, msvcrt, trio
-from p2pfleet.cli.embedded import supervise
+from p2pfleet.local.embedded import supervise
 
 kernel, found = ctypes.WinDLL("kernel32"), ctypes.c_ulong()
 console = io.FileIO("CONIN$", "r+")

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from p2pfleet.cli.installation import running
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.installation.stubs import current
 from p2pfleet.node.data_dir import set_up
 from p2pfleet.testnet.netns import Internet
+from p2pfleet.upgrade import running
 from tests.e2e.hosts import wants_hosts
 from tests.packaging.releases import release
 from tests.support.installation import DESTROYS, windows_wheels

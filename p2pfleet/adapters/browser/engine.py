@@ -17,11 +17,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from p2pfleet import __version__
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.durable_file import make_folder, replace_file
 from p2pfleet.system.files import cache_folder
-from p2pfleet.system.tls import client_context, distrust
+from p2pfleet.system.tls import distrust
+from p2pfleet.system.web import DownloadFailed, download
 
 log = logging.getLogger(__name__)
 
@@ -156,24 +156,17 @@ def registry() -> str:
 
 def _download(folder: Path, received: bytearray | None = None) -> bytes:
     """Return the archive. After a failure, ``received`` holds what has arrived."""
-    import httpx
-
     url = f"{registry()}/onnxruntime-web/-/{ARCHIVE}"
     archive = bytearray() if received is None else received
-    advice, agent = _advice(folder), {"User-Agent": f"p2pfleet/{__version__}"}
+    advice = _advice(folder)
     try:
-        with httpx.stream(
-            "GET", url, headers=agent, verify=client_context(), follow_redirects=True, timeout=30
-        ) as response:
-            if response.is_success:
-                for chunk in response.iter_bytes():
-                    archive += chunk
-                    if len(archive) > ARCHIVE_BYTES:
-                        break
-                return bytes(archive)
-            reason = f"status {response.status_code}"
-    except (httpx.HTTPError, httpx.InvalidURL, OSError) as error:
-        reason = str(error) or type(error).__name__
+        for chunk in download(url, 30):
+            archive += chunk
+            if len(archive) > ARCHIVE_BYTES:
+                break
+        return bytes(archive)
+    except DownloadFailed as error:
+        reason = str(error)
         if refused := distrust(error, "the registry's operator"):
             reason, advice = refused.reason, f"{refused.advice} {advice}"
     shown = re.sub(r"//[^/]*@", "//", url)  # without a password

@@ -16,13 +16,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from p2pfleet import __version__
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.durable_file import make_folder, os_errors_explained, replace_file
 from p2pfleet.ports.traffic import UNLIMITED, OverBudget, TrafficLimit
 from p2pfleet.system.browsers import INSTALL_ADVICE
 from p2pfleet.system.files import cache_folder, locked, sync_file
-from p2pfleet.system.tls import client_context, distrust
+from p2pfleet.system.tls import distrust
+from p2pfleet.system.web import DownloadFailed, download
 
 log = logging.getLogger(__name__)
 
@@ -126,28 +126,18 @@ def _install(folder: Path, version: str, platform: str, traffic: TrafficLimit) -
 
 
 def _get(url: str, write: Callable[[bytes], object], most: int, traffic: TrafficLimit) -> None:
-    import httpx
-
-    agent = {"User-Agent": f"p2pfleet/{__version__}"}
     try:
-        # No redirects: Google uses none, and one could lead away from HTTPS.
-        with httpx.stream(
-            "GET", url, headers=agent, verify=client_context(), timeout=15
-        ) as response:
-            if not response.is_success:
-                raise _failure(url, f"status {response.status_code}")
-            traffic.check(int(response.headers.get("content-length", 0)))
-            for chunk in response.iter_bytes():
-                traffic.count(len(chunk))
-                if (most := most - len(chunk)) < 0:
-                    raise _failure(url, "the answer is too long")
-                write(chunk)
+        for chunk in download(url, 15, traffic.check):
+            traffic.count(len(chunk))
+            if (most := most - len(chunk)) < 0:
+                raise _failure(url, "the answer is too long")
+            write(chunk)
     except OverBudget as error:
         raise _failure(url, error.message.rstrip("."), "Raise the limit, or wait.") from None
-    except (httpx.HTTPError, httpx.InvalidURL) as error:
+    except DownloadFailed as error:
         if refused := distrust(error, "Google"):
             raise _failure(url, *refused) from None
-        raise _failure(url, str(error) or type(error).__name__) from None
+        raise _failure(url, str(error)) from None
 
 
 def _failure(url: str, reason: str, advice: str = "Check the connection.") -> P2pfleetError:

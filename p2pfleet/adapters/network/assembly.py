@@ -24,7 +24,6 @@ from p2pfleet.adapters.network.addresses import endpoint, parse_announced, parse
 from p2pfleet.adapters.network.bulk.inputs import InputsProtocol
 from p2pfleet.adapters.network.bulk.transports import Blobs
 from p2pfleet.adapters.network.config import NetworkConfig
-from p2pfleet.adapters.network.copies import CopyDetector
 from p2pfleet.adapters.network.discovery.address_filter import AddressFilter
 from p2pfleet.adapters.network.discovery.connection_manager import ConnectionManager
 from p2pfleet.adapters.network.discovery.dht import Rendezvous
@@ -32,6 +31,7 @@ from p2pfleet.adapters.network.discovery.dialer import Dialler
 from p2pfleet.adapters.network.discovery.mdns import Lan, identity_at
 from p2pfleet.adapters.network.discovery.no_dht import NoRendezvous
 from p2pfleet.adapters.network.discovery.peerstore import BoundedPeerStore
+from p2pfleet.adapters.network.duplicate_key import CopyDetector
 from p2pfleet.adapters.network.gossip.announcements import Announcements
 from p2pfleet.adapters.network.guard.admission import Admission
 from p2pfleet.adapters.network.guard.bans import Bans

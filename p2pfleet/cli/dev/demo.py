@@ -13,7 +13,6 @@ from typing import Any
 import click
 
 from p2pfleet.adapters.control.client import ControlClient
-from p2pfleet.cli.dev.demo_story import LEAVING_UNIT_S, QUORUM, UNIT_S, Story, cast_of
 from p2pfleet.cli.dev.local_publication import Published, publish_here
 from p2pfleet.cli.jobs.waiting import outcome, succeeded
 from p2pfleet.cli.options import with_output
@@ -23,7 +22,6 @@ from p2pfleet.config.network_file import load_network
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.record import Record
 from p2pfleet.core.rules.reputation import score
-from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.local.cluster import ENTRY_POINTS, MAX_NODES, LocalNetwork
 from p2pfleet.local.temporary import temporary_network
 from p2pfleet.node.data_dir import DataDir, join_network
@@ -31,7 +29,9 @@ from p2pfleet.node.own_publishers import remember_publisher
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.ports.replies.jobs import JOBS, JobView
 from p2pfleet.ports.replies.public import PUBLIC
+from p2pfleet.publishing.records.request import SubmitRequest
 from p2pfleet.resources import resource_path
+from p2pfleet.testnet.demo.story import LEAVING_UNIT_S, QUORUM, UNIT_S, Story, cast_of
 
 DIGITS = resource_path("testnet", "jobs", "digits")
 UNIT_IMAGES = 50
@@ -228,8 +228,8 @@ def _judge(
     network: LocalNetwork, results: Path, published: Published
 ) -> tuple[dict[str, Any], list[str]]:
     """What the demo showed: as a document, and for people."""
-    from p2pfleet.cli.dev.demo_answers import compare
     from p2pfleet.evidence.verify import verify_results
+    from p2pfleet.testnet.demo.answers import compare
 
     job = published.job
     verification = verify_results(results)

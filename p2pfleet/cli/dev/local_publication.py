@@ -22,7 +22,7 @@ from p2pfleet.ports.replies.peers import PEERS, REPUTATION, RecordView
 from p2pfleet.system.sessions import is_alive
 
 if TYPE_CHECKING:
-    from p2pfleet.jobs.request import SubmitRequest
+    from p2pfleet.publishing.records.request import SubmitRequest
 
 CONNECT_TIMEOUT_S = 20.0
 VOLUNTEER_TIMEOUT_S = 60.0
@@ -64,7 +64,7 @@ def publish_here(
     import trio
 
     from p2pfleet.api.link import node_is_running, open_embedded
-    from p2pfleet.cli.embedded import supervise
+    from p2pfleet.local.embedded import supervise
 
     async def body(link: Link) -> Published:
         await wait_for_volunteers(link, network, until() - time.monotonic())

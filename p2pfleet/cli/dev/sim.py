@@ -11,10 +11,11 @@ import click
 import msgspec
 
 from p2pfleet.cli.dev.sim_home import run_home
-from p2pfleet.cli.jobs.terms import term_option
+from p2pfleet.cli.jobs.term_options import term_option
 from p2pfleet.cli.options import FILE, with_output
-from p2pfleet.cli.output import Output, duration, exit_codes, table
+from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.model.amounts import duration
 from p2pfleet.resources import resource_path
 from p2pfleet.system.console import quote
 

@@ -18,7 +18,7 @@ from p2pfleet.core.errors import ExitCode, usage_error
 from p2pfleet.core.model.ids import parse_peer
 from p2pfleet.evidence.row_text import counted
 from p2pfleet.local.cluster import ENTRY_POINTS, MAX_NODES, LocalNetwork
-from p2pfleet.local.records import Layout, NodeRecord, layout_of
+from p2pfleet.local.testnet_file import Layout, NodeRecord, layout_of
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.system import HAS_NAMESPACES

@@ -8,7 +8,7 @@ from typing import Any
 from p2pfleet.cli.output import table
 from p2pfleet.local.cars import car_view
 from p2pfleet.local.cluster import LocalNetwork
-from p2pfleet.local.records import NodeRecord, ProcessState
+from p2pfleet.local.testnet_file import NodeRecord, ProcessState
 from p2pfleet.ports.replies.node import Status
 from p2pfleet.system.sessions import is_alive
 

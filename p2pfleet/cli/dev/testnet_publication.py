@@ -19,14 +19,14 @@ from p2pfleet.core.model.ids import parse_job
 from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import JOB, JobView
-from p2pfleet.publisher.submit.no_volunteer_timeout import is_over
+from p2pfleet.publishing.node.submit.no_volunteer_timeout import is_over
 from p2pfleet.sandbox.inside.admission.protobuf import varint
 from p2pfleet.testnet.scenarios.fault_schedule import FaultSchedule
 from p2pfleet.testnet.scenarios.scenario import NetworkScenario
 
 if TYPE_CHECKING:
     from p2pfleet.cli.output import Output
-    from p2pfleet.jobs.request import SubmitRequest
+    from p2pfleet.publishing.records.request import SubmitRequest
 
 _POLL_S = 0.2
 _COLLECT_S = 60.0

@@ -9,13 +9,13 @@ import click
 import msgspec
 
 from p2pfleet.adapters.control.client import ControlClient
-from p2pfleet.cli.doctor.finding import CheckContext, Finding
 from p2pfleet.cli.hints import rendered
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NODE_FILE, NodeConfig, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.doctor.finding import CheckContext, Finding
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.project.folders import project_configs
 from p2pfleet.ports.replies.node import STATUS, Status
@@ -50,7 +50,7 @@ def doctor(output: Output, place: DataDir, gpu: bool | None, yes: bool = False) 
 
         more += native_gpu(output, context.folder, yes)
     if tabs.uses_gpu(context) if gpu is None else gpu:
-        from p2pfleet.cli.doctor.gpu import gpu as test_gpu
+        from p2pfleet.doctor.gpu import gpu as test_gpu
 
         with output.while_busy(lambda: "testing the GPU in a browser"):
             more += trio.run(test_gpu, context.folder)
@@ -73,7 +73,7 @@ def doctor(output: Output, place: DataDir, gpu: bool | None, yes: bool = False) 
 
 def _context(place: DataDir) -> tuple[CheckContext, list[Finding]]:
     """What there is to examine; a configuration that does not hold is the first finding."""
-    from p2pfleet.cli.doctor.membership import project_advice
+    from p2pfleet.doctor.membership import project_advice
     from p2pfleet.node.telemetry_setup import read_sources
 
     folder, name = place.folder, "configuration"
@@ -108,7 +108,8 @@ async def _examine(context: CheckContext, frozen: bool) -> tuple[SandboxView, li
     """Everything, in the order in which it is told; whatever waits, waits at the same time."""
     import trio
 
-    from p2pfleet.cli.doctor import (
+    from p2pfleet.cli.doctor import tabs
+    from p2pfleet.doctor import (
         hosts,
         installation,
         local_network,
@@ -116,7 +117,6 @@ async def _examine(context: CheckContext, frozen: bool) -> tuple[SandboxView, li
         membership,
         network,
         sensors,
-        tabs,
     )
 
     answering: list[Finding] = []
@@ -194,7 +194,7 @@ async def _further_projects(home: CheckContext) -> list[Finding]:
 async def _further_project(config: NodeConfig, home_runs: bool) -> list[Finding]:
     import trio
 
-    from p2pfleet.cli.doctor import hosts, installation, membership, network
+    from p2pfleet.doctor import hosts, installation, membership, network
 
     status, found = await trio.to_thread.run_sync(_ask, config.data_dir)
     context = CheckContext(config.data_dir, config, status)
@@ -218,7 +218,7 @@ async def _further_project(config: NodeConfig, home_runs: bool) -> list[Finding]
 
 
 async def _obstacles(context: CheckContext, folder: Finding) -> list[Finding]:
-    from p2pfleet.cli.doctor import start  # imports the whole node
+    from p2pfleet.doctor import start
 
     return [one for one in await start.obstacles(context) if one.seen != folder.seen]
 

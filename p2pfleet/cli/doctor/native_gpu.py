@@ -10,10 +10,10 @@ import trio
 
 from p2pfleet import __version__
 from p2pfleet.cli.convert import converter
-from p2pfleet.cli.doctor.finding import Finding
 from p2pfleet.cli.output import Output
 from p2pfleet.config.node_file import gpu_settings
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.doctor.finding import Finding
 from p2pfleet.node.gpus import pytorch
 from p2pfleet.node.gpus.examination import Verdict, examine
 from p2pfleet.system import NAME

@@ -9,14 +9,14 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from p2pfleet.cli.installation import running
-from p2pfleet.cli.installation.switch import Switch
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.installation.files import locked
 from p2pfleet.installation.layout import Installation
 from p2pfleet.installation.tools import Failure, say
 from p2pfleet.system import files
 from p2pfleet.system.console import escape_unprintable_output
+from p2pfleet.upgrade import running
+from p2pfleet.upgrade.switch import Switch
 
 
 def main() -> None:

@@ -11,9 +11,6 @@ from typing import Any, Final
 
 import click
 
-from p2pfleet.cli.installation import running
-from p2pfleet.cli.installation.own_data import Folder, data_folders
-from p2pfleet.cli.node.systemd_unit import STATE_FOLDER
 from p2pfleet.cli.options import with_output
 from p2pfleet.cli.output import Output, can_ask, exit_codes
 from p2pfleet.core.errors import P2pfleetError, usage_error
@@ -21,6 +18,9 @@ from p2pfleet.installation.files import remove
 from p2pfleet.installation.layout import Installation
 from p2pfleet.installation.removal import exclusive, remove_program
 from p2pfleet.installation.tools import Failure
+from p2pfleet.service.systemd_unit import STATE_FOLDER
+from p2pfleet.upgrade import running
+from p2pfleet.upgrade.own_data import Folder, data_folders
 
 DASHBOARD_S: Final = 3.0
 """How long a dashboard that started this command has to show the result."""

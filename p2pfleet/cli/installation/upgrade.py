@@ -15,9 +15,6 @@ from pathlib import Path
 
 import click
 
-from p2pfleet.cli.installation import running
-from p2pfleet.cli.installation.download import Offer, fetch
-from p2pfleet.cli.installation.switch import Switch
 from p2pfleet.cli.options import with_output
 from p2pfleet.cli.output import Output, can_ask, exit_codes
 from p2pfleet.core.errors import P2pfleetError, usage_error
@@ -29,6 +26,9 @@ from p2pfleet.installation.removal import exclusive
 from p2pfleet.installation.tools import Failure
 from p2pfleet.node.project.description.source import parse_source
 from p2pfleet.system.shared_folders import is_shared
+from p2pfleet.upgrade import running
+from p2pfleet.upgrade.download import Offer, fetch
+from p2pfleet.upgrade.switch import Switch
 
 
 @click.command(epilog=exit_codes())

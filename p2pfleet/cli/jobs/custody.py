@@ -5,12 +5,13 @@ from __future__ import annotations
 import time
 
 from p2pfleet.cli.jobs.waiting import warn_of_hosts
-from p2pfleet.cli.output import CommandFailed, Output, duration
-from p2pfleet.client.host_room import check_results_fit, is_room_unknown, lacking_text
+from p2pfleet.cli.output import CommandFailed, Output
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.core.model.amounts import duration
 from p2pfleet.ports.replies.jobs import CustodyView, DelegateView, JobView
-from p2pfleet.publisher.results.throughput import Throughput
-from p2pfleet.publisher.submit.no_volunteer_timeout import NO_HOST, is_over, upload_summary
+from p2pfleet.publishing.command.host_room import check_results_fit, is_room_unknown, lacking_text
+from p2pfleet.publishing.node.results.throughput import Throughput
+from p2pfleet.publishing.node.submit.no_volunteer_timeout import NO_HOST, is_over, upload_summary
 from p2pfleet.system.clocks import SleepWatch
 
 CUSTODY_TIMEOUT_S = 60.0

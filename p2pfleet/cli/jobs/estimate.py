@@ -9,16 +9,17 @@ from msgspec.structs import replace
 
 from p2pfleet.cli.jobs.custody import date_text
 from p2pfleet.cli.jobs.session import with_job_node
-from p2pfleet.cli.output import Output, duration
-from p2pfleet.client.destination import Destination
-from p2pfleet.client.disk_need import disk_needs, disk_warnings, need_text
+from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import ExitCode
-from p2pfleet.jobs.request import Series, SubmitRequest
+from p2pfleet.core.model.amounts import duration
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.replies.jobs import CAPACITY, ESTIMATE, Capacity, Figures, Forecast
+from p2pfleet.publishing.command.destination import Destination
+from p2pfleet.publishing.command.disk_need import disk_needs, disk_warnings, need_text
+from p2pfleet.publishing.records.request import Series, SubmitRequest
 
 if TYPE_CHECKING:
-    from p2pfleet.client.preparation import Preparation
+    from p2pfleet.publishing.command.preparation import Preparation
 
 
 def show_estimate(
@@ -33,8 +34,8 @@ def show_estimate(
     """Print a job's estimated cost. ``known`` are further fields of ``EstimateRequest``."""
     sample, cut = None, False
     if not isinstance(job, SubmitRequest):
-        from p2pfleet.client.preparation import with_task
-        from p2pfleet.client.task_request import in_parts
+        from p2pfleet.publishing.command.preparation import with_task
+        from p2pfleet.publishing.command.task_request import in_parts
 
         sample = job.first
         whole = Series(round((sample.count - sample.failed) * sample.scale), scale=sample.scale)

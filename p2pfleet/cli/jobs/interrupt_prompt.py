@@ -29,7 +29,7 @@ class InterruptPrompt:
         self._waiting: trio.CancelScope | None = None
 
     def on_interrupt(self) -> Callable[[], None] | None:
-        """Claim a SIGINT if a wait is in progress; see :func:`p2pfleet.cli.embedded.supervise`."""
+        """Claim a SIGINT if a wait is in progress; see ``local/embedded.py``."""
         waiting, self._waiting = self._waiting, None
         return None if waiting is None else waiting.cancel
 

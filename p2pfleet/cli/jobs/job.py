@@ -19,14 +19,15 @@ from p2pfleet.cli.jobs.session import is_embedded, was_used, with_job_node
 from p2pfleet.cli.jobs.steering import cancel, pause, resume, set_terms
 from p2pfleet.cli.jobs.waiting import outcome, succeeded, wait_for_job
 from p2pfleet.cli.options import located, parse_job_text
-from p2pfleet.cli.output import Output, duration, exit_codes, table
+from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.core.errors import ExitCode
+from p2pfleet.core.model.amounts import duration
 from p2pfleet.evidence.row_text import ROW
 from p2pfleet.evidence.task_summary import size_text, summary_of
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import JobView, SpentView, Summary, fold_retries, with_retries
-from p2pfleet.publisher.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S, is_over
+from p2pfleet.publishing.node.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S, is_over
 
 LIST_WIDTH, NAME_WIDTH_MIN = 100, 12
 _EXIT_CODES = exit_codes(ExitCode.NO_NODE, ExitCode.NO_PEERS)
@@ -55,9 +56,9 @@ def list_jobs(output: Output, place: DataDir, own: bool, refresh: bool) -> None:
     if the folder has no jobs, or active ones. Without --data-dir and --network, the cached jobs of
     --local follow.
     """
-    from p2pfleet.jobs.earlier_keys import earlier_folders
-    from p2pfleet.jobs.job_note import SUBMITTED
     from p2pfleet.local.own_jobs import local_jobs
+    from p2pfleet.publishing.records.earlier_keys import earlier_folders
+    from p2pfleet.publishing.records.job_note import SUBMITTED
 
     local, jobs = local_jobs(place), list[JobView]()
     if was_used(place.folder) or not local:
@@ -163,7 +164,7 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
 
 def _note_earlier_key(output: Output, place: DataDir, job: JobView) -> None:
     """Name the subfolder of a job that this node knows only from its peers, if it has one."""
-    from p2pfleet.jobs.earlier_keys import archived_job
+    from p2pfleet.publishing.records.earlier_keys import archived_job
 
     if not job["own"] and (archived := archived_job(place.folder, job["id"])):
         output.note(str(archived))

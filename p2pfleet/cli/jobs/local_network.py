@@ -31,8 +31,6 @@ from p2pfleet.config.toml_file import write_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.ids import sha256
 from p2pfleet.core.model.notes import OTHER_JOB, STOPPED_JOB, Note
-from p2pfleet.jobs.request import SubmitRequest
-from p2pfleet.jobs.stored_terms import local_options
 from p2pfleet.local.cache import UNSAVED_DAYS, KeptFolder, Purpose, kept_folder, key_of
 from p2pfleet.local.cached_jobs import cancel_others, is_finished, trim
 from p2pfleet.local.cluster import LocalNetwork
@@ -42,6 +40,8 @@ from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import JobView, SubmitReply, with_retries
+from p2pfleet.publishing.records.request import SubmitRequest
+from p2pfleet.publishing.records.stored_terms import local_options
 from p2pfleet.system.signals import KILL
 
 EXPIRES_H = 14 * 24.0

@@ -13,7 +13,6 @@ from p2pfleet.cli.jobs.publication import Outcome, Submission
 from p2pfleet.cli.jobs.saving import Saved, saved_lines
 from p2pfleet.cli.jobs.session import with_job_node
 from p2pfleet.cli.output import Output
-from p2pfleet.client.destination import Destination, unused_path
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.evidence.row_text import counted
 from p2pfleet.evidence.task_summary import size_text, summary_of
@@ -21,6 +20,7 @@ from p2pfleet.local.cache import KeptFolder, key_of
 from p2pfleet.local.cached_jobs import is_finished
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import JOB, with_retries
+from p2pfleet.publishing.command.destination import Destination, unused_path
 
 
 def rescue_results(

@@ -25,13 +25,10 @@ from p2pfleet.cli.jobs.saving import (
 from p2pfleet.cli.jobs.session import Stopped, is_embedded, with_job_node
 from p2pfleet.cli.jobs.waiting import outcome, poll, succeeded, wait_for_job
 from p2pfleet.cli.output import CommandFailed, Output
-from p2pfleet.client.destination import Destination
-from p2pfleet.client.disk_need import disk_needs, disk_warnings
 from p2pfleet.core.errors import Advice, ExitCode, P2pfleetError
 from p2pfleet.core.model.notes import AT_STAKE, PACKING, REUSED, VOTING, Note
 from p2pfleet.evidence.folder import check_results_folder
 from p2pfleet.evidence.row_text import ROW, counted
-from p2pfleet.jobs.output_names import ARRAY_FORMATS
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.own_publishers import remember_publisher
 from p2pfleet.ports.control import Link
@@ -44,11 +41,14 @@ from p2pfleet.ports.replies.jobs import (
     latest_job,
     with_retries,
 )
-from p2pfleet.publisher.submit.no_volunteer_timeout import is_over
+from p2pfleet.publishing.command.destination import Destination
+from p2pfleet.publishing.command.disk_need import disk_needs, disk_warnings
+from p2pfleet.publishing.node.submit.no_volunteer_timeout import is_over
+from p2pfleet.publishing.records.output_names import ARRAY_FORMATS
 
 if TYPE_CHECKING:
     from p2pfleet.api.task_run import Rate, Wait
-    from p2pfleet.client.preparation import Preparation
+    from p2pfleet.publishing.command.preparation import Preparation
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -16,11 +16,11 @@ from p2pfleet.cli.jobs.waiting import poll
 from p2pfleet.cli.output import Output
 from p2pfleet.cli.progress import JobProgress
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest
-from p2pfleet.jobs.earlier_keys import archived_job
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import JOB, JOBS, JobView, with_retries
 from p2pfleet.ports.replies.peers import PEERS, PeerView
-from p2pfleet.publisher.submit.no_volunteer_timeout import is_over
+from p2pfleet.publishing.node.submit.no_volunteer_timeout import is_over
+from p2pfleet.publishing.records.earlier_keys import archived_job
 
 if TYPE_CHECKING:
     from p2pfleet.node.app import RunningNode

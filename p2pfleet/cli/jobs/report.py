@@ -49,14 +49,14 @@ def report(
     if file.suffix.lower() not in (".html", ".htm"):
         raise usage_error(f"{file} does not end in .html.", "Choose a name that does.")
     check_writable(file)
-    from p2pfleet.client.job_report import page_of_job
     from p2pfleet.evidence.report.build import make_page
+    from p2pfleet.publishing.command.job_report import page_of_job
     from p2pfleet.tables.outputs.output_guard import OutputGuard
 
     async def body(link: Link) -> str:
         import trio
 
-        from p2pfleet.client.single_file import ThreadLink
+        from p2pfleet.publishing.command.single_file import ThreadLink
 
         job = await collectable_job(link, output, job_id or "")
         with scratch_folder(place.folder) as scratch, output.while_busy(lambda: f"writing {file}"):

@@ -19,13 +19,13 @@ from p2pfleet.cli.jobs.session import with_job_node
 from p2pfleet.cli.jobs.waiting import outcome
 from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes
-from p2pfleet.client.destination import checked_destination
 from p2pfleet.core.errors import ExitCode
-from p2pfleet.jobs.output_names import FORMAT_NAMES, FORMATS
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import JOB, with_retries
-from p2pfleet.publisher.submit.no_volunteer_timeout import is_over
+from p2pfleet.publishing.command.destination import checked_destination
+from p2pfleet.publishing.node.submit.no_volunteer_timeout import is_over
+from p2pfleet.publishing.records.output_names import FORMAT_NAMES, FORMATS
 from p2pfleet.tables.outputs.output_guard import claimed
 
 
@@ -72,7 +72,7 @@ def results(
     with only the publisher's identity.key is enough to find what volunteers store. The input names
     (replaced by numbers) and the list of hidden test units are then lost.
     """
-    from p2pfleet.jobs.part_messages import split_part_name
+    from p2pfleet.publishing.records.part_messages import split_part_name
 
     target = checked_destination(to, (), asked, stack, job="", transcript=True)
 

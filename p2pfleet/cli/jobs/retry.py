@@ -10,17 +10,17 @@ import click
 from p2pfleet.cli.jobs.publication import Outcome, Submission, finish, publish
 from p2pfleet.cli.jobs.saving import check_for_job
 from p2pfleet.cli.jobs.session import check_used
-from p2pfleet.cli.jobs.terms import term_option
+from p2pfleet.cli.jobs.term_options import term_option
 from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import Output, exit_codes
-from p2pfleet.client.destination import checked_destination
 from p2pfleet.core.errors import ExitCode
-from p2pfleet.jobs.keywords import request_from
-from p2pfleet.jobs.output_names import FORMAT_NAMES
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import JOB, RETRY, SubmitReply
-from p2pfleet.publisher.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
+from p2pfleet.publishing.command.destination import checked_destination
+from p2pfleet.publishing.node.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
+from p2pfleet.publishing.records.keywords import request_from
+from p2pfleet.publishing.records.output_names import FORMAT_NAMES
 from p2pfleet.tables.outputs.output_guard import claimed
 
 
@@ -76,7 +76,7 @@ def retry(
     )  # fmt: skip
 
     async def start(link: Link) -> SubmitReply:
-        from p2pfleet.jobs.group import first_job
+        from p2pfleet.publishing.records.group import first_job
 
         made.first = first_job(place.folder, (await JOB.call(link, job=job_id))["id"])
         if target is not None:

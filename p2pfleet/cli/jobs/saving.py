@@ -12,13 +12,13 @@ from typing import Any
 from p2pfleet.cli.hints import command
 from p2pfleet.cli.jobs.waiting import succeeded, verify_command
 from p2pfleet.cli.output import Output
-from p2pfleet.client.destination import Destination
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.scratch import scratch_folder
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import JOB, JobView, with_retries
-from p2pfleet.publisher.submit.no_volunteer_timeout import is_over
+from p2pfleet.publishing.command.destination import Destination
+from p2pfleet.publishing.node.submit.no_volunteer_timeout import is_over
 from p2pfleet.tables.outputs.output_guard import OutputGuard
 
 
@@ -66,7 +66,7 @@ async def check_for_job(link: Link, data_dir: Path, job: str, to: Destination) -
     """Raise :class:`P2pfleetError` unless ``to`` suits the job with the full id ``job``."""
     import trio
 
-    from p2pfleet.client.single_file import JobResults, ThreadLink
+    from p2pfleet.publishing.command.single_file import JobResults, ThreadLink
 
     await trio.to_thread.run_sync(
         JobResults(ThreadLink(link), data_dir, job).check, to.path, to.form
@@ -79,7 +79,7 @@ async def save_results(
     """Write the results of the job with the full id ``job``; ``final`` ones may be evicted."""
     import trio
 
-    from p2pfleet.client.single_file import JobResults, ThreadLink
+    from p2pfleet.publishing.command.single_file import JobResults, ThreadLink
 
     results = JobResults(ThreadLink(link), data_dir, job, lambda text: output.note(f"note: {text}"))
     scratch, check = partial(scratch_folder, data_dir), trio.from_thread.check_cancelled

@@ -23,8 +23,8 @@ from p2pfleet.system.sleep import staying_awake
 
 if TYPE_CHECKING:
     from p2pfleet.api.link import EmbeddedLink
-    from p2pfleet.cli.embedded import OnInterrupt
     from p2pfleet.config.node_file import NodeConfig
+    from p2pfleet.local.embedded import OnInterrupt
     from p2pfleet.node.app import RunningNode
 
 
@@ -64,7 +64,7 @@ def with_job_node[Result](
     from p2pfleet.adapters.store.data_folder import FolderInUse
     from p2pfleet.api.following_link import follow_nodes
     from p2pfleet.api.link import open_embedded
-    from p2pfleet.cli.embedded import supervise
+    from p2pfleet.local.embedded import supervise
 
     log, links = "submit.log" if new else "results.log", list[Link]()
     if not new:
@@ -129,7 +129,7 @@ def is_embedded(link: Link) -> bool:
 def with_running_node[Result](folder: Path, body: Callable[[Link], Awaitable[Result]]) -> Result:
     """Run ``body`` against the node in ``folder``. Raises KeyboardInterrupt on a signal."""
     from p2pfleet.api.link import SocketLink
-    from p2pfleet.cli.embedded import supervise
+    from p2pfleet.local.embedded import supervise
 
     link = SocketLink(folder)
     with staying_awake():
@@ -149,7 +149,7 @@ def _with_embedded_node[Result](
 ) -> Result:
     """Run ``body`` against a publisher in this process. Raises :class:`Stopped` with ``advice``."""
     from p2pfleet.api.link import open_embedded
-    from p2pfleet.cli.embedded import supervise
+    from p2pfleet.local.embedded import supervise
 
     config = _configured(output, place, log)
     with suppress(KeyboardInterrupt), Interruptions().raised(), staying_awake(output.note):

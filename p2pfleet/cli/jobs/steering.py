@@ -14,7 +14,7 @@ from p2pfleet.cli.jobs.custody import CUSTODY_TIMEOUT_S, CustodyWait, date_text
 from p2pfleet.cli.jobs.row_summary import row_summary
 from p2pfleet.cli.jobs.saving import results_command
 from p2pfleet.cli.jobs.session import is_embedded, with_job_node
-from p2pfleet.cli.jobs.terms import term_option
+from p2pfleet.cli.jobs.term_options import term_option
 from p2pfleet.cli.jobs.waiting import POLL_S, outcome, poll
 from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import CommandFailed, Output, can_ask, exit_codes
@@ -22,7 +22,7 @@ from p2pfleet.core.errors import ExitCode, usage_error
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import JOB, JobView, with_retries
-from p2pfleet.publisher.submit.no_volunteer_timeout import is_over
+from p2pfleet.publishing.node.submit.no_volunteer_timeout import is_over
 
 _STOPS = exit_codes(ExitCode.NO_NODE, ExitCode.NO_PEERS)
 _PUBLISHES = exit_codes(ExitCode.NO_NODE, ExitCode.NO_PEERS, ExitCode.UNKEPT)

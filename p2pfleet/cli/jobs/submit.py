@@ -18,7 +18,7 @@ from p2pfleet.cli.convert import converter, yes_option
 from p2pfleet.cli.gpu import find_gpus, with_gpus
 from p2pfleet.cli.jobs.estimate import ask_capacity, show_estimate
 from p2pfleet.cli.jobs.publication import Outcome, Start, Submission, finish, publish
-from p2pfleet.cli.jobs.terms import (
+from p2pfleet.cli.jobs.term_options import (
     EXIT_CODES,
     PublishingCommand,
     job_options,
@@ -28,26 +28,26 @@ from p2pfleet.cli.jobs.terms import (
 )
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output
-from p2pfleet.client.destination import Destination, checked_destination, unused_path
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.core.errors import usage_error
 from p2pfleet.evidence.folder import clear_staging
-from p2pfleet.jobs.input_files import input_files, watched
-from p2pfleet.jobs.keywords import check_complete, request_from, with_files
-from p2pfleet.jobs.output_names import FORMAT_NAMES
-from p2pfleet.jobs.own_outputs import OwnOutputs
-from p2pfleet.jobs.request import TERMS, SubmitRequest, refused_by_strict
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.ports.replies.jobs import SUBMIT
-from p2pfleet.publisher.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
+from p2pfleet.publishing.command.destination import Destination, checked_destination, unused_path
+from p2pfleet.publishing.node.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
+from p2pfleet.publishing.records.input_files import input_files, watched
+from p2pfleet.publishing.records.keywords import check_complete, request_from, with_files
+from p2pfleet.publishing.records.output_names import FORMAT_NAMES
+from p2pfleet.publishing.records.own_outputs import OwnOutputs
+from p2pfleet.publishing.records.request import TERMS, SubmitRequest, refused_by_strict
 from p2pfleet.system.sleep import staying_awake
 from p2pfleet.tables.outputs.output_guard import claimed
 
 if TYPE_CHECKING:
-    from p2pfleet.client.preparation import Preparation
     from p2pfleet.convert import Converter
+    from p2pfleet.publishing.command.preparation import Preparation
 
 LOCAL_TIMEOUT_S = 120.0
 """Local volunteers are known to be there, but a busy machine may delay their first claim."""

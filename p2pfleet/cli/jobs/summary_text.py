@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from p2pfleet.cli.output import duration, table
+from p2pfleet.cli.output import table
+from p2pfleet.core.model.amounts import duration
 from p2pfleet.evidence.report.markup import moment, span
 from p2pfleet.evidence.row_text import ROW, counted, spoiled_lines, unit_states_text
 from p2pfleet.evidence.summary import Account, Course

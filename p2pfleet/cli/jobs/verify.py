@@ -15,16 +15,16 @@ from p2pfleet.cli.jobs.verified_file import file_document, file_lines, volunteer
 from p2pfleet.cli.node.control import check_peer
 from p2pfleet.cli.options import data_dir_option, with_output
 from p2pfleet.cli.output import Output, exit_codes
-from p2pfleet.client.destination import unused_path
 from p2pfleet.config.node_file import NODE_FILE, default_data_dir, load_config
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.bound_words import worded
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.evidence.row_text import copied_text, counted, one_signature_text, unit_states_text
-from p2pfleet.jobs.earlier_keys import earlier_folders
-from p2pfleet.jobs.output_names import EVIDENCE_SUFFIX, evidence_path, format_of
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.own_publishers import is_remembered
+from p2pfleet.publishing.command.destination import unused_path
+from p2pfleet.publishing.records.earlier_keys import earlier_folders
+from p2pfleet.publishing.records.output_names import EVIDENCE_SUFFIX, evidence_path, format_of
 
 if TYPE_CHECKING:
     from p2pfleet.evidence.report.build import CheckedPage
@@ -179,7 +179,7 @@ def _withdrawn(found: Verification, data_dir: Path | None) -> int:
     """Count the results whose voters were all caught, by the records in the user's data folders."""
     if not found.voted:
         return 0
-    from p2pfleet.publisher.reuse.earlier_jobs import stored_standing
+    from p2pfleet.publishing.node.reuse.earlier_jobs import stored_standing
 
     folders = [one for folder in _folders(data_dir) for one in (folder, *earlier_folders(folder))]
     tables = [stored_standing(one) for one in folders if (one / "node.sqlite").is_file()]

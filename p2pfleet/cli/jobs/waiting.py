@@ -15,7 +15,7 @@ from p2pfleet.evidence.row_text import ROW
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import ControlMethod, Link
 from p2pfleet.ports.replies.jobs import JOB, JobView, with_retries
-from p2pfleet.publisher.submit.no_volunteer_timeout import (
+from p2pfleet.publishing.node.submit.no_volunteer_timeout import (
     NoVolunteerTimeout,
     is_over,
     lone_text,

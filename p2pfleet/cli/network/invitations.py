@@ -27,7 +27,7 @@ from p2pfleet.cli.options import (
     in_folder,
     owners_folder,
 )
-from p2pfleet.cli.output import Output, duration, exit_codes
+from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.cli.project.admission import restart_node, start_by
 from p2pfleet.config.addresses import require_bootstrap
 from p2pfleet.config.network_file import (
@@ -38,6 +38,7 @@ from p2pfleet.config.network_file import (
 from p2pfleet.config.node_file import NODE_FILE, load_config
 from p2pfleet.config.toml_file import write_file
 from p2pfleet.core.errors import ExitCode, usage_error
+from p2pfleet.core.model.amounts import duration
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.core.model.swarm_key import SWARM_KEY_BYTES

@@ -16,9 +16,10 @@ from p2pfleet.cli.options import (
     in_folder,
     owners_folder,
 )
-from p2pfleet.cli.output import Output, duration, exit_codes
+from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.core.errors import ExitCode, suggest, usage_error
+from p2pfleet.core.model.amounts import duration
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.data_dir import is_on, remembered_network
 from p2pfleet.node.project.description import read_project

@@ -18,8 +18,8 @@ from p2pfleet.cli.output import Output, can_ask, exit_codes
 from p2pfleet.config.node_file import NODE_FILE, NodeConfig, load_config
 from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.network import plain_name
+from p2pfleet.node.agreement.agreement_text import IP_NOTE, UPNP_NOTE, agreement_rows, summary_rows
 from p2pfleet.node.agreement.sandbox_check import SandboxField, check_sandbox
-from p2pfleet.node.agreement.terms import IP_NOTE, UPNP_NOTE, agreement_rows, summary_rows
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.project.joining.agreement import (
     VERSION,

@@ -22,8 +22,8 @@ from p2pfleet.cli.output import Output
 from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.core.errors import Advice, ExitCode, P2pfleetError, suggest, usage_error
 from p2pfleet.node.car.answers import Answers, connection, described, saved_sources
+from p2pfleet.node.car.rules_text import is_car
 from p2pfleet.node.car.saving import check_rules
-from p2pfleet.node.car.terms import is_car
 from p2pfleet.node.car.trial import SILENT_S, Trial
 from p2pfleet.node.logs import clean
 from p2pfleet.node.telemetry_setup import read_sources

@@ -13,7 +13,7 @@ from p2pfleet.cli.node.abilities import ability_lines
 from p2pfleet.cli.node.own_tasks import own_tasks
 from p2pfleet.cli.node.workers import mention_workers, order_workers, selected_pools, show_workers
 from p2pfleet.cli.options import located, parse_duration
-from p2pfleet.cli.output import CommandFailed, Output, duration, exit_codes, table
+from p2pfleet.cli.output import CommandFailed, Output, exit_codes, table
 from p2pfleet.core.errors import (
     Advice,
     ExitCode,
@@ -23,6 +23,7 @@ from p2pfleet.core.errors import (
     suggest,
     usage_error,
 )
+from p2pfleet.core.model.amounts import duration
 from p2pfleet.core.model.ids import PeerId, parse_peer, short_peer
 from p2pfleet.core.rules.energy.words import RULES, rule_name
 from p2pfleet.installation.build import described
@@ -237,7 +238,7 @@ def _status_reply(output: Output, place: DataDir) -> Any:
             raise
         if not output.as_json:
             output.result(None, tasks.lines)
-        from p2pfleet.cli.node.service import correct_start_advice
+        from p2pfleet.service.installed import correct_start_advice
 
         correct_start_advice(error, place)
         raise CommandFailed(error.message, error.suggestion, error.code, tasks.fields) from error

@@ -14,8 +14,9 @@ from p2pfleet.cli.hints import command
 from p2pfleet.cli.node.control import device_text
 from p2pfleet.cli.node.machines import Listing
 from p2pfleet.cli.options import located
-from p2pfleet.cli.output import Output, duration, exit_codes, table
+from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.core.errors import ExitCode
+from p2pfleet.core.model.amounts import duration
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.project.folders import home_of
 from p2pfleet.node.project.transitions import with_or_without_node

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from p2pfleet.cli.output import Output, duration
+from p2pfleet.cli.output import Output
+from p2pfleet.core.model.amounts import duration
 from p2pfleet.core.model.network import NetworkFile, plain_name
 
 _SAY_EVERY_S = 15.0

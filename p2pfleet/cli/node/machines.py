@@ -8,8 +8,9 @@ from collections.abc import Sequence
 import click
 
 from p2pfleet.cli.options import located
-from p2pfleet.cli.output import Output, duration, exit_codes, flop, table
+from p2pfleet.cli.output import Output, exit_codes, flop, table
 from p2pfleet.core.errors import Advice, ExitCode, suggest
+from p2pfleet.core.model.amounts import duration
 from p2pfleet.core.model.metering import WITHOUT_GPU
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.project.transitions import with_or_without_node
@@ -98,12 +99,12 @@ def _changed(place: DataDir, name: str, peer: str | None) -> str:
 
     me = peer_of(load_identity(place.folder / "identity.key"))
     with lock_data_dir(place.folder) as folder:
-        book = MachineFile(folder)
-        known = book.load()
+        file = MachineFile(folder)
+        known = file.load()
         changed = (
             without_machine(known, name) if peer is None else with_machine(known, name, peer, me)
         )
-        book.save(changed)
+        file.save(changed)
     return peer_text(me)
 
 

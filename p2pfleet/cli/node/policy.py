@@ -10,8 +10,9 @@ import click
 import msgspec
 
 from p2pfleet.cli.options import FILE, located
-from p2pfleet.cli.output import Output, duration, exit_codes, table
+from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest, usage_error
+from p2pfleet.core.model.amounts import duration
 from p2pfleet.node.data_dir import DataDir, is_volunteer_profile, profile_file
 from p2pfleet.ports.replies.node import CONFIGURE, SETTINGS
 
@@ -104,9 +105,9 @@ def preview(
     in node.toml. Nothing is changed, and nothing leaves the machine.
     """
     from p2pfleet.adapters.telemetry.recorded_lines import moments
-    from p2pfleet.cli.picture_file import check_picture, save_picture
     from p2pfleet.config.machine_share import default_settings
     from p2pfleet.config.preferences import load_preferences
+    from p2pfleet.energy.preview.picture_file import check_picture, save_picture
     from p2pfleet.energy.preview.replay import preview as previewed
     from p2pfleet.energy.preview.summary import headline, preview_view
 

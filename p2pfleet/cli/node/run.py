@@ -188,7 +188,7 @@ def run_node(
     import trio
 
     from p2pfleet.adapters.store.data_folder import lock_early
-    from p2pfleet.cli.embedded import supervise
+    from p2pfleet.local.embedded import supervise
     from p2pfleet.ui.public.child import page_beside
 
     log_to_stderr("debug" if output.debug else config.log_level)

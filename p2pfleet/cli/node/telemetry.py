@@ -16,8 +16,9 @@ import msgspec
 
 from p2pfleet.cli.node.control import client_of
 from p2pfleet.cli.options import FILE, located, machines_folder, parse_duration
-from p2pfleet.cli.output import Output, can_ask, duration, exit_codes, table
+from p2pfleet.cli.output import Output, can_ask, exit_codes, table
 from p2pfleet.core.errors import ExitCode, usage_error
+from p2pfleet.core.model.amounts import duration
 from p2pfleet.core.rules.energy.words import RULES
 from p2pfleet.node.car.labels import LABELS, value_text
 from p2pfleet.node.data_dir import DataDir

@@ -10,11 +10,12 @@ from typing import Literal
 
 import msgspec
 
-from p2pfleet.cli.output import Output, duration, table
+from p2pfleet.cli.output import Output, table
 from p2pfleet.config.machine_share import NODE_MB, SMALL_UNIT_MB, allocation
 from p2pfleet.config.network_file import NETWORK_FILE
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import P2pfleetError, suggest, usage_error
+from p2pfleet.core.model.amounts import duration
 from p2pfleet.core.model.energy import Order
 from p2pfleet.durable_file import os_errors_explained, replace_file
 from p2pfleet.node.data_dir import WORKERS, folder_option

@@ -7,8 +7,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from p2pfleet.adapters.control.client import ControlClient
-from p2pfleet.cli.output import Output, duration
+from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.model.amounts import duration
 
 if TYPE_CHECKING:
     from p2pfleet.runtime.crypto.membership import OpenedInvitation

@@ -12,9 +12,10 @@ import click
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.jobs.collection import count_unchecked
 from p2pfleet.cli.options import owners_folder
-from p2pfleet.cli.output import Output, duration, exit_codes, table
+from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.cli.project.servers import DELIVER_S, with_owners_node
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest, usage_error
+from p2pfleet.core.model.amounts import duration
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.project.owner.records import folder_key

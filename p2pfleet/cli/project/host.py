@@ -16,8 +16,7 @@ from urllib.parse import urlsplit
 import click
 
 from p2pfleet.adapters.control.client import ControlClient
-from p2pfleet.cli.node import service
-from p2pfleet.cli.node.systemd_unit import STATE_FOLDER
+from p2pfleet.cli.node.service import dialogue
 from p2pfleet.cli.options import data_dir_option, with_output
 from p2pfleet.cli.output import Output, can_ask, exit_codes
 from p2pfleet.cli.project.source import given_source, source_option
@@ -41,14 +40,16 @@ from p2pfleet.node.project.owner.host_texts import (
 )
 from p2pfleet.node.project.owner.hosts import is_certifiable, name_of, needs_proxy
 from p2pfleet.node.project.web import host_folder
-from p2pfleet.node.project.web.certificate import (
+from p2pfleet.node.project.web.health import HEALTH_PATH
+from p2pfleet.node.project.web.tls_certificate import (
     HTTP_PORT,
     LETS_ENCRYPT,
     LETS_ENCRYPT_TERMS,
     Renewal,
     moment,
 )
-from p2pfleet.node.project.web.health import HEALTH_PATH
+from p2pfleet.service import systemd
+from p2pfleet.service.systemd_unit import STATE_FOLDER
 from p2pfleet.system import listen
 from p2pfleet.system.processes import is_root
 
@@ -118,9 +119,9 @@ def host(
     Repeat the command, with or without TOKEN, after a failure or to change an option.
     Whatever is not given stays as it is.
     """
-    serviced = not no_service and service.has_systemd()
+    serviced = not no_service and systemd.has_systemd()
     place = DataDir(data_dir, None)
-    folder = service.host_folder(place, serviced)
+    folder = systemd.host_folder(place, serviced)
     output.place = DataDir(folder, None)
     given, source = read_token("".join(token)) if token else None, given_source(source)
     before, me = host_folder.host_config(folder), host_folder.host_peer(folder)
@@ -137,7 +138,7 @@ def host(
     settings |= {key: value for key, value in numbers.items() if value is not None}
     running = ControlClient(folder).alive()
     if serviced:
-        service.check_host(folder)
+        systemd.check_host(folder)
     _check_ports(settings, before, running)
     if directory and directory != known:
         _settle_terms(output, directory, accept_terms)
@@ -192,7 +193,7 @@ def _start(
 
     unit: dict[str, Any] | None = None
     if serviced:
-        unit, _ = service.install_unit(output, DataDir(folder, None), None, False, False)
+        unit, _ = systemd.install_unit(DataDir(folder, None), None, False, dialogue(output))
     elif running:
         folders.apply_projects(folder)
     if started := serviced or running:
@@ -323,7 +324,7 @@ def _await(output: Output, what: str, up: Callable[[], bool], unit: dict[str, An
                 log = (
                     "the output of 'p2pfleet run'"
                     if unit is None
-                    else service.journal(unit["system"])
+                    else systemd.journal(unit["system"])
                 )
                 raise P2pfleetError(
                     f"The host is set up, but its {what} has not started in {START_S:.0f} s.",
@@ -388,7 +389,7 @@ def _report(
         "folder": f"{config.data_dir} (up to {config.disk_mb:,} MiB)",
         "certificate": certificate,
         "open ports": f"TCP {', '.join(map(str, ports))} (also in the provider's firewall)",
-        "service": "none" if unit is None else f"running; log: {service.journal(unit['system'])}",
+        "service": "none" if unit is None else f"running; log: {systemd.journal(unit['system'])}",
         "next": go_on,
     }
     lines = [f"{label:<13}{text}" for label, text in rows.items()]

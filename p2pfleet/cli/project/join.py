@@ -14,7 +14,6 @@ from p2pfleet.cli.node.agreement import offer_agreement, record_consent
 from p2pfleet.cli.node.identity_setup import make_identity
 from p2pfleet.cli.node.profiles.choice import ask_profile, finish_car
 from p2pfleet.cli.node.run import lifetime_options, run
-from p2pfleet.cli.node.service import service_of
 from p2pfleet.cli.node.workers import check_can_compute
 from p2pfleet.cli.options import machines_folder
 from p2pfleet.cli.output import Output, can_ask, exit_codes
@@ -36,6 +35,7 @@ from p2pfleet.node.project.joining.plan import JoinPlan, apply_join, plan_join, 
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.node.workers.lifetime import Lifetime
 from p2pfleet.node.workers.pool import pool_for
+from p2pfleet.service.installed import service_of
 
 INVITATION_VARIABLE = "P2PFLEET_INVITATION"
 

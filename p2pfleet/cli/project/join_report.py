@@ -10,7 +10,6 @@ from p2pfleet import __version__
 from p2pfleet.cli.node.abilities import ability_lines
 from p2pfleet.cli.node.init import next_command
 from p2pfleet.cli.node.profiles.choice import car_lacks_data, change_lines
-from p2pfleet.cli.node.service import Service, start_command
 from p2pfleet.cli.output import Output
 from p2pfleet.cli.project.admission import start_by
 from p2pfleet.cli.project.join_consent import abilities_of
@@ -23,6 +22,7 @@ from p2pfleet.node.project.folders import share_of
 from p2pfleet.node.project.joining.agreement import may_start
 from p2pfleet.node.project.joining.plan import Joined, JoinPlan
 from p2pfleet.ports.replies.node import AbilitiesView
+from p2pfleet.service.installed import Service, start_command
 
 
 @dataclass(frozen=True)

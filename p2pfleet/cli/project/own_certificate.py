@@ -11,8 +11,8 @@ from p2pfleet.config.page import PageConfig
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.node.project.owner import hosting
 from p2pfleet.node.project.owner.hosts import is_certifiable
-from p2pfleet.node.project.web.certificate import HTTP_PORT, LETS_ENCRYPT, LETS_ENCRYPT_TERMS
 from p2pfleet.node.project.web.host_folder import HTTPS_PORT
+from p2pfleet.node.project.web.tls_certificate import HTTP_PORT, LETS_ENCRYPT, LETS_ENCRYPT_TERMS
 from p2pfleet.system import listen
 
 terms_option = click.option(

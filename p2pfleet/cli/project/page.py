@@ -182,7 +182,7 @@ def _with_figures[Result](place: DataDir, work: Callable[[], Result]) -> Result:
     from msgspec.structs import replace
 
     from p2pfleet.api.link import open_embedded
-    from p2pfleet.cli.embedded import supervise
+    from p2pfleet.local.embedded import supervise
     from p2pfleet.node.project.transitions import with_or_without_node
     from p2pfleet.ui.public.export import has_figures
 

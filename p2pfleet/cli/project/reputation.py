@@ -46,7 +46,7 @@ def reputation(output: Output, place: DataDir, peer: str | None) -> None:
     characters, or a peer's name; its history has every event with the job and unit that 'unit show'
     takes. Once you have published a job, this needs no running node.
     """
-    from p2pfleet.jobs.job_note import SUBMITTED
+    from p2pfleet.publishing.records.job_note import SUBMITTED
 
     is_short = peer is not None and not peer.startswith(PEER_PREFIX)
     if peer is not None and not is_short:

@@ -12,10 +12,11 @@ import click
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.options import stacked
-from p2pfleet.cli.output import Output, duration
+from p2pfleet.cli.output import Output
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.model.amounts import duration
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkParameters
 from p2pfleet.core.model.puzzle import DEFAULT_TIME
@@ -33,7 +34,7 @@ from p2pfleet.ports.control import Link
 from p2pfleet.system.console import quote
 
 if TYPE_CHECKING:
-    from p2pfleet.cli.embedded import Ended
+    from p2pfleet.local.embedded import Ended
 
 DELIVER_S = 30.0
 
@@ -169,7 +170,7 @@ def with_owners_node[Result](
     """
     from p2pfleet.api.following_link import follow_nodes
     from p2pfleet.api.link import LOG_FILE, open_embedded
-    from p2pfleet.cli.embedded import supervise
+    from p2pfleet.local.embedded import supervise
     from p2pfleet.node.logs import logged_aside
 
     with logged_aside(folder / LOG_FILE, "info"):

@@ -17,22 +17,22 @@ import click
 from p2pfleet import system
 from p2pfleet.cli.convert import yes_option
 from p2pfleet.cli.jobs.submit import JobSource, launch
-from p2pfleet.cli.jobs.terms import EXIT_CODES, PublishingCommand, job_options, table_options
+from p2pfleet.cli.jobs.term_options import EXIT_CODES, PublishingCommand, job_options, table_options
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output
-from p2pfleet.client.destination import Destination, task_destination, unused_path
 from p2pfleet.core.model.job import WINDOW_MAX_MS, WINDOW_MIN_MS
 from p2pfleet.evidence.row_text import counted
-from p2pfleet.jobs.input_files import check_exists
-from p2pfleet.jobs.output_names import FORMAT_NAMES
-from p2pfleet.jobs.request import SubmitRequest, refused_by_strict
 from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.scratch import scratch_folder
+from p2pfleet.publishing.command.destination import Destination, task_destination, unused_path
+from p2pfleet.publishing.records.input_files import check_exists
+from p2pfleet.publishing.records.output_names import FORMAT_NAMES
+from p2pfleet.publishing.records.request import SubmitRequest, refused_by_strict
 from p2pfleet.tasks.options import TaskOptions, check_count
 
 if TYPE_CHECKING:
-    from p2pfleet.client.preparation import Preparation
     from p2pfleet.convert import Converter
+    from p2pfleet.publishing.command.preparation import Preparation
     from p2pfleet.tasks.builder import PreparedTask
     from p2pfleet.tasks.input_state import InputState
 
@@ -162,9 +162,9 @@ def _run(
         held: ExitStack, data_dir: Path, request: SubmitRequest, converter: Converter
     ) -> Preparation:
         # Imported only now, so that the nodes of --local start meanwhile.
-        from p2pfleet.client.task_request import TaskSource, start_task
         from p2pfleet.local.cache import row_folders
         from p2pfleet.local.nodes import wants_volunteers
+        from p2pfleet.publishing.command.task_request import TaskSource, start_task
         from p2pfleet.tasks.task import task_class
 
         task = task_class(kind)(**own)

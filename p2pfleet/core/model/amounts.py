@@ -62,3 +62,15 @@ def _number(kind: str, amount: int, whole: int) -> tuple[str, str]:
     number = count_text(tenths // 10) if whole >= 100 * size else f"{tenths / 10:g}"
     noun = "recordings" if kind == SPEECH else kind  # the amount includes their pauses
     return number, f"{unit}{'' if number == '1' else 's'} of {noun}"
+
+
+def duration(seconds: float) -> str:
+    """Write a time span for people: ``45 s``, ``3 min 10 s``, ``2 h 5 min``, ``3 d 4 h``."""
+    whole = max(0, round(seconds))
+    if whole < 60:
+        return f"{whole} s"
+    if whole < 3600:
+        return f"{whole // 60} min {whole % 60} s"
+    if whole < 48 * 3600:
+        return f"{whole // 3600} h {whole % 3600 // 60} min"
+    return f"{whole // 86400} d {whole % 86400 // 3600} h"

@@ -6,6 +6,7 @@ import re
 from typing import Annotated, Literal
 
 from msgspec import Meta
+from packaging.version import parse
 
 from p2pfleet.core.model.packed import Packed
 
@@ -34,12 +35,7 @@ def version_at_least(version: str, minimum: str) -> bool:
     have, want = _NUMBERS.match(version), _NUMBERS.match(minimum)
     if have is None or want is None:
         return False
-    return _padded(have.group()) >= _padded(want.group())
-
-
-def _padded(numbers: str) -> list[int]:
-    found = [int(number) for number in numbers.split(".")]
-    return found + [0] * (4 - len(found))
+    return parse(have.group()) >= parse(want.group())
 
 
 class Capability(Packed, frozen=True):

@@ -10,6 +10,7 @@ import re
 from functools import lru_cache
 
 import msgspec
+from packaging.version import Version
 
 from p2pfleet.core.model.capability import version_at_least
 from p2pfleet.core.model.labels import LINE
@@ -20,7 +21,6 @@ REASON_BYTES = 360
 """With the longest versions, this fills ``_PARTS`` entries."""
 _PREFIX = "/p2pfleet/require/"
 _PARTS, _PART_CHARS = 3, 180
-_STAGES = (".dev", "a", "b", "rc", "")
 
 
 class Required(msgspec.Struct, frozen=True):
@@ -97,9 +97,5 @@ def release_of(software: str) -> str:
 
 def is_newer(release: str, than: str) -> bool:
     """Compare two version numbers as PEP 440 does; false if either is none."""
-    one, other = RELEASE.fullmatch(release), RELEASE.fullmatch(than)
-    return bool(one and other and _rank(one) > _rank(other))
-
-
-def _rank(found: re.Match[str]) -> tuple[int, ...]:
-    return (*map(int, found.group(1, 2, 3)), _STAGES.index(found[4] or ""), int(found[5] or 0))
+    are_valid = RELEASE.fullmatch(release) and RELEASE.fullmatch(than)
+    return bool(are_valid) and Version(release) > Version(than)

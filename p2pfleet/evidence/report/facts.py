@@ -15,9 +15,9 @@ from p2pfleet.evidence.summary import POINTS_MAX, JobSummary, account_of
 from p2pfleet.evidence.verdicts import VerdictRow, Verdicts
 from p2pfleet.evidence.verify import Examined, ExaminedGroup, Verification
 from p2pfleet.evidence.writer import VERDICTS, RowCounts
-from p2pfleet.jobs.group import JobGroup
-from p2pfleet.jobs.job_note import RetryOf
-from p2pfleet.jobs.usage import Usage
+from p2pfleet.publishing.records.group import JobGroup
+from p2pfleet.publishing.records.job_note import RetryOf
+from p2pfleet.publishing.records.usage import Usage
 
 Count = Annotated[int, Meta(ge=0, lt=2**53)]
 Row = tuple[Count, Count, Count]

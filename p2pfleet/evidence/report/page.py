@@ -28,7 +28,7 @@ from p2pfleet.evidence.summary import JobSummary
 from p2pfleet.evidence.verdicts import Verdicts
 from p2pfleet.evidence.verify import Examined
 from p2pfleet.evidence.writer import PARTS, REPORT, UnitLine
-from p2pfleet.jobs.part_messages import split_part_name
+from p2pfleet.publishing.records.part_messages import split_part_name
 
 GENERATOR: Final = '<meta name="generator" content="p2pfleet '
 FORMAT_TAG: Final = '<meta name="p2pfleet-format" content="'

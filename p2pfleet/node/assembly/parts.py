@@ -24,7 +24,6 @@ from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.verified import VerifiedAdmission
-from p2pfleet.jobs.earlier_keys import keep_jobs_key
 from p2pfleet.node.data_dir import pool_of
 from p2pfleet.node.job_cleanup import ForeignData
 from p2pfleet.node.machine import Machine
@@ -37,6 +36,7 @@ from p2pfleet.node.workers.models import SharedModels
 from p2pfleet.ports.network import PAGE_CHANNEL
 from p2pfleet.ports.sandbox import Backend
 from p2pfleet.ports.traffic import TrafficLimit
+from p2pfleet.publishing.records.earlier_keys import keep_jobs_key
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.crypto.jobs_records import JobsRecords
 from p2pfleet.runtime.crypto.roster_gate import RosterGate
@@ -322,7 +322,7 @@ def _executor(
             traffic.is_busy,
         ),
         hosts=node,
-        is_kept=lambda job: job in node.book.kept,
+        is_kept=lambda job: job in node.registry.kept,
         released=foreign.schedule,
         resident=config.offline,
         member_keys=[signer, *map(Signer, filter(None, [config.network.members_key]))],

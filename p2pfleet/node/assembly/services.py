@@ -12,7 +12,6 @@ from p2pfleet.adapters.store.figures import FigureStore
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.core.wire.verified import VerifiedAdmission
-from p2pfleet.jobs.job_note import SUBMITTED
 from p2pfleet.node.assembly.parts import Parts
 from p2pfleet.node.ban_service import BanService
 from p2pfleet.node.job_cleanup import FinishedJobs
@@ -29,11 +28,12 @@ from p2pfleet.node.project.web.project_keeper import ProjectKeeper
 from p2pfleet.node.service import NodeService
 from p2pfleet.node.tabs.visitors import Visitors
 from p2pfleet.ports.replies.sandbox import UnitRun
-from p2pfleet.publisher.submit.fitting_bench import SpareBench
-from p2pfleet.publisher.submit.generation.findings import StoredTrials
-from p2pfleet.publisher.submit.model.warm_trials import WarmTrials
-from p2pfleet.publisher.submit.prepare import NodeServices, prepare, read_signature
-from p2pfleet.publisher.submit.submitter import Submitter
+from p2pfleet.publishing.node.submit.fitting_bench import SpareBench
+from p2pfleet.publishing.node.submit.generation.findings import StoredTrials
+from p2pfleet.publishing.node.submit.model.warm_trials import WarmTrials
+from p2pfleet.publishing.node.submit.prepare import NodeServices, prepare, read_signature
+from p2pfleet.publishing.node.submit.submitter import Submitter
+from p2pfleet.publishing.records.job_note import SUBMITTED
 from p2pfleet.runtime.executor.unit_run import run_unit
 
 

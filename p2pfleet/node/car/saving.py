@@ -20,7 +20,7 @@ from p2pfleet.config.toml_file import read_toml, write_file
 from p2pfleet.core.errors import suggest, usage_error
 from p2pfleet.core.model.energy import VEHICLE
 from p2pfleet.node.car.answers import saved_sources
-from p2pfleet.node.car.terms import CONDITIONS, is_on, setting
+from p2pfleet.node.car.rules_text import CONDITIONS, is_on, setting
 from p2pfleet.node.telemetry_setup import read_sources
 from p2pfleet.resources import resource_path
 from p2pfleet.system.files import give_to_owner_of

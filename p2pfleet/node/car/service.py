@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from p2pfleet.adapters.telemetry.car_search import PRODUCTS
 from p2pfleet.core.errors import usage_error
 from p2pfleet.node.car.answers import Answers, connection, described, saved_sources
+from p2pfleet.node.car.rules_text import car_sources, is_car, terms
 from p2pfleet.node.car.saving import reloaded
-from p2pfleet.node.car.terms import car_sources, is_car, terms
 from p2pfleet.node.car.trial import Trial
 from p2pfleet.node.rpc import rpc
 from p2pfleet.node.service import NodeService

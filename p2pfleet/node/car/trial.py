@@ -20,7 +20,7 @@ from p2pfleet.core.rules.energy.words import RULES, reading_name, rule_name
 from p2pfleet.node.car import saving
 from p2pfleet.node.car.answers import Connection, described, saved_sources
 from p2pfleet.node.car.heard import Heard, outlook, told_by_others, values_of
-from p2pfleet.node.car.terms import condition, never_sent, terms, unserved
+from p2pfleet.node.car.rules_text import condition, never_sent, terms, unserved
 from p2pfleet.node.telemetry_setup import reportable, tells
 from p2pfleet.ports.replies.car import FoundCar, OpenRule, Saved, TrialView
 from p2pfleet.system.cpu_time import own_cpu_s

@@ -16,7 +16,7 @@ from p2pfleet.node.tabs.probe_model import ProbeModel
 from p2pfleet.ports.gpus import FoundGpus, GpuLauncher
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, Sandbox
 from p2pfleet.ports.tabs import Unsuited
-from p2pfleet.publisher.submit.generation.trial import SKETCH_TOLERANCE
+from p2pfleet.publishing.node.submit.generation.trial import SKETCH_TOLERANCE
 from p2pfleet.runtime.executor.gpus.trial import fault_text, measure, too_slow
 from p2pfleet.sandbox import SandboxConfig, open_executors
 

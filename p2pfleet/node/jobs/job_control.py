@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from p2pfleet.core.errors import ForeignJob
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.node.rpc import rpc
-from p2pfleet.publisher.parts.steering import Steering
-from p2pfleet.publisher.parts.stopping import Stopper
+from p2pfleet.publishing.node.parts.steering import Steering
+from p2pfleet.publishing.node.parts.stopping import Stopper
 
 
 @dataclass(frozen=True)

@@ -25,11 +25,6 @@ from p2pfleet.core.state.node.survey import JobNeeds
 from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.evidence.row_text import at_stake_text
 from p2pfleet.evidence.writer import RowCounts
-from p2pfleet.jobs.job_note import SUBMITTED, is_copy
-from p2pfleet.jobs.part_messages import PartInfo
-from p2pfleet.jobs.request import Flat, SubmitRequest
-from p2pfleet.jobs.task_record import Origin
-from p2pfleet.jobs.usage import KEY_BYTES, Found
 from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.job_cleanup import FinishedJobs
 from p2pfleet.node.jobs.job_control import JobControl
@@ -52,34 +47,39 @@ from p2pfleet.ports.replies.jobs import (
 )
 from p2pfleet.ports.replies.sandbox import UnitRun
 from p2pfleet.ports.sandbox import ModelSignature
-from p2pfleet.publisher.parts.course import with_course
-from p2pfleet.publisher.parts.exporter import ResultsExporter
-from p2pfleet.publisher.parts.publisher import TaskPublisher
-from p2pfleet.publisher.parts.removed_retries import RemovedRetries
-from p2pfleet.publisher.parts.republisher import Republisher
-from p2pfleet.publisher.parts.steering import Steering
-from p2pfleet.publisher.parts.stopping import Stopper
-from p2pfleet.publisher.results.outcomes import (
+from p2pfleet.publishing.node.parts.course import with_course
+from p2pfleet.publishing.node.parts.exporter import ResultsExporter
+from p2pfleet.publishing.node.parts.removed_retries import RemovedRetries
+from p2pfleet.publishing.node.parts.republisher import Republisher
+from p2pfleet.publishing.node.parts.steering import Steering
+from p2pfleet.publishing.node.parts.stopping import Stopper
+from p2pfleet.publishing.node.parts.task_publisher import TaskPublisher
+from p2pfleet.publishing.node.results.outcomes import (
     ANSWERS_MAX,
     WAIT_MAX_S,
     Answer,
     Changes,
     Cursor,
 )
-from p2pfleet.publisher.reuse.copy_job import CopiedRows, CopyWriter
-from p2pfleet.publisher.submit.estimate import NetworkCapacity, estimate, with_offers
-from p2pfleet.publisher.submit.estimate.figures import MODEL_COPIES
-from p2pfleet.publisher.submit.estimate.line import Line, Shrinking
-from p2pfleet.publisher.submit.estimate.request import EstimateRequest
-from p2pfleet.publisher.submit.no_volunteer_timeout import (
+from p2pfleet.publishing.node.reuse.copy_job import CopiedRows, CopyWriter
+from p2pfleet.publishing.node.submit.estimate import NetworkCapacity, estimate, with_offers
+from p2pfleet.publishing.node.submit.estimate.forecast import MODEL_COPIES
+from p2pfleet.publishing.node.submit.estimate.line import Line, Shrinking
+from p2pfleet.publishing.node.submit.estimate.request import EstimateRequest
+from p2pfleet.publishing.node.submit.no_volunteer_timeout import (
     WITHHELD,
     alone_text,
     is_summary,
     works_alone,
 )
-from p2pfleet.publisher.submit.prepare import PreparedJob
-from p2pfleet.publisher.submit.submission import limits_of
-from p2pfleet.publisher.submit.submitter import Submitter, answer, told_of
+from p2pfleet.publishing.node.submit.prepare import PreparedJob
+from p2pfleet.publishing.node.submit.submission import limits_of
+from p2pfleet.publishing.node.submit.submitter import Submitter, answer, told_of
+from p2pfleet.publishing.records.job_note import SUBMITTED, is_copy
+from p2pfleet.publishing.records.part_messages import PartInfo
+from p2pfleet.publishing.records.request import Flat, SubmitRequest
+from p2pfleet.publishing.records.task_record import Origin
+from p2pfleet.publishing.records.usage import KEY_BYTES, Found
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.crypto.jobs_records import opened_record
 from p2pfleet.runtime.crypto.signing import Signer
@@ -177,7 +177,7 @@ class JobService(JobViews):
         asked = SubmitRequest.from_flat(request)
         reply = await self._tasks.submit(asked, place)
         if asked.checking.accepts_own and self._node.roster.closed and not place.number:
-            others = set(self._node.membership.volunteers()) - self._node.standing.workers
+            others = set(self._node.membership.volunteers()) - self._node.reputations.workers
             reply["notes"] += await trio.to_thread.run_sync(
                 note_on_workers, self.config.data_dir, others
             )
@@ -321,14 +321,14 @@ class JobService(JobViews):
 
     def own_jobs(self) -> tuple[list[JobView], int]:
         """Describe the known own jobs, and count the unknown ones in this node's jobs record."""
-        missing = sum(not self._node.book.knows(job) for job in self._node.directory.named)
+        missing = sum(not self._node.registry.knows(job) for job in self._node.directory.named)
         return [job for job in self.views() if job["own"]], missing
 
     @rpc
     async def job(self, job: JobId, leaving: bool = False) -> JobView:
         """Describe a job. With ``leaving``, first ask its volunteers to copy its inputs now."""
         for part in self._groups.own_parts(job) if leaving else ():
-            if part in self._node.book.withheld or not self._goes_to_host(part):
+            if part in self._node.registry.withheld or not self._goes_to_host(part):
                 await self.driver.submit(ev.PublisherLeaving(part, self._node.me))
         await self._groups.refresh(job)
         view = self._groups.view(job)
@@ -382,7 +382,7 @@ class JobService(JobViews):
             elif view["custody"] and view["custody"].get("hosted"):
                 upload["summary"] = ""
             view = with_upload(view, upload)
-            if job.id in node.book.withheld:
+            if job.id in node.registry.withheld:
                 view |= {"upload": None, "waiting": None, "reason": job.reason or WITHHELD}
             elif works_alone(view) and is_summary(view):
                 view["reason"], view["alone"] = alone_text(view, self._project_link(job.id)), True

@@ -22,10 +22,6 @@ from p2pfleet.evidence.joint_summary import joint_account
 from p2pfleet.evidence.readers import JobRows
 from p2pfleet.evidence.summary import Account, account_at
 from p2pfleet.evidence.task_summary import summary_of
-from p2pfleet.jobs.earlier_keys import archived_job
-from p2pfleet.jobs.group import unit_names
-from p2pfleet.jobs.job_note import SUBMITTED, JobNote
-from p2pfleet.jobs.task_record import Record
 from p2pfleet.node.restore import state_for
 from p2pfleet.node.rpc import rpc
 from p2pfleet.ports.bulk import Packs
@@ -37,16 +33,20 @@ from p2pfleet.ports.replies.jobs import (
     with_retries,
 )
 from p2pfleet.ports.store import StoredJob
-from p2pfleet.publisher.parts.groups import JobGroups
-from p2pfleet.publisher.results.certificates import Certificates
-from p2pfleet.publisher.results.items import JobItems
-from p2pfleet.publisher.results.outcomes import (
+from p2pfleet.publishing.node.parts.job_groups import JobGroups
+from p2pfleet.publishing.node.results.certificates import Certificates
+from p2pfleet.publishing.node.results.items import JobItems
+from p2pfleet.publishing.node.results.outcomes import (
     Followed,
     Outcomes,
 )
-from p2pfleet.publisher.results.signatures import Signatures
-from p2pfleet.publisher.results.throughput import Pace
-from p2pfleet.publisher.submit.submitter import Submitter
+from p2pfleet.publishing.node.results.signatures import Signatures
+from p2pfleet.publishing.node.results.throughput import Pace
+from p2pfleet.publishing.node.submit.submitter import Submitter
+from p2pfleet.publishing.records.earlier_keys import archived_job
+from p2pfleet.publishing.records.group import unit_names
+from p2pfleet.publishing.records.job_note import SUBMITTED, JobNote
+from p2pfleet.publishing.records.task_record import Record
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.crypto.signing import stored_manifest
 from p2pfleet.runtime.driver import Driver

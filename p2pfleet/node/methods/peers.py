@@ -24,7 +24,7 @@ from p2pfleet.ports.replies.peers import (
     PeerView,
 )
 from p2pfleet.ports.replies.requirement import Impact
-from p2pfleet.publisher.own_machines import own_machines
+from p2pfleet.publishing.node.own_machines import own_machines
 from p2pfleet.runtime.crypto.membership import opened_pages
 from p2pfleet.runtime.crypto.requirements import opened_requirement
 from p2pfleet.runtime.views.peers import ban_view, peer_view
@@ -69,7 +69,7 @@ class PeerMethods:
             row = Member(
                 peer=peer_text(peer), name=roster.name(peer), admitted=roster.member(peer), how=how
             )
-            if peer in self.driver.node.standing.workers:
+            if peer in self.driver.node.reputations.workers:
                 row["worker"] = True
             if by := roster.named.get(peer):
                 row["invitation_key"] = peer_text(by.admission.key)

@@ -34,9 +34,9 @@ class ReputationMethods:
     @rpc
     async def reputation(self, peer: str | None = None) -> list[RecordView]:
         """List all reputations, best first; or that of ``peer``, with every update to it."""
-        standing, wall_ms = self.driver.node.standing, self.clock.wall_ms()
-        peers = standing.peers() if peer is None else [given_peer(peer)]
-        views = {one: record_view(standing, one, wall_ms) for one in peers}
+        reputations, wall_ms = self.driver.node.reputations, self.clock.wall_ms()
+        peers = reputations.peers() if peer is None else [given_peer(peer)]
+        views = {one: record_view(reputations, one, wall_ms) for one in peers}
         await self.driver.durable_unless_stalled()
 
         def read() -> list[list[tuple[JobId, int, str, int]]]:

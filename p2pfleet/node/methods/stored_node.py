@@ -22,7 +22,6 @@ from p2pfleet.core.model.capability import Capability
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.node import Node
-from p2pfleet.jobs.job_note import SUBMITTED
 from p2pfleet.node.data_dir import DEFAULT_NETWORK, remembered_network
 from p2pfleet.node.jobs.job_views import JobViews
 from p2pfleet.node.methods.reputation import ReputationMethods
@@ -31,6 +30,7 @@ from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.node.restore import restore
 from p2pfleet.node.rpc import rpc_methods
 from p2pfleet.ports.bulk import Packs
+from p2pfleet.publishing.records.job_note import SUBMITTED
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.crypto.signing import Signer
 from p2pfleet.runtime.disk import DiskWatch

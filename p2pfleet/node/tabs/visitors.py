@@ -78,7 +78,7 @@ class Visitors:
         """Describe the gateway for JSON; ``None`` unless it serves visitors."""
         if not self._serving:
             return None
-        online, outlook = len(self._driver.node.visits), self._outlook
+        online, outlook = len(self._driver.node.gateway.visits), self._outlook
         return Tabs(online, outlook.download_bytes(), self._engine_failed, outlook.no_job_suits)
 
     async def run(self, *, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
@@ -141,7 +141,7 @@ class Visitors:
         self._engine_failed = not fetched
 
     async def _save(self, file: BlockFile) -> None:
-        blocks = self._driver.node.blocks
+        blocks = self._driver.node.gateway.blocks
         await file.save(blocks.secret, blocks.current(time.time_ns() // 10**6))
 
     async def serve(self, tab: Tab) -> None:
@@ -226,7 +226,7 @@ class Visitors:
         self._sessions = {
             k: one for k, one in self._sessions.items() if now < one.used_at + RESUME_S
         }
-        needed = {one.key.peer for one in self._sessions.values()}.union(node.visits)
+        needed = {one.key.peer for one in self._sessions.values()}.union(node.gateway.visits)
         needed.update(*(job.visitors.workers for job in node.jobs.values() if job.visitors))
         for peer in keys.keys() - needed:
             del keys[peer]

@@ -46,7 +46,6 @@ from p2pfleet.runtime.crypto.private_jobs import KeyBox
 from p2pfleet.runtime.crypto.signing import Signer
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.executor.batcher import Batcher, Failed, Work
-from p2pfleet.runtime.executor.batches import WITHHELD
 from p2pfleet.runtime.executor.blobs.hosting import HostView, Opening, Openings
 from p2pfleet.runtime.executor.blobs.serving import BlobServing
 from p2pfleet.runtime.executor.blobs.storage_challenges import UNASKED, StorageChallenges
@@ -64,6 +63,7 @@ from p2pfleet.runtime.executor.pipeline import JobPipeline
 from p2pfleet.runtime.executor.pipeline.job import OpenedJob, PipelineContext
 from p2pfleet.runtime.executor.pipeline.queue import GONE
 from p2pfleet.runtime.executor.pipeline.workload import ONE_THREAD, Workload, workload_of
+from p2pfleet.runtime.executor.run_units import WITHHELD
 from p2pfleet.runtime.executor.tabs.tab_runner import Outdated, TabRunner
 from p2pfleet.runtime.executor.tabs.visitors import VisitorRuns
 from p2pfleet.runtime.executor.unit_keys import (

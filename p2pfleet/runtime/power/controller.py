@@ -105,7 +105,7 @@ class PowerController:
         clock: The policy's clock. In a replay it runs ``rate`` times as fast as real time.
         tell: Passes a changed permission to the core.
         units: Counts the units in progress.
-        book: Stores the owner's order and the energy used.
+        store: Stores the owner's order and the energy used.
         node_clock: The core's clock, if it is not ``clock``.
         heard: Receives a copy of every reading.
         traffic: Follows the traffic limits, and says when they leave no room for work.
@@ -121,7 +121,7 @@ class PowerController:
         actuator: Actuator,
         tell: Callable[[Event], Awaitable[None]],
         units: Callable[[], int],
-        book: PolicyStateStore,
+        store: PolicyStateStore,
         departures: Sequence[Departure] = (),
         rate: float = 1.0,
         node_clock: Clock | None = None,
@@ -146,7 +146,7 @@ class PowerController:
         self._actuator = actuator
         self._tell = tell
         self._units = units
-        self._book = book
+        self._store = store
         self._departures = tuple(departures)
         self._energy = Energy()
         self._permission = FREE
@@ -300,7 +300,7 @@ class PowerController:
 
     async def load(self) -> None:
         """Restore the owner's order and the energy used. Raises :class:`P2pfleetError`."""
-        kept = await trio.to_thread.run_sync(self._book.load)
+        kept = await trio.to_thread.run_sync(self._store.load)
         self.order, self._energy, self._saved = kept.order, Energy(used=kept.used), kept
         self._saved_at = self.now()
 
@@ -416,7 +416,7 @@ class PowerController:
         self._saved_at = self.now()
         kept = Kept(self.order, self._energy.used)
         if kept != self._saved:
-            await trio.to_thread.run_sync(self._book.save, kept)
+            await trio.to_thread.run_sync(self._store.save, kept)
             self._saved = kept
 
 

@@ -21,12 +21,12 @@ def _host_text(node: Node) -> str:
     text = f"this host runs no units; open jobs kept: {sum(j.joined for j in node.jobs.values())}"
     if archived := sum(job.archive is not None and job.joined for job in node.jobs.values()):
         text += f", {archived} of them only on disk, where browser tabs cannot help"
-    if node.book.kept:
-        text += f"; expired jobs whose results wait: {len(node.book.kept)}"
-    if len(node.membership.connected) >= (places := node.places.own.places):
+    if node.registry.kept:
+        text += f"; expired jobs whose results wait: {len(node.registry.kept)}"
+    if len(node.membership.connected) >= (places := node.hosts.places.own.places):
         text += f"; all its {places:,} places are taken"
     publishers = {job.manifest.publisher for job in node.jobs.values()}
-    if len(node.jobs) >= JOBS_MAX or any(map(node.book.full_for, publishers)):
+    if len(node.jobs) >= JOBS_MAX or any(map(node.registry.full_for, publishers)):
         text += (
             f"; it has reached its limit of {JOBS_A_PUBLISHER} open jobs and parts for a "
             f"publisher, or {JOBS_MAX} in all, so collect or cancel some"
@@ -54,8 +54,8 @@ def idle_reason(node: Node) -> str:
     """Return why the node computes nothing, or an empty string if it is working."""
     if node.permission.action != "run":
         return node.permission.reason
-    if node.hindered:
-        return f"paused: {node.hindered}"
+    if node.disk_trouble:
+        return f"paused: {node.disk_trouble}"
     if node.is_host:
         return _host_text(node)
     if node.slots == 0:

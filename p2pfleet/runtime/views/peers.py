@@ -24,15 +24,15 @@ MEANINGS = {
 }
 
 
-def record_view(standing: ReputationTable, peer: PeerId, wall_ms: int = 0) -> RecordView:
+def record_view(reputations: ReputationTable, peer: PeerId, wall_ms: int = 0) -> RecordView:
     """Describe a peer's reputation over all model classes, and any proven fault."""
-    record = standing.record(peer)
-    classes = sorted(name for name, other in standing.current if other == peer)
-    votes = any(standing.served(peer, name, wall_ms) for name in classes or [""])
-    trusted = is_trusted(record, trusted_checks(TRUSTED_STOP)) and peer not in standing.visitors
+    record = reputations.record(peer)
+    classes = sorted(name for name, other in reputations.current if other == peer)
+    votes = any(reputations.served(peer, name, wall_ms) for name in classes or [""])
+    trusted = is_trusted(record, trusted_checks(TRUSTED_STOP)) and peer not in reputations.visitors
     status = "on probation" if on_probation(record) else "trusted" if trusted else "newcomer"
-    status = "own machine" if peer in standing.own_machines() else status
-    checks = {name: standing.record(peer, name).checks for name in classes}
+    status = "own machine" if peer in reputations.own_machines() else status
+    checks = {name: reputations.record(peer, name).checks for name in classes}
     if default := [checks[name] for name in classes if family(name) == "any"]:
         checks["any"] = max(default)
     return {
@@ -43,7 +43,7 @@ def record_view(standing: ReputationTable, peer: PeerId, wall_ms: int = 0) -> Re
         "vote": votes,
         "status": status if votes else "ignored",
         "checks": checks,
-        "fault": standing.proved.get(peer),
+        "fault": reputations.proved.get(peer),
     }
 
 
@@ -64,7 +64,7 @@ def story_view(story: list[tuple[JobId, int, str, int]]) -> list[EventView]:
 def peer_view(node: Node, connected: Connected) -> PeerView:
     """Describe a connected peer: how it was found, its signed record and its reputation here."""
     record = node.membership.records.get(connected.peer)
-    view = record_view(node.standing, connected.peer)
+    view = record_view(node.reputations, connected.peer)
     described: PeerView = {
         "peer": view["peer"],
         "address": connected.address,

@@ -20,9 +20,9 @@ from p2pfleet.core.rules.commitment import commitment, seed_hash
 from p2pfleet.core.state.job.job import Job
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.verified import VerifiedRecord
-from p2pfleet.sim.batches import Lie
 from p2pfleet.sim.compute import NETWORK, OUTPUT_BYTES, output_of
 from p2pfleet.sim.machine import Behaviour, Machine
+from p2pfleet.sim.outputs import Lie
 from p2pfleet.sim.signatures import opened, peer_of, seal
 
 STEP_MS = 250

@@ -57,9 +57,9 @@ class Durability(Checker):
         node, disk = machine.node, machine.disk
         if node is None or not node.restored:
             return
-        if disk.records != node.standing.totals:
+        if disk.records != node.reputations.totals:
             self.violated(machine.name, "its reputation records differ from those on disk")
-        if sorted(disk.proofs) != sorted(node.standing.proved):
+        if sorted(disk.proofs) != sorted(node.reputations.proved):
             self.violated(machine.name, "its proofs of faults differ from those on disk")
         for job_id, job in node.jobs.items():
             if job_id not in disk.jobs:
@@ -68,7 +68,7 @@ class Durability(Checker):
             saved = disk.jobs[job_id]
             moves = {
                 (unit, peer): kind
-                for peer, kinds in node.standing.updates.get(job_id, {}).items()
+                for peer, kinds in node.reputations.updates.get(job_id, {}).items()
                 for unit, kind in kinds.items()
             }
             if saved.moves != moves:

@@ -64,11 +64,11 @@ class Invariants(Checker):
 
     def recount(self, machine: Machine, node: Node) -> None:
         """Recompute the node's counters from its state, and compare them."""
-        if set(node.book.open) & set(node.book.ended):
+        if set(node.registry.open) & set(node.registry.ended):
             self.violated(machine.name, "a job is open and ended")
         for job in node.jobs.values():
             self._job(machine, job)
-        for (_, peer), record in node.standing.current.items():
+        for (_, peer), record in node.reputations.current.items():
             if record.agreed < 0 or record.contradicted < 0 or record.milli < 0:
                 name = self.cluster.world.party(peer).name
                 self.violated(machine.name, f"its record of {name} is negative")

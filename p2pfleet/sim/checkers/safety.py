@@ -95,7 +95,7 @@ class Safety(Checker):
                     if other.honest and kind in CAUGHT:
                         text = f"penalised an honest node, {other.name}: {kind}"
                         self.violated(machine.name, text, job, unit)
-            for peer in sorted(machine.node.standing.proved):
+            for peer in sorted(machine.node.reputations.proved):
                 other = self.cluster.world.party(peer)
                 if other.honest:
                     self.violated(machine.name, f"has a proof against an honest node, {other.name}")

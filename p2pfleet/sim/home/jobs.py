@@ -15,9 +15,9 @@ from p2pfleet.core.model.job import MAX_PACKS, MAX_WEIGHT_BLOB_BYTES, RunOptions
 from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.rules import shards, terms
 from p2pfleet.core.state.job import neighbours
-from p2pfleet.sim.batches import ANSWER_TOKENS
 from p2pfleet.sim.home.setting import Setting, Workload
 from p2pfleet.sim.home.transfers import Blob
+from p2pfleet.sim.outputs import ANSWER_TOKENS
 
 # A test compares these with the packer's and the executor's, which the simulator cannot import.
 PACK_BYTES = 32 * 2**20

@@ -283,7 +283,7 @@ class Home(Cluster, Witness):
         self._prepared += prepared
         if not self._prepared or self.kernel.now < self.laptop.wakes_at:
             return
-        if not all(map(self.laptop.node.book.knows, self._unsettled)):  # its thread is behind
+        if not all(map(self.laptop.node.registry.knows, self._unsettled)):  # its thread is behind
             self.kernel.later(OFFER_MS // 10, self._offer)
         elif (found := outlook(self.laptop.node, self._unsettled)).wants_part:
             rows, self._prepared = self._prepared, 0
@@ -294,7 +294,7 @@ class Home(Cluster, Witness):
         laptop, world = self.laptop, self.world
         assert laptop.node is not None
         seen, salt = laptop.node.crowd(), self.kernel.random.randbytes(16)
-        records = laptop.node.standing.listed(Trust().model_class)
+        records = laptop.node.reputations.listed(Trust().model_class)
         known = {one.peer: one.checks for one in records}
         checks = tuple(known.get(peer, 0) for peer in sorted(laptop.node.membership.volunteers()))
         is_counted = self.published or self.workload.check_share  # only prompts are counted first

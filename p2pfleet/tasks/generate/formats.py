@@ -14,10 +14,10 @@ from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.tasks.generate.choices import read_choices
 from p2pfleet.tasks.generate.fields import ANSWER
 from p2pfleet.tasks.masks import ANY_OBJECT, check_schema
+from p2pfleet.tasks.masks.answer_values import Reader
 from p2pfleet.tasks.masks.dialects import from_pydantic
-from p2pfleet.tasks.masks.drafts import Normalized, validator
-from p2pfleet.tasks.masks.reading import Reader
 from p2pfleet.tasks.masks.schema import Plan, plan_of
+from p2pfleet.tasks.masks.schema_versions import Normalized, validator
 from p2pfleet.tasks.sources import BadItem
 from p2pfleet.tasks.text.chat_template import Messages
 from p2pfleet.tasks.text.encoder import read_text_file

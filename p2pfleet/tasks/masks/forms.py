@@ -9,7 +9,7 @@ from itertools import combinations
 from typing import Any
 
 from p2pfleet.tasks.masks.dialects import compiled
-from p2pfleet.tasks.masks.drafts import Schema, fits, refusal
+from p2pfleet.tasks.masks.schema_versions import Schema, fits, refusal
 
 FORMS_MAX = 4_096
 LOST = "lost"

@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from p2pfleet.core.errors import P2pfleetError, usage_error
-from p2pfleet.tasks.masks.drafts import Normalized, refusal, validator
+from p2pfleet.tasks.masks.schema_versions import Normalized, refusal, validator
 from p2pfleet.tasks.masks.strings import estimated_states
 from p2pfleet.tasks.masks.table import STATES_MAX, byte_automaton
 from p2pfleet.tasks.masks.translation import EFFORTS, REGEX_MAX, Translation

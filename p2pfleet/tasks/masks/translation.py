@@ -11,9 +11,9 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.tasks.masks.drafts import BY_TYPE, Schema, fits, refusal
 from p2pfleet.tasks.masks.forms import LOST, forms_of, item, listed, with_tags
 from p2pfleet.tasks.masks.numbers import multiples_regex, number_regex
+from p2pfleet.tasks.masks.schema_versions import BY_TYPE, Schema, fits, refusal
 from p2pfleet.tasks.masks.strings import (
     CHARACTER,
     COUNTED_CHARACTER,

@@ -42,7 +42,7 @@ from p2pfleet.testnet.scenarios.groups import (
 )
 
 if TYPE_CHECKING:
-    from p2pfleet.jobs.request import SubmitRequest
+    from p2pfleet.publishing.records.request import SubmitRequest
 
 UNITS_MAX = 100_000
 INPUTS_MAX = 10_000
@@ -148,7 +148,7 @@ class NetworkScenario(_Nodes, frozen=True, kw_only=True):
 
     def request(self) -> SubmitRequest:
         """Return the submit request for the job."""
-        from p2pfleet.jobs.request import SubmitRequest
+        from p2pfleet.publishing.records.request import SubmitRequest
 
         # Expectations count executions and votes by unit.
         return SubmitRequest.from_flat({**msgspec.to_builtins(self.job), "batch": 1})
@@ -244,7 +244,7 @@ def _section(kind: type[Any], table: Any, where: str, mistakes: list[str]) -> An
 
 def _contradictions(scenario: NetworkScenario) -> list[str]:
     """Return the errors that involve several values, each of which is valid alone."""
-    from p2pfleet.publisher.submit.submission import stop_of
+    from p2pfleet.publishing.node.submit.submission import stop_of
     from p2pfleet.tables.inputs import parse_split
 
     job = scenario.job

@@ -17,7 +17,7 @@ from p2pfleet.adapters.browser import http
 from p2pfleet.adapters.browser.limits import Quota
 from p2pfleet.config.page import PageConfig
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.node.project.web.certificate import HTTP_PORT, LOCAL_RETRY_S, Renewal
+from p2pfleet.node.project.web.tls_certificate import HTTP_PORT, LOCAL_RETRY_S, Renewal
 from p2pfleet.system import listen
 from p2pfleet.ui.public.limits import Clients
 

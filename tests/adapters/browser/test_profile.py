@@ -11,11 +11,11 @@ from unittest.mock import Mock
 import pytest
 
 from p2pfleet.adapters.browser import current_chromium, run_chromium
-from p2pfleet.cli.doctor.gpu import gpu
-from p2pfleet.cli.node.systemd_unit import unit_text
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.doctor.gpu import gpu
 from p2pfleet.node.tabs import gpu_probe, own_pages
 from p2pfleet.ports.tabs import GpuAdapter
+from p2pfleet.service.systemd_unit import unit_text
 from p2pfleet.system import browsers
 from p2pfleet.system.linux import snaps
 from tests.sandbox.guarded import guarded
@@ -51,7 +51,7 @@ def ubuntu(tmp_path, monkeypatch):
 @guarded()
 async def test_node_and_doctor_use_a_folder_that_the_browser_can_write(ubuntu, monkeypatch, name):
     monkeypatch.setenv("CHROMIUM", str(ubuntu / name))
-    monkeypatch.setattr("p2pfleet.cli.doctor.gpu.open_executors", lambda *_, **how: nullcontext())
+    monkeypatch.setattr("p2pfleet.doctor.gpu.open_executors", lambda *_, **how: nullcontext())
     (data := ubuntu / "home/.local/share/p2pfleet").mkdir(parents=True)
     with pytest.raises(P2pfleetError) as raised:
         async with run_chromium("http://127.0.0.1/", data / "browser"):

@@ -8,7 +8,7 @@ import pytest
 import trio
 from multiaddr import Multiaddr
 
-from p2pfleet.adapters.network import copies
+from p2pfleet.adapters.network import duplicate_key as copies
 from p2pfleet.adapters.network.identity import library_id
 from p2pfleet.adapters.network.nat.circuit import finish
 from p2pfleet.adapters.network.streams import open_stream, read_exactly

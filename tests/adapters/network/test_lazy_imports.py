@@ -52,7 +52,8 @@ def test_the_testnet_fork_server_loads_the_network_without_the_http_clients() ->
 def test_a_node_does_not_import_libp2p_before_it_opens_the_network() -> None:
     """An earlier import would bring the HTTP clients with it."""
     script = (
-        "import sys, p2pfleet.node.app, p2pfleet.api.client, p2pfleet.client.task_request\n"
+        "import sys, p2pfleet.node.app, p2pfleet.api.client\n"
+        "import p2pfleet.publishing.command.task_request\n"
         "print(sorted({'libp2p', 'httpx', 'requests'} & set(sys.modules)))"
     )
     assert subprocess.check_output([sys.executable, "-c", script], text=True).strip() == "[]"

@@ -103,7 +103,7 @@ def test_work_stops_within_a_second_and_before_the_link_goes(tmp_path, monkeypat
             VEHICLE, [car, OwnUse(meter, lambda: 0, car.rate)], car.clock, rate=car.rate,
             node_clock=car.clock, tell=tell, units=lambda: 0,
             actuator=SimpleNamespace(act=lambda _: None, set_share=lambda _: None),
-            book=SimpleNamespace(load=Kept, save=lambda _: None),
+            store=SimpleNamespace(load=Kept, save=lambda _: None),
         )  # fmt: skip
         async with trio.open_nursery() as nursery:
             await nursery.start(controller.run)

@@ -77,7 +77,7 @@ class Garage:
         node = Node()
         self.controller = PowerController(
             msgspec.structs.replace(self.preferences, **changes), [self.telemetry], self,
-            actuator=node, tell=node.tell, units=lambda: 0, book=PolicyStateFile(self.folder),
+            actuator=node, tell=node.tell, units=lambda: 0, store=PolicyStateFile(self.folder),
         )  # fmt: skip
         async with trio.open_nursery() as nursery:
             await nursery.start(self.controller.run)

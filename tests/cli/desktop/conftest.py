@@ -7,5 +7,5 @@ import pytest
 def user(tmp_path, monkeypatch):
     for kind in ("CONFIG", "DATA", "STATE"):
         monkeypatch.setenv(f"XDG_{kind}_HOME", str(tmp_path / "user" / kind.lower()))
-    monkeypatch.setattr("p2pfleet.cli.node.service.SYSTEM_UNITS", tmp_path / "user" / "system")
+    monkeypatch.setattr("p2pfleet.service.systemd.SYSTEM_UNITS", tmp_path / "user" / "system")
     return tmp_path / "user"

@@ -7,8 +7,8 @@ from click.testing import CliRunner
 
 from p2pfleet.cli.desktop import background
 from p2pfleet.cli.main import cli
-from p2pfleet.cli.node import login_service, service
 from p2pfleet.core.rules.required import Required
+from p2pfleet.service import installed, login_service, systemd
 from tests.cli.conftest import document
 from tests.support.cli.machine import TOOL, headless, project, sandbox
 
@@ -28,7 +28,7 @@ def join(home, user, tmp_path, monkeypatch):
     sandbox(monkeypatch, "A")
     monkeypatch.setattr("p2pfleet.cli.project.join.ask_profile", lambda _: "volunteer")
     monkeypatch.setattr(os, "getppid", lambda: 2)
-    monkeypatch.setattr(service, "wait_until_ready", lambda _: None)
+    monkeypatch.setattr("p2pfleet.cli.desktop.background.wait_until_ready", lambda _: None)
     monkeypatch.setattr(login_service.LoginService, "_start", lambda _: "")
     monkeypatch.setattr("p2pfleet.cli.node.run.run_node", lambda *_, **__: foreground.append(1))
 
@@ -105,10 +105,10 @@ def test_join_says_that_a_newer_release_is_required(join, tmp_path):
 
 
 def test_root_gets_a_system_unit_for_the_systems_folder(join, home, user, monkeypatch):
-    for module in (background, service):
+    for module in (background, systemd):
         monkeypatch.setattr(module, "STATE_FOLDER", home)
         monkeypatch.setattr(module, "is_root", lambda: True)
-    monkeypatch.setattr(service, "_check_visible", lambda *_: None)
+    monkeypatch.setattr(systemd, "_check_visible", lambda *_: None)
     assert join("y\n\n").installed == {UNIT}
     assert "DynamicUser=yes" in (user / "system" / UNIT).read_text()
 
@@ -124,4 +124,4 @@ def test_a_container_a_slurm_job_and_a_second_folder_run_in_the_terminal(join, h
     join("\n")
     done = join("y\n\n", "--data-dir", "second")
     assert (done.foreground, "another data folder" in done.stderr) == (3, True)
-    assert service.service_of(home)
+    assert installed.service_of(home)

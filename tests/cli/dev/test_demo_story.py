@@ -5,9 +5,9 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from p2pfleet.cli.dev import demo_story
-from p2pfleet.cli.dev.demo_story import QUORUM, Story, cast_of
-from p2pfleet.local.records import NodeRecord, choose_roles
+from p2pfleet.local.testnet_file import NodeRecord, choose_roles
+from p2pfleet.testnet.demo import story as demo_story
+from p2pfleet.testnet.demo.story import QUORUM, Story, cast_of
 
 
 @pytest.mark.parametrize(

@@ -20,7 +20,7 @@ from p2pfleet.config.network_file import load_network
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.local import cluster
 from p2pfleet.local.cars import script_of
-from p2pfleet.local.records import Layout, layout_of, load_records
+from p2pfleet.local.testnet_file import Layout, layout_of, load_records
 from p2pfleet.system import sessions as processes
 from p2pfleet.system.sessions import ProcessName, is_alive, name_process, stop_processes
 from tests.cli.conftest import Invoke, document

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 from p2pfleet.cli.dev.testnet_publication import publish_there
 from p2pfleet.cli.output import Output
-from p2pfleet.publisher.submit.submission import SubmitRequest
 from tests.cli.fake_node import DONE, JOB, OTHER, SUBMITTED, FakeNode, Refusal
+from tests.support.requests import flat_request
 
 
 def test_results_are_collected_once_a_restarted_publisher_answers(
@@ -24,7 +24,7 @@ def test_results_are_collected_once_a_restarted_publisher_answers(
     network = Mock(nodes=[Mock(peer=OTHER, publisher=False)])
     network.folder.return_value, network.ask.return_value = home, DONE
     plan = Mock(publisher=Mock(away=False), expect=Mock(within_s=60))
-    request = SubmitRequest(model="model.onnx", inputs=("in.npz",), name="model")
+    request = flat_request(model="model.onnx", inputs=("in.npz",), name="model")
 
     published = publish_there(
         Output(), network, 1, Mock(waits=False), request, tmp_path / "out", plan, Mock()

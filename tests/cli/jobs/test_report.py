@@ -11,9 +11,9 @@ import pytest
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.model.ids import peer_text, sha256
 from p2pfleet.core.model.network import NetworkParameters
-from p2pfleet.jobs.group import JobGroup, Member
-from p2pfleet.jobs.task_record import Part, Record
-from p2pfleet.publisher.parts.view import retried_view, task_view
+from p2pfleet.publishing.node.parts.view import retried_view, task_view
+from p2pfleet.publishing.records.group import JobGroup, Member
+from p2pfleet.publishing.records.task_record import Part, Record
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import JOB, SUBMITTED, FakeNode, job
 from tests.spec.folders import PUBLISHER, Folder, sign

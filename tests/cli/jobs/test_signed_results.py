@@ -25,8 +25,8 @@ from p2pfleet.core.model.job import Confidence, Trust
 from p2pfleet.core.model.network import NetworkParameters
 from p2pfleet.core.wire.messages import Sealed
 from p2pfleet.evidence.basis import checked_basis
-from p2pfleet.evidence.batches import Batching
 from p2pfleet.evidence.folder import check_results_folder
+from p2pfleet.evidence.item_numbers import Batching
 from p2pfleet.evidence.reader import read_manifest, signed_retry
 from p2pfleet.evidence.report import evidence
 from p2pfleet.evidence.report.facts import facts_of

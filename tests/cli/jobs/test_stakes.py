@@ -14,12 +14,12 @@ from p2pfleet.core.effects import CloseJob, SaveJob
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.core.wire.messages import KeptManifest, job_id
-from p2pfleet.jobs.group import JobGroup, Member
-from p2pfleet.jobs.job_note import SUBMITTED, JobNote, RetryOf
-from p2pfleet.jobs.task_record import VERSION, Origin, Part, Record, Segment
 from p2pfleet.node.data_dir import join_network
 from p2pfleet.node.project.owner.records import folder_key
-from p2pfleet.publisher.parts.view import retried_view, task_view
+from p2pfleet.publishing.node.parts.view import retried_view, task_view
+from p2pfleet.publishing.records.group import JobGroup, Member
+from p2pfleet.publishing.records.job_note import SUBMITTED, JobNote, RetryOf
+from p2pfleet.publishing.records.task_record import VERSION, Origin, Part, Record, Segment
 from p2pfleet.tables.inputs.row_index import RowIndexWriter, row_index_path
 from tests.cli.conftest import document
 from tests.cli.fake_node import DONE, JOB, OTHER, job

@@ -625,7 +625,7 @@ def test_an_interrupted_submit_says_how_the_job_goes_on(
 
 HANGING = """
 import sys
-from p2pfleet.cli import embedded
+from p2pfleet.local import embedded
 from p2pfleet.cli.jobs import waiting
 from p2pfleet.cli.main import main
 from tests.cli.fake_node import DONE, job

@@ -13,13 +13,12 @@ import trio
 
 from p2pfleet.cli.jobs import publication
 from p2pfleet.cli.jobs.local_network import _command_key
-from p2pfleet.client.single_file import JobResults
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest
-from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.local.cluster import LocalNetwork
 from p2pfleet.local.nodes import network_size
 from p2pfleet.models import ModelSource
 from p2pfleet.node.data_dir import join_network
+from p2pfleet.publishing.command.single_file import JobResults
 from p2pfleet.tasks.builder import PreparedTask
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
@@ -27,6 +26,7 @@ from p2pfleet.tasks.generate import DEFAULT_ANSWER_TOKENS
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import DONE, ESTIMATE, JOB, KEPT, NETWORK, PEER, SUBMITTED, FakeNode, job
 from tests.support.cli.embedded_node import FakeApp, signal_once
+from tests.support.requests import flat_request
 
 UNREADABLE = "1 of 3 rows cannot be read."
 
@@ -56,12 +56,10 @@ def prepared(home: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...
             model_file, units, rows, "mini", 3, (), (UNREADABLE,), 1, 1, keys=folder / "keys"
         )
 
-    monkeypatch.setattr("p2pfleet.client.task_request.prepare_task", prepare)
+    monkeypatch.setattr("p2pfleet.publishing.command.task_request.prepare_task", prepare)
     monkeypatch.setattr(
-        "p2pfleet.client.task_request.find_model", lambda model, *_: ModelSource(Path(), model)
-    )
-    monkeypatch.setattr(
-        "p2pfleet.client.unfinished.EarlierTasks.first_unit_names", lambda _: {home}
+        "p2pfleet.publishing.command.task_request.find_model",
+        lambda model, *_: ModelSource(Path(), model),
     )
     Path("texts.csv").write_text("text\na\n")
     return calls
@@ -265,27 +263,6 @@ def test_local_starts_volunteers_only_on_request_and_then_leaves_the_job_to_them
     assert local.configs[0].offline == (not volunteers)
 
 
-@pytest.mark.parametrize(
-    ("command", "key"),
-    [
-        ("submit", "209a55dced60"),
-        ("embed", "da3b691880e0"),
-        ("classify", "bc94a774645d"),
-        ("rerank", "3cbf5644f068"),
-        ("generate", "34b00d4b819a"),
-    ],
-)
-def test_a_local_command_finds_the_folder_that_release_0_3_0_left(
-    command: str, key: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The keys are that release's."""
-    module = "jobs.submit" if command == "submit" else "tasks.commands"
-    found = getattr(import_module(f"p2pfleet.cli.{module}"), command)
-    with found.make_context(command, ["m", "i", "--local"]), monkeypatch.context() as patch:
-        patch.setattr("os.getcwd", lambda: "/work")
-        assert _command_key() == key
-
-
 def test_a_job_that_cannot_be_prepared_does_not_wait_for_the_local_network(
     invoke: Invoke, local: FakeApp, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -441,4 +418,22 @@ def test_ctrl_c_while_saving_keeps_the_local_job_and_no_half_written_folder(
 def test_a_local_network_fits_the_machine_and_reaches_the_quorum(
     terms: dict[str, Any], cores: int, memory_gb: int, size: tuple[int, int]
 ) -> None:
-    assert network_size(SubmitRequest(**terms), cores, memory_gb * 1024) == size
+    assert network_size(flat_request(**terms), cores, memory_gb * 1024) == size
+
+
+@pytest.mark.parametrize(
+    ("command", "key"),
+    [
+        ("submit", "209a55dced60"),
+        ("embed", "da3b691880e0"),
+        ("classify", "bc94a774645d"),
+        ("rerank", "3cbf5644f068"),
+        ("generate", "34b00d4b819a"),
+    ],
+)
+def test_a_local_command_has_the_key_that_the_releases_stored(command, key, monkeypatch):
+    module = "jobs.submit" if command == "submit" else "tasks.commands"
+    found = getattr(import_module(f"p2pfleet.cli.{module}"), command)
+    with found.make_context(command, ["m", "i", "--local"]), monkeypatch.context() as patch:
+        patch.setattr("os.getcwd", lambda: "/work")
+        assert _command_key() == key

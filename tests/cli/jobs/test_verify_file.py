@@ -28,7 +28,7 @@ from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.job import PLAIN, RunOptions
 from p2pfleet.evidence import file_evidence
 from p2pfleet.evidence.verify_file import check_file
-from p2pfleet.jobs.output_names import FORMATS
+from p2pfleet.publishing.records.output_names import FORMATS
 from p2pfleet.runtime.basis import basis_view
 from p2pfleet.tables.inputs.row_index import row_index_path
 from p2pfleet.tables.outputs import saved_cells

@@ -12,14 +12,14 @@ from typing import Any
 import pytest
 
 from p2pfleet.adapters.store import SqliteStore
-from p2pfleet.cli.doctor import membership
-from p2pfleet.cli.doctor.finding import CheckContext, Finding
 from p2pfleet.cli.network import invitations
 from p2pfleet.config.network_file import load_network
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.effects import SaveAcceptance
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.core.wire.messages import Acceptance
+from p2pfleet.doctor import membership
+from p2pfleet.doctor.finding import CheckContext, Finding
 from p2pfleet.node.data_dir import DEFAULT_NETWORK, set_up
 from p2pfleet.node.notices import invitation_problem
 from p2pfleet.node.project.folders import make_place

@@ -16,7 +16,7 @@ from p2pfleet.config.machine_share import AGREEMENT_FILE
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
-from p2pfleet.node.agreement.terms import IP_NOTE
+from p2pfleet.node.agreement.agreement_text import IP_NOTE
 from p2pfleet.node.project.joining.agreement import VERSION, Agreement
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import serving

@@ -17,7 +17,7 @@ from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.node import logs
-from p2pfleet.node.agreement import terms
+from p2pfleet.node.agreement import agreement_text as terms
 from p2pfleet.node.disk_use import reserve_for_records
 from p2pfleet.resources import resource_path
 

@@ -10,8 +10,8 @@ from xml.etree import ElementTree
 
 import pytest
 
-from p2pfleet.cli.node import login_service, supervisor
 from p2pfleet.core.errors import ExitCode, P2pfleetError
+from p2pfleet.service import login_service, supervisor
 from p2pfleet.system import files
 from p2pfleet.system.login import LaunchAgent, ScheduledTask, shell_settings
 from tests.cli.conftest import Invoke, document

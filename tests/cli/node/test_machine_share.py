@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from p2pfleet.cli.node.systemd_unit import unit_text
 from p2pfleet.config.machine_share import MachineShare, share_of
 from p2pfleet.config.node_file import load_config
 from p2pfleet.node.settings import Settings
+from p2pfleet.service.systemd_unit import unit_text
 from tests.cli.conftest import Invoke, document
 from tests.support.cli.machine import NO_LIMITS, Started, earnest, machine, started, used
 
@@ -126,9 +126,9 @@ def test_a_unit_may_not_get_more_than_all_units(invoke: Invoke, earnest: Path) -
 
 
 def test_doctor_judges_the_total(invoke: Invoke, monkeypatch: pytest.MonkeyPatch) -> None:
-    from p2pfleet.cli.doctor.machine import memory
+    from p2pfleet.doctor.machine import memory
 
-    monkeypatch.setattr("p2pfleet.cli.doctor.machine.memory_limits_ignored", lambda: False)
+    monkeypatch.setattr("p2pfleet.doctor.machine.memory_limits_ignored", lambda: False)
     invoke("init")
     context = SimpleNamespace(config=load_config(None), status=None)
     assert memory(context).level == "ok"

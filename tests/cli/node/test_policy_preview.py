@@ -15,8 +15,8 @@ from xml.etree import ElementTree
 
 import pytest
 
-from p2pfleet.cli.picture_file import CONVERTERS
 from p2pfleet.core.errors import ExitCode
+from p2pfleet.energy.preview.picture_file import CONVERTERS
 from p2pfleet.resources import resource_path
 from tests.cli.conftest import Invoke, document
 

@@ -4,10 +4,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from p2pfleet.cli.doctor import machine
-from p2pfleet.cli.doctor.finding import CheckContext
 from p2pfleet.cli.node import run
 from p2pfleet.config.node_file import load_config
+from p2pfleet.doctor import machine
+from p2pfleet.doctor.finding import CheckContext
 from p2pfleet.node.settings import Settings
 from p2pfleet.runtime.power import priority
 from tests.support.cli.machine import earnest, sandbox, started  # noqa: F401

@@ -11,10 +11,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2pfleet.cli.node import service
-from p2pfleet.cli.node.systemd_unit import STATE_FOLDER, unit_paths, unit_text
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.service import systemd
+from p2pfleet.service.systemd_unit import STATE_FOLDER, unit_paths, unit_text
 from tests.cli.conftest import Invoke, document
 from tests.cli.fake_node import serving
 from tests.support.cli.machine import TOOL, headless
@@ -33,7 +33,7 @@ def calls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, invoke: Invoke) -> Pa
     monkeypatch.setenv("CALLS", str(tmp_path / "calls"))
     monkeypatch.setenv("FAILS", "is-active")
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
-    monkeypatch.setattr(service, "SYSTEM_UNITS", tmp_path / "system")
+    monkeypatch.setattr(systemd, "SYSTEM_UNITS", tmp_path / "system")
     headless(monkeypatch, tmp_path)
     assert invoke("init").exit_code == 0
     return tmp_path / "calls"
@@ -98,9 +98,9 @@ def test_a_system_unit_runs_as_the_folders_owner_and_never_as_root(
     if os.geteuid() == 0:
         assert "belongs to root" in invoke(*install).stderr
         os.chown(home, 1234, 1234)
-    monkeypatch.setattr(service, "_PRIVATE", (str(tmp_path),))
+    monkeypatch.setattr(systemd, "_PRIVATE", (str(tmp_path),))
     assert "cannot see" in invoke(*install).stderr
-    monkeypatch.setattr(service, "_PRIVATE", ())
+    monkeypatch.setattr(systemd, "_PRIVATE", ())
     monkeypatch.setattr(os, "geteuid", lambda: 1234)
     assert "needs root" in invoke(*install).stderr
     assert not calls.exists()
@@ -111,7 +111,7 @@ def test_a_system_unit_runs_as_the_folders_owner_and_never_as_root(
     assert {"ProtectSystem=strict", "DynamicUser=no"} <= set(lines)
     assert not any(one.startswith("ProtectProc") for one in lines), "it hides the owner's programs"
     assert calls.read_text().splitlines()[-1] == "systemctl --system restart p2pfleet.service"
-    monkeypatch.setattr(service, "_HOMES", (str(tmp_path.parent),))
+    monkeypatch.setattr(systemd, "_HOMES", (str(tmp_path.parent),))
     (tmp_path / ".identity").touch()
     assert "managed by systemd-homed" in invoke(*install).stderr
 

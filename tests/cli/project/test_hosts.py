@@ -13,8 +13,6 @@ import pytest
 from click.testing import CliRunner
 
 from p2pfleet.cli.main import cli
-from p2pfleet.cli.node import service
-from p2pfleet.cli.node.systemd_unit import unit_text
 from p2pfleet.cli.project import host as host_command
 from p2pfleet.cli.project import servers
 from p2pfleet.config.node_file import load_config
@@ -33,10 +31,12 @@ from p2pfleet.node.project.owner.host_texts import read_key, read_token
 from p2pfleet.node.project.owner.hosts import Server
 from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.node.project.web import host_folder
-from p2pfleet.node.project.web.certificate import LETS_ENCRYPT
 from p2pfleet.node.project.web.project_keeper import moved
+from p2pfleet.node.project.web.tls_certificate import LETS_ENCRYPT
 from p2pfleet.runtime.crypto.membership import listed
 from p2pfleet.runtime.crypto.signing import Signer
+from p2pfleet.service import systemd
+from p2pfleet.service.systemd_unit import unit_text
 from p2pfleet.ui.public.archive import MARK, Archive
 from tests.cli.conftest import document
 from tests.support.cli.projects import NEW, quick  # noqa: F401
@@ -59,7 +59,7 @@ def delivered(monkeypatch, request):
         "p2pfleet.cli.project.reach.deliver", lambda *a: found.append([one.page for one in a[4]])
     )
     monkeypatch.setattr(recovery, "fetch_project", no_page)
-    monkeypatch.setattr(service, "has_systemd", lambda: False)
+    monkeypatch.setattr(systemd, "has_systemd", lambda: False)
     monkeypatch.setattr(host_command, "listen", lambda *_: io.BytesIO())
     if "program" not in request.node.name:
         monkeypatch.setattr("p2pfleet.ui.public.archive.own_archive", lambda: Archive(MARK, ""))
@@ -264,7 +264,7 @@ def test_removing_an_absent_last_host_reports_what_holds_afterwards(
         sign_project(home, known.parameters, signer, time.time_ns() // 10**6, addresses=here)
 
     monkeypatch.setattr("p2pfleet.cli.project.reach.deliver", servers.deliver)
-    monkeypatch.setattr("p2pfleet.cli.embedded.supervise", node_that_reaches_nobody)
+    monkeypatch.setattr("p2pfleet.local.embedded.supervise", node_that_reaches_nobody)
     removed = invoke(*UPDATE, "--remove-host", NAME, "--page", "http://127.0.0.1:8742")
     assert [one.split("/")[4] for one in document(removed)["addresses"]] == ["4999"]
     assert f"{PAGE} was not reached" in removed.stderr

@@ -12,7 +12,7 @@ from p2pfleet.cli.project import own_certificate
 from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import usage_error
 from p2pfleet.node.project.description.source import named_source
-from p2pfleet.node.project.web.certificate import LETS_ENCRYPT
+from p2pfleet.node.project.web.tls_certificate import LETS_ENCRYPT
 from p2pfleet.ui.public.archive import own_archive
 from tests.cli.conftest import document
 from tests.support.cli.projects import NEW, quick

@@ -11,10 +11,10 @@ import zxingcpp
 from PIL import Image
 from playwright.sync_api import expect
 
-from p2pfleet.cli.dev.demo_answers import compare
 from p2pfleet.config.devices import DevicesConfig
 from p2pfleet.node.tabs import own_browser
 from p2pfleet.resources import resource_path
+from p2pfleet.testnet.demo.answers import compare
 from p2pfleet.ui.fleet import Fleet
 from p2pfleet.ui.server import serving
 from tests.adapters.browser.real_tab import CACHE, ENGINE, shows, start_tab

@@ -14,10 +14,9 @@ from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.ids import NetworkId, PeerId
 from p2pfleet.core.model.job import Limits
-from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature
-from p2pfleet.publisher.submit import conditioning
-from p2pfleet.publisher.submit.conditioning import (
+from p2pfleet.publishing.node.submit import conditioning
+from p2pfleet.publishing.node.submit.conditioning import (
     HALF_STEP,
     LONG_UNIT_MS,
     STEP,
@@ -26,12 +25,18 @@ from p2pfleet.publisher.submit.conditioning import (
     examine,
     perturb,
 )
-from p2pfleet.publisher.submit.prepare import NodeServices, PreparedJob, PublisherContext, prepare
+from p2pfleet.publishing.node.submit.prepare import (
+    NodeServices,
+    PreparedJob,
+    PublisherContext,
+    prepare,
+)
 from p2pfleet.sandbox import SandboxConfig, open_sandbox
 from tests.e2e.local import document, p2pfleet, publisher
 from tests.sandbox import models
 from tests.sandbox.guarded import guarded
 from tests.sandbox.models import arrays, bundle
+from tests.support.requests import flat_request
 from tests.support.waiting import until
 
 # At normal priority: a busy machine must not make it slow.
@@ -290,7 +295,7 @@ async def test_real_units_are_told_apart() -> None:
 async def prepared(folder: Path, model: bytes, given: dict[str, Any], **terms: Any) -> PreparedJob:
     (folder / "model.onnx").write_bytes(model)
     np.savez(folder / "first.npz", **given)
-    request = SubmitRequest(
+    request = flat_request(
         str(folder / "model.onnx"), (str(folder / "first.npz"),), "job", audit=0.1, **terms
     )
     async with open_sandbox(CONFIG) as sandbox:

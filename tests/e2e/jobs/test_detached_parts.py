@@ -8,9 +8,9 @@ import pytest
 
 from p2pfleet.cli.jobs.custody import CustodyWait
 from p2pfleet.cli.progress import _ahead
-from p2pfleet.client.host_room import check_further_part
 from p2pfleet.core.errors import ExitCode, P2pfleetError
-from p2pfleet.publisher.submit.no_volunteer_timeout import WITHHELD
+from p2pfleet.publishing.command.host_room import check_further_part
+from p2pfleet.publishing.node.submit.no_volunteer_timeout import WITHHELD
 from p2pfleet.tasks.text.encoder import TextEncoder
 from tests.e2e.hosted_locally import LocalProject
 from tests.reuse.commands import TEXTS, assert_right, command, vectors
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.e2e
 def test_all_parts_are_at_the_host_before_the_laptop_may_leave(tmp_path, monkeypatch, closed):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(TextEncoder, "window", 256)
-    monkeypatch.setattr("p2pfleet.client.task_request.DETACHED_PART_UNITS", 1)
+    monkeypatch.setattr("p2pfleet.publishing.command.task_request.DETACHED_PART_UNITS", 1)
     tiny.text_model(Path("model"))
     Path("in.txt").write_text("\n".join(TEXTS))
     with LocalProject(tmp_path, closed=closed) as project:

@@ -20,7 +20,7 @@ from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.wire.tables import decode_table
 from p2pfleet.evidence.reader import read_manifest
-from p2pfleet.publisher.parts import publisher
+from p2pfleet.publishing.node.parts import task_publisher as publisher
 from p2pfleet.tasks.pictures import encoder as pictures
 from tests.e2e.local import Testnet, node, own_jobs, p2pfleet, running_testnet
 from tests.support.e2e.jobs import SCORES, paused, picture, small_parts

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable
-from functools import partialmethod
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -34,16 +33,18 @@ from p2pfleet.core.rules.admission import ringers_hash
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import RINGERS_MAX, OpenRingers
 from p2pfleet.core.wire.tensors import decode_bundle, digest_of
-from p2pfleet.core.wire.weights_range import trailer
-from p2pfleet.jobs.keywords import request_from
-from p2pfleet.jobs.request import SubmitRequest
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, SandboxJob, TensorSpec
-from p2pfleet.publisher.submit import ringers as ringing
-from p2pfleet.publisher.submit.fingerprint import Fingerprint, SameJob
-from p2pfleet.publisher.submit.packing import read_input
-from p2pfleet.publisher.submit.prepare import NodeServices, PreparedJob, PublisherContext, prepare
-from p2pfleet.publisher.submit.ringers import Bench, Ringers, compute, how_many
-from p2pfleet.publisher.submit.submission import (
+from p2pfleet.publishing.node.submit import ringers as ringing
+from p2pfleet.publishing.node.submit.fingerprint import SameJob
+from p2pfleet.publishing.node.submit.packing import read_input
+from p2pfleet.publishing.node.submit.prepare import (
+    NodeServices,
+    PreparedJob,
+    PublisherContext,
+    prepare,
+)
+from p2pfleet.publishing.node.submit.ringers import Bench, Ringers, compute, how_many
+from p2pfleet.publishing.node.submit.submission import (
     audit_ppm,
     comparable,
     comparison_of,
@@ -52,7 +53,9 @@ from p2pfleet.publisher.submit.submission import (
     stop_of,
     window_ms,
 )
-from p2pfleet.publisher.submit.submitter import Submitter
+from p2pfleet.publishing.node.submit.submitter import Submitter
+from p2pfleet.publishing.records.keywords import request_from
+from p2pfleet.publishing.records.request import SubmitRequest
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.executor.inputs import packs_known
 from p2pfleet.sandbox import SandboxConfig, open_sandbox
@@ -60,6 +63,7 @@ from tests.e2e.local import affine_model, inputs
 from tests.sandbox import models
 from tests.sandbox.guarded import guarded
 from tests.sandbox.models import bundle
+from tests.support.requests import flat_request
 from tests.support.waiting import until
 
 CONFIG = SandboxConfig(idle=False, nice=0)
@@ -67,7 +71,7 @@ F32 = np.float32
 
 
 def request(**terms: Any) -> SubmitRequest:
-    return SubmitRequest("model.onnx", ("x.npz",), "job", **terms)
+    return flat_request("model.onnx", ("x.npz",), "job", **terms)
 
 
 def refused(call: Callable[[], Any]) -> str:
@@ -382,7 +386,7 @@ async def prepared(
     unfinished: Any = (), **terms: Any,
 ) -> PreparedJob:  # fmt: skip
     save(folder, model, given)
-    asked = SubmitRequest(
+    asked = flat_request(
         str(folder / "model.onnx"), (str(folder / "first.npz"),), "job", split="0", **terms
     )
     async with open_sandbox(CONFIG) as sandbox:
@@ -404,25 +408,13 @@ ROWS = np.random.default_rng(4).standard_normal((60, 16)).astype(F32)
 
 
 @guarded(60)
-async def test_a_job_stored_while_exact_was_the_default_is_resumed(tmp_path: Path) -> None:
+async def test_only_a_job_with_the_same_comparison_is_resumed(tmp_path: Path) -> None:
     job = (models.matmul(16), {"x": ROWS[:2]})
     exact = await prepared(tmp_path / "exact", *job, tolerance=False)
     default = await prepared(tmp_path / "default", *job, unfinished={exact.fingerprint: b"new"})
     assert (exact.manifest.comparison, default.manifest.comparison) == (Exact(), Tolerance())
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Fingerprint, "of", partialmethod(Fingerprint.of, tolerance=False))
-        old = await prepared(tmp_path / "old", *job, tolerance=False)
     with pytest.RaisesGroup(SameJob, allow_unwrapped=True, flatten_subgroups=True):
-        await prepared(tmp_path / "again", *job, unfinished={old.fingerprint: b"old"})
-
-
-@guarded(60)
-async def test_a_job_whose_model_had_no_trailer_is_resumed(tmp_path: Path) -> None:
-    model, given = models.matmul(16), {"x": ROWS[:2]}
-    old = await prepared(tmp_path / "old", model, given)
-    model += trailer(bytes(32), 1, 1)
-    with pytest.RaisesGroup(SameJob, allow_unwrapped=True, flatten_subgroups=True):
-        await prepared(tmp_path / "again", model, given, unfinished={old.fingerprint: b"old"})
+        await prepared(tmp_path / "again", *job, unfinished={default.fingerprint: b"old"})
 
 
 @guarded(60)
@@ -434,7 +426,7 @@ async def test_a_small_first_unit_does_not_shrink_the_estimate_of_the_results(
     async with open_sandbox(CONFIG) as sandbox:
         draft = await prepare(
             NodeServices(FilePacks(tmp_path / "packs", 2**30, 0), sandbox, lambda salt: salt * 2),
-            SubmitRequest(str(model), tuple(map(str, files)), "job"),
+            flat_request(str(model), tuple(map(str, files)), "job"),
             PublisherContext(NetworkId(bytes(32)), PeerId(bytes(32)), 1, lambda: 5, None),
             pin=lambda _: None,
             unfinished={},
@@ -625,7 +617,7 @@ class FakeDriver:
             snapshot_for=lambda name: (
                 SimpleNamespace(hash=bytes(31) + b"s") if name == "faces" else None
             ),
-            book=SimpleNamespace(knows=lambda _: True),
+            registry=SimpleNamespace(knows=lambda _: True),
         )
 
     def _noted(self) -> bool:

@@ -62,7 +62,7 @@ def evict(node, job):
 def model(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(TextEncoder, "window", 256)
-    monkeypatch.setattr("p2pfleet.client.task_request.DETACHED_PART_UNITS", 1)
+    monkeypatch.setattr("p2pfleet.publishing.command.task_request.DETACHED_PART_UNITS", 1)
     tiny.text_model(Path("model"))
 
 

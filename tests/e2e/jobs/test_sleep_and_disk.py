@@ -21,10 +21,10 @@ from p2pfleet import Client, Job, JobWarning, P2pfleetError
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.adapters.store import FilePacks, SqliteStore
 from p2pfleet.adapters.store.pack_index import PackIndex
-from p2pfleet.client.token_rate import TokenRate
 from p2pfleet.durable_file import explain_os_error
 from p2pfleet.node import app
 from p2pfleet.node.disk_use import open_packs
+from p2pfleet.publishing.command.token_rate import TokenRate
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.executor.output_writer import OutputWriter
 from tests.e2e.local import affine_model, p2pfleet

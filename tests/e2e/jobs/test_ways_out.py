@@ -230,7 +230,7 @@ def test_every_way_out_agrees(task, way_in, home, monkeypatch):
         said.append(
             command(kind, model, "in.parquet", *flags, "--output", "first.parquet", code=code)
         )
-        monkeypatch.setattr("p2pfleet.client.preparation.Preparation.submit", resume)
+        monkeypatch.setattr("p2pfleet.publishing.command.preparation.Preparation.submit", resume)
     elif way_in == "retried":
         options |= {"batch": 1, "budget": 6, "quorum": 2}
         monkeypatch.setattr(task_rows, "_read", retry_and_read)

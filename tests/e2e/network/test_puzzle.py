@@ -19,6 +19,7 @@ from p2pfleet.core.model.puzzle import fits
 from p2pfleet.node import app
 from p2pfleet.node.app import SubmitRequest, open_node
 from p2pfleet.resources import resource_path
+from tests.support.requests import flat_request
 
 pytestmark = pytest.mark.e2e
 
@@ -72,7 +73,7 @@ def unfitting_identity(path: Path) -> PeerId:
 
 
 def request() -> SubmitRequest:
-    return SubmitRequest(
+    return flat_request(
         model=str(DIGITS / "digits.onnx"),
         inputs=(str(DIGITS / "digits.npz"),),
         name="wanted",

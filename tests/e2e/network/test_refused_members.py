@@ -3,10 +3,10 @@
 import pytest
 import trio
 
-from p2pfleet.cli.doctor import network
-from p2pfleet.cli.doctor.finding import CheckContext
 from p2pfleet.config.editing import set_keys
 from p2pfleet.config.node_file import load_config
+from p2pfleet.doctor import network
+from p2pfleet.doctor.finding import CheckContext
 from tests.compat.released import command
 from tests.e2e.local import inputs
 from tests.ports import free_port

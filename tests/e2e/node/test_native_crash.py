@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from p2pfleet.cli.doctor.finding import CheckContext
-from p2pfleet.cli.doctor.installation import CRASH_TOLD_S, crashes
 from p2pfleet.config.network_file import save_network
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
+from p2pfleet.doctor.finding import CheckContext
+from p2pfleet.doctor.installation import CRASH_TOLD_S, crashes
 from tests.e2e.local import NodeProcess, affine_model, inputs, node, p2pfleet
 
 pytestmark = pytest.mark.e2e

@@ -12,10 +12,11 @@ import trio
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
-from p2pfleet.node.app import RunningNode, SubmitRequest, open_node
+from p2pfleet.node.app import RunningNode, open_node
 from p2pfleet.resources import resource_path
 from p2pfleet.runtime.recording import differences, replay, segments
 from tests.support.e2e.nodes import config
+from tests.support.requests import flat_request
 
 pytestmark = pytest.mark.e2e
 
@@ -41,7 +42,7 @@ def test_a_recorded_job_replays_to_the_same_effects(tmp_path: Path) -> None:
         with trio.fail_after(90):
             async with three_volunteers_and_a_publisher(tmp_path) as publisher:
                 job = await publisher.job_service.submitter.submit(
-                    SubmitRequest(
+                    flat_request(
                         model=str(DIGITS / "digits.onnx"),
                         inputs=(str(DIGITS / "digits.npz"),),
                         name="recorded",

@@ -11,7 +11,8 @@ pytestmark = pytest.mark.e2e
 
 HANGING = """
 import contextlib, trio
-from p2pfleet.cli import embedded, main
+from p2pfleet.cli import main
+from p2pfleet.local import embedded
 from p2pfleet.node import app
 embedded.CLOSE_TIMEOUT_S, open_node = 0.3, app.open_node
 

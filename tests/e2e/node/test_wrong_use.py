@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2pfleet.publisher.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
+from p2pfleet.publishing.node.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from tests.e2e.local import (
     Testnet,
     affine_model,

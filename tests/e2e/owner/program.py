@@ -19,7 +19,7 @@ from tests.archives import extract
 CHECKOUT = Path(__file__).parents[3]
 _IMPORTED = (
     "tests.e2e.forked_commands", "p2pfleet.cli.tasks.commands", "p2pfleet.cli.jobs.job",
-    "p2pfleet.cli.project.commands", "p2pfleet.cli.embedded", "p2pfleet.api.task_run",
+    "p2pfleet.cli.project.commands", "p2pfleet.local.embedded", "p2pfleet.api.task_run",
     "p2pfleet.tasks.embed", "pyarrow.parquet", "onnx", "tokenizers", "httpx", "tomlkit",
 )  # fmt: skip
 

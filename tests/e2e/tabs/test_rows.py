@@ -93,7 +93,7 @@ def test_an_output_with_one_vector_is_computed_again(birds):
 
 @pytest.mark.parametrize(("terms", "most"), [({}, 0.01), ({"max_wrong": 0.05}, 0.05)])
 def test_a_map_of_several_jobs_has_one_bound_and_one_budget(birds, monkeypatch, terms, most):
-    monkeypatch.setattr("p2pfleet.api.batching.UNITS_MAX", 400)
+    monkeypatch.setattr("p2pfleet.api.submit_batcher.UNITS_MAX", 400)
     items = [np.full((1, 2), n, np.float32) for n in range(2_000)]
     client = Client(data_dir=birds.gateway.data_dir, network=birds.network.network_file)
     with scripted_tabs(birds, [HONEST, HONEST]), client:

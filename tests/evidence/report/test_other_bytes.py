@@ -14,8 +14,8 @@ from p2pfleet.core.model.job import Exact
 from p2pfleet.evidence.joint_summary import joint_summary
 from p2pfleet.evidence.report.build import check_page, make_page
 from p2pfleet.evidence.summary import account_at
-from p2pfleet.jobs.group import JobGroup
 from p2pfleet.ports.store import StoredJob
+from p2pfleet.publishing.records.group import JobGroup
 from tests.compat.released import DATA, text_of
 from tests.spec.folders import (
     ALICE,

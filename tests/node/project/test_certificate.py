@@ -16,8 +16,8 @@ from p2pfleet.adapters import certificate_authority as authority
 from p2pfleet.adapters.certificate_authority import AuthorityError
 from p2pfleet.config.page import PageConfig
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.node.project.web import certificate
-from p2pfleet.node.project.web.certificate import Renewal
+from p2pfleet.node.project.web import tls_certificate as certificate
+from p2pfleet.node.project.web.tls_certificate import Renewal
 from tests.support.cli.projects import reply, site
 
 __all__ = ["site"]

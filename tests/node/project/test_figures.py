@@ -20,15 +20,15 @@ from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.peers.reputation import ReputationTable
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import encode
-from p2pfleet.jobs.job_note import JobNote
-from p2pfleet.jobs.task_record import Part, Record
 from p2pfleet.node.project.figures.counting import TaskCounter
 from p2pfleet.node.project.figures.page import PublicFigures, progress_of
 from p2pfleet.node.project.figures.reporter import WorkReporter
 from p2pfleet.node.project.figures.visitors import VisitorFigures
 from p2pfleet.ports.network import Received
-from p2pfleet.publisher.parts.records import TaskRecords
-from p2pfleet.publisher.submit.rows.layout import indexed_rows
+from p2pfleet.publishing.node.parts.task_records import TaskRecords
+from p2pfleet.publishing.node.submit.rows.layout import indexed_rows
+from p2pfleet.publishing.records.job_note import JobNote
+from p2pfleet.publishing.records.task_record import Part, Record
 from p2pfleet.runtime.activity import MEASURING, machine_state
 from p2pfleet.runtime.clock import SystemClock
 from p2pfleet.runtime.crypto.signing import Signer

@@ -14,14 +14,14 @@ from trio.testing import MockClock
 
 from p2pfleet import __version__
 from p2pfleet.cli.doctor import command
-from p2pfleet.cli.doctor.finding import CheckContext
-from p2pfleet.cli.doctor.hosts import hosts
 from p2pfleet.config.page import PageConfig
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import NetworkParameters
 from p2pfleet.core.rules.hosts import Host
 from p2pfleet.core.wire.messages import HostHealth, HostState
+from p2pfleet.doctor.finding import CheckContext
+from p2pfleet.doctor.hosts import hosts
 from p2pfleet.node.project.description import Project
 from p2pfleet.node.project.web import health, host_probe, host_watch
 from p2pfleet.node.project.web.host_probe import Probe
@@ -132,7 +132,7 @@ def test_a_failed_request_is_blamed_on_the_host_only_with_evidence(monkeypatch, 
 def test_doctor_asks_the_page_without_a_node(site, tmp_path, monkeypatch, status, words):
     project = signed(tmp_path, Host(HOST, site.url).entry, page=site.url)
     site.answer = lambda one: reply(one, project.document, status if "health" in one.path else 200)
-    monkeypatch.setattr("p2pfleet.cli.doctor.hosts.current_peer", lambda _: peer_text(SIGNER.peer))
+    monkeypatch.setattr("p2pfleet.doctor.hosts.current_peer", lambda _: peer_text(SIGNER.peer))
     context = CheckContext(tmp_path, SimpleNamespace(slots=0))
     lines = command._lines(trio.run(hosts, context), context)
     assert (words in lines[0], "needs attention" in lines[-1]) == (True, True)

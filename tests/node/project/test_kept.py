@@ -85,10 +85,10 @@ async def test_the_owner_takes_kept_bans_only_from_a_host_and_only_once(tmp_path
     for source, before_ms in ((OWNER, 100), (HOST, 0), (HOST, 300)):
         await owner.take(ev.BanListReceived(source, ban_list(ALICE, sequence=2), before_ms))
     await owner.take(ev.BanListReceived(HOST, ban_list(BOB), 100))
-    assert owner.node.owner_bans.bans.volunteers == (BOB, CAROL)
+    assert owner.node.ban_lists.of_owner.bans.volunteers == (BOB, CAROL)
     await owner.bans.project_unban(peer_text(BOB))
     await owner.take(ev.BanListReceived(HOST, ban_list(BOB), 100))
-    assert owner.node.owner_bans.bans.volunteers == (CAROL,)
+    assert owner.node.ban_lists.of_owner.bans.volunteers == (CAROL,)
 
 
 @trio_test()
@@ -101,9 +101,13 @@ async def test_a_restarted_host_applies_the_kept_list_and_not_the_thiefs_last(tm
     await host.bans.load()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(host.bans.run)
-        await until(lambda: HOST in host.node.host_blocks)
+        await until(lambda: HOST in host.node.ban_lists.host_blocks)
         nursery.cancel_scope.cancel()
-    assert host.node.kept_bans.bans.volunteers == host.node.bans.volunteers == (BOB,)
+    assert (
+        host.node.ban_lists.of_earlier_key.bans.volunteers
+        == host.node.ban_lists.applied.volunteers
+        == (BOB,)
+    )
 
 
 def test_the_statements_that_release_0_5_0_stored_go_by_their_signed_dates(tmp_path):

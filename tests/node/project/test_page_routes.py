@@ -8,10 +8,10 @@ from types import SimpleNamespace
 import trio
 
 from p2pfleet.adapters.network import NetworkConfig
-from p2pfleet.cli.doctor import network
-from p2pfleet.cli.doctor.finding import CheckContext
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.rules.hosts import Host
+from p2pfleet.doctor import network
+from p2pfleet.doctor.finding import CheckContext
 from p2pfleet.node.project.description import PROJECT_FILE, pins
 from p2pfleet.node.project.description.page_routes import page_routes, stored_page_routes
 from p2pfleet.node.project.web.places import with_places

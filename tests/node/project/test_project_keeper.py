@@ -27,7 +27,7 @@ from p2pfleet.node.project.description import (
 from p2pfleet.node.project.description.release import release_in, with_release
 from p2pfleet.node.project.owner import names
 from p2pfleet.node.project.web.project_keeper import LOST_S, moved
-from p2pfleet.publisher.project_terms import check_listed, project_warnings
+from p2pfleet.publishing.node.project_terms import check_listed, project_warnings
 from tests.core.bench import Bench
 from tests.core.samples import ALICE, BOB, CAPABILITY, OWNER, PAULA, description, manifest
 from tests.support.node.project import (

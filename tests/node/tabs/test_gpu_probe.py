@@ -88,7 +88,7 @@ def test_doctor_prints_the_adapter_the_verdict_and_the_rate(tmp_path, monkeypatc
         async with open_executors(CONFIG) as executors:
             yield NativeTab(executors.own)
 
-    monkeypatch.setattr("p2pfleet.cli.doctor.gpu.gpu_tab", gpu_tab)
+    monkeypatch.setattr("p2pfleet.doctor.gpu.gpu_tab", gpu_tab)
     monkeypatch.setattr(gpu_probe, "RATE_S", 0)
     done = CliRunner().invoke(cli, ["doctor", "--gpu", "--json", "--data-dir", str(tmp_path)])
     seen = {one["check"]: one["seen"] for one in json.loads(done.stdout)["checks"]}

@@ -18,7 +18,7 @@ from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.lies import Lies
 from p2pfleet.core.model.network import NetworkFile, NetworkParameters
 from p2pfleet.core.model.puzzle import fits
-from p2pfleet.core.state.node.blocks import ENTRIES_MAX, VisitorBlocks
+from p2pfleet.core.state.node.gateway_state import ENTRIES_MAX, VisitorBlocks
 from p2pfleet.core.wire.messages import Visitor
 from p2pfleet.node.app import open_node
 from p2pfleet.node.tabs import visitors
@@ -58,9 +58,9 @@ class Gateway:
 
     async def submit(self, event):
         if isinstance(event, ev.VisitorReady):
-            self.node.visits[event.peer] = event
+            self.node.gateway.visits[event.peer] = event
         else:
-            self.node.visits.pop(event.peer, None)
+            self.node.gateway.visits.pop(event.peer, None)
 
     async def visit(self, tab, seconds=1.0):
         with trio.move_on_after(seconds):
@@ -103,11 +103,14 @@ def test_a_token_moves_its_key_to_the_newer_tab_and_expires():
         async with trio.open_nursery() as nursery:
             nursery.start_soon(gateway.visit, first, 100)
             await wait_all_tasks_blocked()
-            (peer,), second = gateway.node.visits, FakeTab(secret=first.secret)
+            (peer,), second = gateway.node.gateway.visits, FakeTab(secret=first.secret)
             nursery.start_soon(gateway.visit, second)
             await wait_all_tasks_blocked()
-            assert (gateway.tabs[peer] is second, list(gateway.node.visits)) == (True, [peer])
-        assert ("another window" in first.refused, gateway.node.visits) == (True, {})
+            assert (gateway.tabs[peer] is second, list(gateway.node.gateway.visits)) == (
+                True,
+                [peer],
+            )
+        assert ("another window" in first.refused, gateway.node.gateway.visits) == (True, {})
 
         await trio.sleep(visitors.RESUME_S)
         await gateway.visit(FakeTab(secret=first.secret))
@@ -169,7 +172,7 @@ def test_a_restarted_gateway_tells_the_core_what_it_knew(tmp_path):
         async def submit(event):
             blocks.restore(event.secret, event.lies, 2**52)
 
-        gateway.submit, gateway.node.blocks = submit, blocks
+        gateway.submit, gateway.node.gateway.blocks = submit, blocks
         gateway.node.consent = SimpleNamespace(description=None, lists=None)
         gateway.visitors._config.data_dir = tmp_path
         async with trio.open_nursery() as nursery:
@@ -194,7 +197,7 @@ def test_a_gateway_that_cannot_open_its_socket_tries_again(tmp_path, monkeypatch
         return listen(file)
 
     async def test(gateway):
-        gateway.node.blocks = VisitorBlocks()
+        gateway.node.gateway.blocks = VisitorBlocks()
         gateway.node.consent = SimpleNamespace(description=None, lists=None)
         gateway.submit = AsyncMock()
         gateway.visitors._config.data_dir = tmp_path

@@ -25,7 +25,7 @@ from p2pfleet.core.wire.batches import (
 )
 from p2pfleet.core.wire.tensors import Tensor, decode_bundle, encode_bundle
 from p2pfleet.ports.sandbox import ExecutionFault
-from p2pfleet.runtime.executor.batches import OVERFLOW, run_batch, run_items, run_units
+from p2pfleet.runtime.executor.run_units import OVERFLOW, run_batch, run_items, run_units
 from p2pfleet.runtime.executor.worker_pool import KEEP_WARM_S
 from p2pfleet.sandbox import SandboxConfig, open_sandbox
 from tests.runtime.fake_sandbox import LIMITS, FakeSandbox

@@ -16,8 +16,8 @@ from p2pfleet.core.wire.batches import encode_batch
 from p2pfleet.core.wire.generation import decode_drafts, encode_drafts, with_draft
 from p2pfleet.ports.sandbox import Execution, ExecutionFault
 from p2pfleet.runtime.crypto.private_jobs import UnitCipher
-from p2pfleet.runtime.executor.batches import WITHHELD
 from p2pfleet.runtime.executor.governor import Governor
+from p2pfleet.runtime.executor.run_units import WITHHELD
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from tests.runtime.fake_sandbox import LIMITS, FakeChild, FakeSandbox
 from tests.runtime.workbench import JOB, ME, bench, job_of

@@ -20,7 +20,7 @@ from p2pfleet.core.state.node.access import Right
 from p2pfleet.core.state.node.input_routes import Route
 from p2pfleet.core.wire.inputs import ABSENT, ALONE, COMING, IN_PACK, InputsRequest
 from p2pfleet.ports.bulk import AnswerInputs, BlobNotFound, PartialBlob
-from p2pfleet.publisher.submit.packing import pack
+from p2pfleet.publishing.node.submit.packing import pack
 from p2pfleet.runtime.executor.blobs.serving import BlobServing
 from p2pfleet.runtime.executor.input_cache import INPUT_IN_MEMORY_BYTES
 from p2pfleet.runtime.executor.input_cache import InputStore as Store

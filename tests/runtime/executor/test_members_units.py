@@ -18,8 +18,8 @@ from p2pfleet.core.rules.hosts import HOST_NAME, HOST_PREFIX, MEMBERS_PREFIX
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import MemberEntry
 from p2pfleet.core.wire.tables import decode_table, for_members
-from p2pfleet.publisher.project_terms import secret_holders
-from p2pfleet.publisher.submit.submitter import Submitter
+from p2pfleet.publishing.node.project_terms import secret_holders
+from p2pfleet.publishing.node.submit.submitter import Submitter
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.crypto.signing import Signer
 from tests.core.samples import ALICE, OWNER, peer

@@ -15,8 +15,8 @@ from p2pfleet.core.model.ids import JobId, cid_from_sha256, cid_of, sha256
 from p2pfleet.core.model.job import Limits, RunOptions
 from p2pfleet.core.wire.batches import decode_batch, encode_batch
 from p2pfleet.ports.sandbox import Execution, ExecutionFault
-from p2pfleet.runtime.executor.batches import OVERFLOW, run_batch, run_items
 from p2pfleet.runtime.executor.governor import Governor
+from p2pfleet.runtime.executor.run_units import OVERFLOW, run_batch, run_items
 from p2pfleet.runtime.executor.slots import Ramp
 from p2pfleet.runtime.executor.worker_pool import WorkerPool
 from tests.runtime.fake_sandbox import LIMITS, FakeChild, FakeSandbox

@@ -11,7 +11,7 @@ from p2pfleet.core.events import UnitExecuted
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.job import RunOptions
 from p2pfleet.ports.sandbox import Execution
-from p2pfleet.runtime.executor.batches import run_items
+from p2pfleet.runtime.executor.run_units import run_items
 from tests.runtime.fake_sandbox import LIMITS, FakeChild, FakeSandbox
 from tests.runtime.workbench import JOB, ME, bench, job_of
 from tests.sandbox.guarded import guarded

@@ -16,7 +16,7 @@ from p2pfleet.core.model.job import PLAIN, Exact, RunOptions, WeightBlob
 from p2pfleet.core.model.memory import CacheSize, Sharing
 from p2pfleet.core.wire.batches import encode_batch
 from p2pfleet.ports.sandbox import Execution, ExecutionFault
-from p2pfleet.publisher.submit.generation.trial import SKETCH_TOLERANCE
+from p2pfleet.publishing.node.submit.generation.trial import SKETCH_TOLERANCE
 from p2pfleet.runtime.executor import worker_pool
 from p2pfleet.runtime.executor.governor import Governor
 from p2pfleet.runtime.executor.pipeline import workload

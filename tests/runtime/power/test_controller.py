@@ -94,7 +94,7 @@ async def controller_of(
         actuator=node,
         tell=node.tell,
         units=lambda: node.units,
-        book=PolicyStateFile(folder),
+        store=PolicyStateFile(folder),
         **how,
     )
     await controller.load()
@@ -387,7 +387,7 @@ async def test_listed_programs_are_looked_for_only_while_there_is_a_list(tmp_pat
 
     controller = PowerController(
         Preferences(pause_for_programs=("vlc", "blender")), [], MockedClock(), actuator=node,
-        tell=node.tell, units=lambda: 0, book=PolicyStateFile(tmp_path), running=running,
+        tell=node.tell, units=lambda: 0, store=PolicyStateFile(tmp_path), running=running,
     )  # fmt: skip
     async with trio.open_nursery() as nursery:
         await nursery.start(controller.run)

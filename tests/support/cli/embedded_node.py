@@ -18,7 +18,8 @@ import trio
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.comparison import OutputTolerance
-from p2pfleet.publisher.submit.submitter import answer, request_of
+from p2pfleet.publishing.node.submit.submitter import answer
+from p2pfleet.publishing.records import request as real
 from tests.cli.fake_node import DONE, JOB, job
 
 TERMS = {"stop": "quorum", "quorum": 2, "work": 7}
@@ -85,7 +86,7 @@ class EmbeddedNode:
         await trio.lowlevel.checkpoint()
         app = self._app
         if method == "submit":
-            request = request_of(params)
+            request = real.SubmitRequest.from_flat(params)
             if app.refusal is not None:
                 raise app.refusal
             app.requests.append(request)

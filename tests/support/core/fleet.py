@@ -52,8 +52,8 @@ def check_records(cluster: Cluster) -> None:
     who did nothing wrong is held to have broken the protocol."""
     for machine in cluster.machines.values():
         if machine.node is not None:
-            assert machine.node.standing.totals == machine.disk.records
-            assert machine.node.standing.proved == {}
+            assert machine.node.reputations.totals == machine.disk.records
+            assert machine.node.reputations.proved == {}
             assert machine.disk.proofs == {}
 
 

@@ -93,7 +93,7 @@ def rationed_fleet(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(TextEncoder, "window", 256)
     monkeypatch.setattr(TextEncoder, "rows_per_unit", lambda *_: ROWS_A_UNIT)
-    monkeypatch.setattr("p2pfleet.client.task_request.DETACHED_PART_UNITS", 1)
+    monkeypatch.setattr("p2pfleet.publishing.command.task_request.DETACHED_PART_UNITS", 1)
     monkeypatch.setattr("p2pfleet.cli.jobs.reattach.SETTLE_S", 0.5)
     tiny.text_model(Path("model"))
     Path("in.txt").write_text("\n".join(ROWS))

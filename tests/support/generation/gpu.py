@@ -18,7 +18,7 @@ from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.core.model.ids import cid_of
 from p2pfleet.core.model.job import Limits, RunOptions
 from p2pfleet.models.generation.decoder import store_decoder
-from p2pfleet.publisher.submit.generation.memory import with_one_cache
+from p2pfleet.publishing.node.submit.generation.memory import with_one_cache
 from p2pfleet.sandbox import open_executors
 from tests.adapters.browser.gateway import StoredBytes, gateway, loaded, work_of
 from tests.adapters.browser.real_tab import ENGINE, threaded_browser

@@ -7,7 +7,7 @@ import pytest
 
 from p2pfleet.core.model.job import Limits, RunOptions
 from p2pfleet.core.wire.generation import prompt_bundle
-from p2pfleet.publisher.submit.generation.trial import SKETCH_TOLERANCE
+from p2pfleet.publishing.node.submit.generation.trial import SKETCH_TOLERANCE
 from p2pfleet.runtime.executor.comparison import verdict
 from p2pfleet.sandbox.inside.generation.caches import PaddedCache, SharedCache
 from p2pfleet.sandbox.inside.generation.native import load

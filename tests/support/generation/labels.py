@@ -6,7 +6,7 @@ import struct
 
 import pytest
 
-from p2pfleet.publisher.submit.generation.trial import CHOICES_TOLERANCE
+from p2pfleet.publishing.node.submit.generation.trial import CHOICES_TOLERANCE
 from p2pfleet.runtime.executor.comparison import verdict
 from p2pfleet.sandbox.inside.generation.tree_cache import TreeCache
 from tests.generation import masked

@@ -23,14 +23,15 @@ from p2pfleet.core.rules.required import Required
 from p2pfleet.core.state.peers.reputation import ReputationTable
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest, Offer
-from p2pfleet.jobs.group import Member
 from p2pfleet.ports.sandbox import Sandbox
-from p2pfleet.publisher.submit.fitting_bench import DEFAULT_NODE
-from p2pfleet.publisher.submit.prepare import NodeServices, PreparedJob, prepare
-from p2pfleet.publisher.submit.submission import SubmitRequest
-from p2pfleet.publisher.submit.submitter import Submitter
+from p2pfleet.publishing.node.submit.fitting_bench import DEFAULT_NODE
+from p2pfleet.publishing.node.submit.prepare import NodeServices, PreparedJob, prepare
+from p2pfleet.publishing.node.submit.submission import SubmitRequest
+from p2pfleet.publishing.node.submit.submitter import Submitter
+from p2pfleet.publishing.records.group import Member
 from p2pfleet.sandbox import open_executors
 from p2pfleet.tables.inputs.row_index import row_index_path
+from tests.support.requests import flat_request
 
 ROWS = np.random.default_rng(0).normal(size=(16, 16)).astype(np.float32)
 
@@ -54,11 +55,11 @@ class Publisher:
         self.connect(current=2)
         self.node = SimpleNamespace(
             me=bytes(32), jobs={}, ended={}, clock_fault="", snapshot_for=lambda _: None,
-            book=SimpleNamespace(knows=lambda _: True), membership=self.members,
+            registry=SimpleNamespace(knows=lambda _: True), membership=self.members,
             consent=SimpleNamespace(
                 description=None, lists=lambda _: True, hosts=(), required=Required()
             ),
-            standing=ReputationTable(),
+            reputations=ReputationTable(),
             crowd=lambda: len(self.members.volunteers()), admits=bool, visits={},
             connected_hosts=tuple,
         )  # fmt: skip
@@ -113,7 +114,7 @@ class Publisher:
             else:
                 paths.append(self.files / f"in{number}.npy")
                 np.save(paths[-1], given)
-        return SubmitRequest(str(self.files / "model.onnx"), tuple(map(str, paths)), "job", **terms)
+        return flat_request(str(self.files / "model.onnx"), tuple(map(str, paths)), "job", **terms)
 
     def draft(self, model: bytes, *inputs: Any, **terms: Any) -> PreparedJob:
         draft: PreparedJob = self.run(self.submitter.draft, self.request(model, *inputs, **terms))

@@ -14,8 +14,8 @@ import pyarrow.parquet as pq
 import pytest
 from onnx import TensorProto, helper
 
-from p2pfleet.client.single_file import JobResults
 from p2pfleet.core.model.job import RunOptions
+from p2pfleet.publishing.command.single_file import JobResults
 from p2pfleet.tables.inputs.row_index import RowIndexWriter, row_index_path
 from tests.evidence.served import Served
 from tests.evidence.stored_job import bundle

@@ -13,16 +13,17 @@ import trio
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.core.model.ids import JobId, cid_of, sha256
 from p2pfleet.core.wire.codec import encode
-from p2pfleet.jobs.group import Member
-from p2pfleet.publisher.submit.fingerprint import SameJob
-from p2pfleet.publisher.submit.fitting_bench import DEFAULT_NODE
-from p2pfleet.publisher.submit.prepare import PreparedJob
-from p2pfleet.publisher.submit.sizing import measures
-from p2pfleet.publisher.submit.submission import SubmitRequest
-from p2pfleet.publisher.submit.submitter import Submitter
+from p2pfleet.publishing.node.submit.fingerprint import SameJob
+from p2pfleet.publishing.node.submit.fitting_bench import DEFAULT_NODE
+from p2pfleet.publishing.node.submit.prepare import PreparedJob
+from p2pfleet.publishing.node.submit.sizing import measures
+from p2pfleet.publishing.node.submit.submission import SubmitRequest
+from p2pfleet.publishing.node.submit.submitter import Submitter
+from p2pfleet.publishing.records.group import Member
 from tests.spec.folders import Folder
+from tests.support.requests import flat_request
 
-ASKED = SubmitRequest("/a/model.onnx", ("/a/x.npz",), "job", memory_mb=512, shards=3)
+ASKED = flat_request("/a/model.onnx", ("/a/x.npz",), "job", memory_mb=512, shards=3)
 
 
 class Desk:
@@ -39,7 +40,8 @@ class Desk:
         self.model = cid_of(b"model")
         self.node = SimpleNamespace(
             me=bytes(32), jobs={}, ended={}, clock_fault="", snapshot_for=lambda _: None,
-            book=SimpleNamespace(knows=lambda _: True), consent=SimpleNamespace(description=None),
+            registry=SimpleNamespace(knows=lambda _: True),
+            consent=SimpleNamespace(description=None),
             crowd=lambda: 0,
         )  # fmt: skip
         config = SimpleNamespace(
@@ -74,7 +76,7 @@ class Desk:
     async def prepare(self, request: SubmitRequest, _: object, **how: Any) -> PreparedJob:
         await trio.lowlevel.checkpoint()
         self.looked_at.append(request)
-        mark = f"{request.name} {request.memory_mb}"
+        mark = f"{request.name} {request.limits.memory_mb}"
         if mark in how["unfinished"]:
             raise SameJob(how["unfinished"][mark])
         self.requests.append(request)
@@ -82,7 +84,7 @@ class Desk:
             Folder().manifest, issued_ms=len(self.requests), model=self.model
         )
         names = tuple(f"x[{unit}]" for unit in request.units or range(6))
-        split = "0:7" if measures(request.reading) else request.split
+        split = "0:7" if measures(request.reading) else request.reading.split
         return PreparedJob(manifest, (), names, fingerprint=mark, inputs=self.inputs, split=split)
 
     def submit(self, **changes: Any) -> JobId:

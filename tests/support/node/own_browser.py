@@ -16,7 +16,7 @@ from p2pfleet import system
 from p2pfleet.config import node_file
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.node import machine
-from p2pfleet.node.agreement import terms
+from p2pfleet.node.agreement import agreement_text as terms
 from p2pfleet.node.tabs import devices, own_browser
 from p2pfleet.node.tabs.gpu_probe import LIMITS, OPTIONS
 from p2pfleet.ports.tabs import GpuAdapter

@@ -16,7 +16,7 @@ from openpyxl.utils.datetime import MAC_EPOCH
 from openpyxl.xml.constants import SHEET_MAIN_NS
 
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.jobs.input_files import input_files
+from p2pfleet.publishing.records.input_files import input_files
 from p2pfleet.tables.inputs.formats import open_table, sheets, workbook
 from tests.support.jobs import table_units as units
 from tests.support.jobs.tables import ROWS, book, read, refusal, saved

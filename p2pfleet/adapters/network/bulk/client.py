@@ -17,11 +17,11 @@ from weakref import WeakValueDictionary
 import trio
 
 from p2pfleet.adapters.network.addresses import usable
-from p2pfleet.adapters.network.bulk.certificate import Sign, check, dialling_context
 from p2pfleet.adapters.network.bulk.control import BulkControl
 from p2pfleet.adapters.network.bulk.responder import MAX_HEADER_BYTES, encoded
 from p2pfleet.adapters.network.bulk.stream_transport import StreamTransport, checked_header
 from p2pfleet.adapters.network.bulk.tickets import opening
+from p2pfleet.adapters.network.bulk.tls_identity import Sign, check, dialling_context
 from p2pfleet.adapters.network.bulk.tls_socket import (
     SLOWEST_BYTES_PER_S,
     SLOWEST_S,

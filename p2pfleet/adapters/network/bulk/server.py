@@ -15,7 +15,6 @@ from itertools import compress
 
 import trio
 
-from p2pfleet.adapters.network.bulk.certificate import OwnCertificate
 from p2pfleet.adapters.network.bulk.responder import (
     MAX_REQUEST_BYTES,
     BlobResponder,
@@ -24,6 +23,7 @@ from p2pfleet.adapters.network.bulk.responder import (
 )
 from p2pfleet.adapters.network.bulk.stream_transport import Report
 from p2pfleet.adapters.network.bulk.tickets import OPENING_BYTES, Tickets
+from p2pfleet.adapters.network.bulk.tls_identity import OwnCertificate
 from p2pfleet.adapters.network.bulk.tls_socket import SLOWEST_BYTES_PER_S, SLOWEST_S, TlsSocket
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.fault_isolation import describe, refused, suppressed

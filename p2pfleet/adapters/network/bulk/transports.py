@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from p2pfleet.adapters.network.bulk.certificate import OwnCertificate, Sign
 from p2pfleet.adapters.network.bulk.client import BulkTransport
 from p2pfleet.adapters.network.bulk.control import BulkControl, BulkControlServer
 from p2pfleet.adapters.network.bulk.fetcher import BlobFetcher
@@ -13,6 +12,7 @@ from p2pfleet.adapters.network.bulk.incoming import IncomingBlobs
 from p2pfleet.adapters.network.bulk.responder import BlobResponder
 from p2pfleet.adapters.network.bulk.server import BulkServer
 from p2pfleet.adapters.network.bulk.stream_transport import BlobServer, Report, StreamTransport
+from p2pfleet.adapters.network.bulk.tls_identity import OwnCertificate, Sign
 from p2pfleet.adapters.network.config import NetworkConfig
 from p2pfleet.adapters.network.guard.fault_isolation import Tasks
 from p2pfleet.adapters.network.guard.rate_limits import AddressGroups

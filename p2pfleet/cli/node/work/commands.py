@@ -11,7 +11,8 @@ from p2pfleet.cli.node.control import NEEDS_NODE, check_peer, client_of
 from p2pfleet.cli.node.work.gpu import beside, gpu
 from p2pfleet.cli.node.work.trust import trust, untrust
 from p2pfleet.cli.options import located
-from p2pfleet.cli.output import Output, duration, table
+from p2pfleet.cli.output import Output, table
+from p2pfleet.core.model.amounts import duration
 from p2pfleet.core.model.choice import SHARE_MAX
 from p2pfleet.core.model.labels import SUBJECTS
 from p2pfleet.node.data_dir import DataDir

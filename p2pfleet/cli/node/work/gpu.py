@@ -127,7 +127,7 @@ def _require_file(config: NodeConfig) -> None:
 def beside(output: Output, publisher: Path, addresses: tuple[str, ...]) -> None:
     """Run the GPU's volunteer of the publisher in the data folder PUBLISHER, until stdin ends."""
     from p2pfleet.cli.node.run import run_node
-    from p2pfleet.publisher.own_machines import GPU_FOLDER
+    from p2pfleet.publishing.node.own_machines import GPU_FOLDER
 
     config = load_config(None, data_dir=publisher / GPU_FOLDER, bootstrap=addresses)
     config = msgspec.structs.replace(config, foreground=True, beside=publisher)

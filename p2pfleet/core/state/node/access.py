@@ -73,7 +73,11 @@ def on_given(node: NodeState, event: ev.BlobGiven, now: Millis) -> list[Effect]:
 
 
 def _is_banned(node: NodeState, peer: PeerId) -> bool:
-    return node.is_host and node.bans is not None and peer in node.bans.volunteers
+    return (
+        node.is_host
+        and node.ban_lists.applied is not None
+        and peer in node.ban_lists.applied.volunteers
+    )
 
 
 def _is_model_or_table(job: Job, digest: Digest) -> bool:
@@ -128,7 +132,7 @@ def _output_right(node: NodeState, job: Job, peer: PeerId, digest: Digest) -> Ri
         entitled_nodes.update(job.participants.hosts)
     if peer in entitled_nodes or table.was_given(digest, peer, entitled_nodes.__contains__):
         return Right.HELD
-    if job.own or not table.lasting(settlement, digest) or not counts(job, node.standing)(peer):
+    if job.own or not table.lasting(settlement, digest) or not counts(job, node.reputations)(peer):
         return Right.NONE
     shards = map(settlement.shard, numbers)
     collects = any(peer in job.shards.aggregators(shard, lambda other: True) for shard in shards)
@@ -145,7 +149,7 @@ def input_right(node: NodeState, job_id: JobId, peer: PeerId, unit: int, now: Mi
         return "refused"
     if job.readers.is_given(peer, unit):
         return "given"
-    if not (counts(job, node.standing)(peer) and is_open(job, unit, now)):
+    if not (counts(job, node.reputations)(peer) and is_open(job, unit, now)):
         return "refused"
     if not (claimants := _claimants(node, job, peer, unit)):
         return "unheard"
@@ -202,7 +206,7 @@ def _claimants(node: NodeState, job: Job, peer: PeerId, unit: int) -> list[PeerI
 def _with_room(
     node: NodeState, job: Job, authors: Sequence[PeerId], unit: int, now: Millis
 ) -> list[PeerId]:
-    counted = filter(counts(job, node.standing), authors)
+    counted = filter(counts(job, node.reputations), authors)
     return [one for one in counted if job.readers.has_room(job.settlement, one, unit, now)]
 
 

@@ -17,14 +17,14 @@ from p2pfleet.core.wire.messages import EXCLUDED_MAX, Banned
 
 def enforce_bans(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     """Bring an own job's exclusions in line with the bans, and tell those who do not know them."""
-    if node.bans is None:
+    if node.ban_lists.applied is None:
         return []
     settlement, participants = job.settlement, job.participants
     effects: list[Effect] = []
-    applied = (node.bans, len(settlement.gateways))
+    applied = (node.ban_lists.applied, len(settlement.gateways))
     if applied != participants.bans_applied:
         participants.bans_applied = applied
-        banned = _banned_in(job, node.bans)
+        banned = _banned_in(job, node.ban_lists.applied)
         if banned != participants.banned:
             effects += replace_bans(node, job, banned, now)
             participants.bans_told.clear()
@@ -44,7 +44,7 @@ def replace_bans(node: NodeState, job: Job, banned: frozenset[PeerId], now: Mill
     if job.publisher is not None:  # only the publisher knows who was also caught
         lifted = frozenset(peer for peer in lifted if not settlement.excluded.get(peer))
     job.participants.banned = banned
-    return rows(job, decision.ban(settlement, banned, lifted, now, counts(job, node.standing)))
+    return rows(job, decision.ban(settlement, banned, lifted, now, counts(job, node.reputations)))
 
 
 def _banned_in(job: Job, bans: BansChanged) -> frozenset[PeerId]:

@@ -21,7 +21,7 @@ def versions_of(node: NodeState, peers: Iterable[PeerId]) -> Counter[tuple[str, 
 
 def welcome_volunteers(node: NodeState) -> list[PeerId]:
     """Return the present volunteers, without hosts and banned ones."""
-    banned = node.bans.volunteers if node.bans else ()
+    banned = node.ban_lists.applied.volunteers if node.ban_lists.applied else ()
     return sorted(set(node.membership.candidates()).difference(node.consent.hosts, banned))
 
 
@@ -33,7 +33,7 @@ def outcome(required: Required, release: str, onnxruntime: str) -> Outcome:
 def outcomes(node: NodeState, required: Required) -> Counter[Outcome]:
     """Count the volunteers here and at the hosts. Most are in both, so the larger count holds."""
     at_hosts = Counter[tuple[str, str]]()
-    for report in node.places.reports.values():
+    for report in node.hosts.places.reports.values():
         for row in report.versions:
             at_hosts[release_of(row.release), row.onnxruntime] += row.volunteers
     found = Counter[Outcome]()

@@ -131,7 +131,7 @@ def is_complete(node: NodeState, job: Job, now: Millis) -> bool:
 
 def _is_confirmed(node: NodeState, job: Job, now: Millis) -> bool:
     """Whether no answer is on its way, and each holder has listed only frames that are here."""
-    counting = counts(job, node.standing)
+    counting = counts(job, node.reputations)
     for number in job.settlement.begun:
         if any(map(node.membership.here, job.settlement.flying(number, now, counting))):
             return False

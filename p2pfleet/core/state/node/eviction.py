@@ -69,7 +69,7 @@ def _larger_share(
     """Return the jobs of the largest share, if the new job's share would still be smaller."""
     by_sender: dict[PeerId | None, list[Job]] = {}
     for job in pool:
-        key = _sender(node, job.manifest.publisher, node.book.sources.get(job.id))
+        key = _sender(node, job.manifest.publisher, node.registry.sources.get(job.id))
         by_sender.setdefault(key, []).append(job)
     most, same = max(by_sender.values(), key=len), by_sender.get(sender, [])
     if entitled or len(most) > len(same) + 1:

@@ -37,7 +37,11 @@ def gateway_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     served = job.own or kept or terms.publisher in visitors.told
     is_over = job.halted or (deadline_at is not None and now >= deadline_at)
     wanted = served and terms.effort.budget is None and not is_over
-    blocks, wall_ms, counting = node.blocks, node.wall_ms(now), counts(job, node.standing)
+    blocks, wall_ms, counting = (
+        node.gateway.blocks,
+        node.wall_ms(now),
+        counts(job, node.reputations),
+    )
     for peer in job.settlement.excluded:
         if peer in visitors.workers and peer not in job.participants.banned:
             blocks.note_lie(terms.publisher, peer, visitors.workers[peer].block, wall_ms)
@@ -48,12 +52,14 @@ def gateway_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
         counts=counting,
         present=lambda peer: is_host or peer == node.me or node.membership.here(peer),
         sources=lambda: node.sources(job),
-        visits=node.visits,
+        visits=node.gateway.visits,
         is_idle=lambda peer: _is_idle(node, peer),
-        takes=lambda shard: wanted and not (node.hindered or outdated) and job.takes(shard),
+        takes=lambda shard: wanted and not (node.disk_trouble or outdated) and job.takes(shard),
         authors=lambda shard: len(job.log(shard).next),
         volunteers=lambda: filter(counting, _volunteers(node, job)),
-        serves=lambda peer: blocks.serves(terms.publisher, peer, node.visits[peer].block, wall_ms),
+        serves=lambda peer: blocks.serves(
+            terms.publisher, peer, node.gateway.visits[peer].block, wall_ms
+        ),
         has_lied=lambda block: blocks.count(terms.publisher, block, wall_ms) > 0,
         label=lambda block: blocks.label(job.id, block),
         cap=node.membership.terms.votes_a_subnet,
@@ -73,13 +79,13 @@ def _volunteers(node: NodeState, job: Job) -> Iterator[PeerId]:
 
 
 def _is_idle(node: NodeState, peer: PeerId) -> bool:
-    last = node.visits[peer].job
+    last = node.gateway.visits[peer].job
     job = None if last is None else node.jobs.get(last)
     return job is None or job.visitors is None or not job.visitors.workers[peer].held
 
 
 def _ask(node: NodeState, job: Job, visitors: JobVisitors) -> list[Effect]:
-    if visitors.asked or not node.visits:
+    if visitors.asked or not node.gateway.visits:
         return []
     if job.publisher is not None and not job.publisher.judge.executions.opened:
         return job.publisher.judge.executions.open_job(job.settlement, node.sources(job))

@@ -84,5 +84,5 @@ def _is_handing_over(job: Job, now: Millis) -> bool:
 
 
 def _usable(node: NodeState, job: Job) -> Callable[[PeerId], bool]:
-    here, counting = node.membership.here, counts(job, node.standing)
+    here, counting = node.membership.here, counts(job, node.reputations)
     return lambda peer: here(peer) and peer != job.manifest.publisher and counting(peer)

@@ -97,8 +97,8 @@ class Node(NodeState):
             roles,
             consent,
             membership=here,
-            standing=ReputationTable(),
-            book=JobRegistry(),
+            reputations=ReputationTable(),
+            registry=JobRegistry(),
             repair=Repair(),
             roster=roster,
             directory=Directory(me),
@@ -118,7 +118,7 @@ class Node(NodeState):
             effects = [Report(*verdict)]
         if self.restored:
             if self.pace.free_at() <= now:  # flush all jobs, or the first would starve the others
-                for job in self.book.open.values():
+                for job in self.registry.open.values():
                     if (at := job.outbox.flush_at) is not None and at <= now:
                         effects.extend(job.flush(self.me, self.incarnation))
             if now >= self.watch_at:
@@ -175,7 +175,7 @@ class Node(NodeState):
 
     def _hindered(self, event: ev.DiskChanged, now: Millis) -> list[Effect]:
         """Pause during disk trouble, and release all claims, since it may last long."""
-        before, self.hindered = self.still, event.reason
+        before, self.disk_trouble = self.still, event.reason
         effects = self._give_back(now) if event.reason else []
         return effects + self._pause_changed(before, now)
 
@@ -248,8 +248,8 @@ class Node(NodeState):
         periodic = self.jobs_summary_at is not None and self.jobs_summary_at <= now
         if periodic:
             self.tell_jobs_later(now)
-            self.book.sweep(self.agreed_ms(now) - CLOCK_SKEW_MS)
-            effects.extend(jobs.delete(self, self.book.forget_unexpired(self.wall_ms(now))))
+            self.registry.sweep(self.agreed_ms(now) - CLOCK_SKEW_MS)
+            effects.extend(jobs.delete(self, self.registry.forget_unexpired(self.wall_ms(now))))
             effects.extend(jobs.drop_unlisted(self))
             effects.extend(expiry.sweep(self, now))
             self.openings.sweep(self.jobs)
@@ -276,11 +276,11 @@ class Node(NodeState):
                 continue
             if job.publisher is not None and announce:
                 self.announce_later(now)
-                effects += [] if job.id in self.book.withheld else [Gossip(job.sealed.sealed)]
+                effects += [] if job.id in self.registry.withheld else [Gossip(job.sealed.sealed)]
             if job.joined and job.frame_sync.due_at is not None and job.frame_sync.due_at <= now:
                 wants: tuple[int, ...] = ()
                 if job.publisher is not None and not (job.deferred or job.halted):
-                    counting, cursor = counts(job, self.standing), job.frame_sync.cursor
+                    counting, cursor = counts(job, self.reputations), job.frame_sync.cursor
                     wants = job.publisher.wants(job.settlement, cursor, now, counting)
                 if job.private is not None:
                     job.private.wanted = wants
@@ -303,7 +303,7 @@ class Node(NodeState):
         effects.extend(bans.tell(self, picked))
         if self.roster.closed:
             effects.append(Send(picked, self.roster.summary()))
-        effects.append(Send(picked, self.repair.known_jobs(self.book)))
+        effects.append(Send(picked, self.repair.known_jobs(self.registry)))
         for job in self.jobs.values():
             effects.extend(shards.tell(job, picked[0], now))
         effects.extend(self.ledger.remind(picked[0]))
@@ -363,7 +363,7 @@ class Node(NodeState):
         if self.openings.until:
             times.extend(self.openings.until.values())
         paused = self.still
-        for job in self.parts.awake(self.book.open):
+        for job in self.parts.awake(self.registry.open):
             times.extend(job.deadlines(paused))
             if job.volunteer is not None and job.volunteer.leases.held:
                 times.append(self._deadline_at(job))

@@ -55,13 +55,13 @@ class Repair(msgspec.Struct):
         return True
 
     @staticmethod
-    def known_jobs(book: JobRegistry) -> JobsSummary:
+    def known_jobs(registry: JobRegistry) -> JobsSummary:
         """List the open jobs and the last ended ones; older closures are sent on request."""
-        awaiting, ended = book.awaiting_closure(), list(book.ended)[-ENDED_TOLD:]
+        awaiting, ended = registry.awaiting_closure(), list(registry.ended)[-ENDED_TOLD:]
         return JobsSummary(tuple(sorted(awaiting)[:JOBS_MAX]), tuple(sorted({*ended} - awaiting)))
 
     def answer_jobs(
-        self, book: JobRegistry, theirs: ev.JobsSummaryReceived, now: Millis
+        self, registry: JobRegistry, theirs: ev.JobsSummaryReceived, now: Millis
     ) -> list[Effect]:
         """Send the manifests that a peer lacks, and the closures of jobs that it thinks open.
 
@@ -74,9 +74,11 @@ class Repair(msgspec.Struct):
         known = {*theirs.open, *theirs.closed}
         first: list[Job] = []
         others: list[Job] = []
-        for job_id, job in sorted(book.open.items(), key=lambda o: (o[1].manifest.issued_ms, o[0])):
-            if not (job_id in known or job_id in book.withheld or job.expired):
-                vouched = job.joined or book.sources.get(job_id) == job.manifest.publisher
+        for job_id, job in sorted(
+            registry.open.items(), key=lambda o: (o[1].manifest.issued_ms, o[0])
+        ):
+            if not (job_id in known or job_id in registry.withheld or job.expired):
+                vouched = job.joined or registry.sources.get(job_id) == job.manifest.publisher
                 (first if vouched else others).append(job)
         most = max(0, JOBS_MAX - len(theirs.open)) + BEYOND_ROOM
         effects: list[Effect] = []
@@ -87,7 +89,7 @@ class Repair(msgspec.Struct):
         if max(len(first), len(others)) > most:
             self.offered[peer] = self.offered.get(peer, 0) + most
         for job_id in sorted(set(theirs.open)):
-            if (closure := book.closure(job_id)) is not None:
+            if (closure := registry.closure(job_id)) is not None:
                 effects.append(Send((peer,), Deliver(closure)))
         return effects
 
@@ -102,7 +104,7 @@ class Repair(msgspec.Struct):
         return [*log.missing(peer, request.positions, without=others)]
 
     def answer_frames(
-        self, book: JobRegistry, theirs: ev.FramesSummaryReceived, now: Millis
+        self, registry: JobRegistry, theirs: ev.FramesSummaryReceived, now: Millis
     ) -> list[Effect]:
         """Answer a peer's summary of a shard.
 
@@ -110,7 +112,7 @@ class Repair(msgspec.Struct):
         new in the shard. For an ended job send the closure, and for an unknown one the known jobs.
         """
         peer, job_id, shard, serving = theirs.peer, theirs.job, theirs.shard, theirs.serving
-        job = book.open.get(job_id)
+        job = registry.open.get(job_id)
         if job is not None and shard >= job.manifest.shards:
             return [Report(peer, Reject("the summary names a shard that the job does not have"))]
         if (
@@ -140,9 +142,9 @@ class Repair(msgspec.Struct):
             most = DELIVERY_FRAMES_MAX if delivery else REPLY_FRAMES_MAX
             only, without = None if theirs.whole else job.shards.me, frozenset(theirs.direct)
             return [*effects, *job.logs[shard].missing(peer, theirs.positions, only, without, most)]
-        if (closure := book.closure(job_id)) is not None:
+        if (closure := registry.closure(job_id)) is not None:
             return [Send((peer,), Deliver(closure))]
-        if book.knows(job_id):
+        if registry.knows(job_id):
             return []
         # Telling the peer what we know makes it send the manifest that we lack.
-        return [Send((peer,), self.known_jobs(book))]
+        return [Send((peer,), self.known_jobs(registry))]

@@ -43,7 +43,7 @@ class RoundContext(msgspec.Struct):
         visiting: This node's visitors whose tabs are ready.
     """
 
-    standing: ReputationTable
+    reputations: ReputationTable
     present: Callable[[PeerId], bool]
     numeric_class: Callable[[PeerId], bytes]
     sources: Callable[[], tuple[PeerId, ...]]
@@ -58,17 +58,19 @@ class RoundContext(msgspec.Struct):
     visiting: Collection[PeerId] = ()
 
 
-def counts(job: Job, standing: ReputationTable) -> Callable[[PeerId], bool]:
+def counts(job: Job, reputations: ReputationTable) -> Callable[[PeerId], bool]:
     """Return a test of whether this node counts a peer's votes and claims in a job."""
     private, model_class = job.private, job.manifest.trust.model_class
-    excluded, proved = job.settlement.excluded, standing.proved
+    excluded, proved = job.settlement.excluded, reputations.proved
 
     def counting(peer: PeerId) -> bool:
         if peer in excluded or peer in proved:
             return False
         if private is not None and private.chosen and peer not in private.chosen:
             return False
-        return job.publisher is None or standing.served(peer, model_class, job.manifest.issued_ms)
+        return job.publisher is None or reputations.served(
+            peer, model_class, job.manifest.issued_ms
+        )
 
     return counting
 
@@ -140,13 +142,13 @@ def last_lot(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
 
 
 def _context(job: Job, around: RoundContext, now: Millis) -> Context:
-    counting = counts(job, around.standing)
+    counting = counts(job, around.reputations)
 
     def checks(peer: PeerId) -> int:
-        return around.standing.record(peer, job.manifest.trust.model_class).checks
+        return around.reputations.record(peer, job.manifest.trust.model_class).checks
 
     def earned(peer: PeerId) -> int:
-        return around.standing.record(peer, job.manifest.trust.model_class).own
+        return around.reputations.record(peer, job.manifest.trust.model_class).own
 
     def keeper_away() -> bool:
         return not all(map(around.present, filter(counting, job.custody.table.custodians)))
@@ -158,7 +160,7 @@ def _context(job: Job, around: RoundContext, now: Millis) -> Context:
     sources, crowd = around.sources, len(around.willing)
     return Context(
         me, now, counting, present, class_of, sources, checks, keeper_away, overdue, late, crowd,
-        earned, job.publisher.lost_units if job.halted else None, around.standing.own_gpu,
+        earned, job.publisher.lost_units if job.halted else None, around.reputations.own_gpu,
     )  # fmt: skip
 
 
@@ -202,7 +204,7 @@ def custody_context(job: Job, around: RoundContext, now: Millis) -> CustodyConte
             if peer in job.participants.peers and peer != job.manifest.publisher
         ),
         present=around.present,
-        counts=counts(job, around.standing),
+        counts=counts(job, around.reputations),
         room=around.room,
         willing=volunteer is not None and volunteer.open and not around.paused,
         busy=lambda number: volunteer is not None and number in volunteer.held,
@@ -223,14 +225,16 @@ def _custody_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
 def _update_reputations(job: Job, around: RoundContext, now: Millis) -> list[Effect]:
     """Apply the judge's reputation updates, and exclude the peers that they expose."""
     assert job.publisher is not None
-    conduct, standing = job.publisher.judge.conduct, around.standing
-    effects = record_updates(job, standing, now + around.wall_offset) if conduct.updates else []
-    effects += rows(job, follow_records(job, standing, now, counts(job, standing)))
+    conduct, reputations = job.publisher.judge.conduct, around.reputations
+    effects = record_updates(job, reputations, now + around.wall_offset) if conduct.updates else []
+    effects += rows(job, follow_records(job, reputations, now, counts(job, reputations)))
     exposed, conduct.barred = conduct.barred, []
     excluded = job.settlement.excluded
     if not all(map(excluded.get, exposed)):
         told = sorted(p for p in job.participants.peers if around.present(p) and p not in excluded)
-        effects += rows(job, decision.exclude(job.settlement, exposed, now, counts(job, standing)))
+        effects += rows(
+            job, decision.exclude(job.settlement, exposed, now, counts(job, reputations))
+        )
         effects += job.participants.tell_excluded(job.settlement, told)
     return effects
 
@@ -275,7 +279,7 @@ def volunteer_round(job: Job, around: RoundContext, now: Millis) -> list[Effect]
     """Commit, reveal and compare; release needless claims and take new ones."""
     volunteer, settlement = job.volunteer, job.settlement
     assert volunteer is not None
-    counting = counts(job, around.standing)
+    counting = counts(job, around.reputations)
     effects: list[Effect] = []
     if settlement.later:
         effects.extend(rows(job, decision.due(settlement, now, counting)))

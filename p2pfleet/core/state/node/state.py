@@ -8,35 +8,34 @@ import msgspec
 from msgspec.structs import replace
 
 from p2pfleet.core.effects import Effect, PeerTarget, Send, Sign
-from p2pfleet.core.events import BansChanged
 from p2pfleet.core.model.ids import JobId, Millis, NetworkId, PeerId
 from p2pfleet.core.model.permission import FREE, Permission
 from p2pfleet.core.rules.shards import CROWD, UNSEEN_SHARDS
 from p2pfleet.core.state.job import neighbours
 from p2pfleet.core.state.job.job import Ended, Job
 from p2pfleet.core.state.job.outbox import SendPacer
-from p2pfleet.core.state.job.visitors import Visit
-from p2pfleet.core.state.node.blocks import VisitorBlocks
 from p2pfleet.core.state.node.claim_quota import ClaimQuota
 from p2pfleet.core.state.node.consent import Consent
 from p2pfleet.core.state.node.directory import Directory
 from p2pfleet.core.state.node.fleet_rate import FleetRate
+from p2pfleet.core.state.node.gateway_state import GatewayState
 from p2pfleet.core.state.node.job_registry import JobRegistry
 from p2pfleet.core.state.node.open_queue import OpenQueue
 from p2pfleet.core.state.node.parts import PartQueue
 from p2pfleet.core.state.node.repair import Repair
 from p2pfleet.core.state.node.rounds import RoundContext, counts, last_lot, rows
+from p2pfleet.core.state.peers.ban_lists import BanLists
 from p2pfleet.core.state.peers.clock_skew import ClockSkew
 from p2pfleet.core.state.peers.membership import Membership
-from p2pfleet.core.state.peers.places import HostPlaces
+from p2pfleet.core.state.peers.places import HostState
 from p2pfleet.core.state.peers.publisher_liveness import SIGN_MS
 from p2pfleet.core.state.peers.reputation import ReputationTable
 from p2pfleet.core.state.peers.roster import Roster
 from p2pfleet.core.state.publisher.credit import CreditAccounts
 from p2pfleet.core.state.volunteer.volunteer import Volunteer
 from p2pfleet.core.state.voting import decision
-from p2pfleet.core.wire.messages import Blocks, HostHealth, Message, PeerRecord, Proof
-from p2pfleet.core.wire.verified import VerifiedBanList, VerifiedSnapshot
+from p2pfleet.core.wire.messages import Message, PeerRecord, Proof
+from p2pfleet.core.wire.verified import VerifiedSnapshot
 
 INCARNATION_STEP = 1000
 JOBS_SUMMARY_MS = 10_000
@@ -53,24 +52,15 @@ class NodeState(msgspec.Struct):
 
     Attributes:
         slots: How many units it runs at once; 0 if it does not volunteer.
-        standing: The peers' reputations; ``ledger`` holds their credit.
+        reputations: Those of its peers; ``ledger`` holds their credit.
         custody_bytes: The quota for blobs kept for others; ``model_bytes`` for their models.
         free_bytes: What the file system has left, whatever the quota.
-        health: What a host tells the owner and the publishers of itself.
         reclaim_at: When the disk space of abandoned jobs may next be reclaimed.
         frames_grown: The memory that frames have taken since the last check.
         rationed: The jobs that this check found too large; ``False`` for one without any ration.
         reloading: The copy of an archived job into which its stored frames are being read.
         reload_at: When that is given up, or else when the next may begin.
-        refused: Banned peers, with the end of each ban.
-        bans: The keys that are banned from its jobs; ``None`` if there never were any.
-        owner_bans: The bans of the project's owner, if this node is that, a publisher or a host.
-        kept_bans: An earlier key's bans that a recovery keeps, on a host or the owner's node.
-        bans_at_hosts: By host, the sequence of the last such list that it delivered.
-        host_blocks: By host, where its visitors come from. Only the owner knows other hosts'.
-        hindered: Why the disk takes no outputs; empty if it does.
-        visits: The visitors whose tabs are ready, if this node is a gateway.
-        blocks: What it remembers of their address blocks.
+        disk_trouble: Why the disk takes no outputs; empty if it does.
         handled_at: The time of the last event, by which questions between events are answered.
         cursor: Picks the next peer for the periodic summary.
     """
@@ -81,8 +71,9 @@ class NodeState(msgspec.Struct):
     roles: tuple[str, ...]
     consent: Consent
     membership: Membership
-    standing: ReputationTable
-    book: JobRegistry
+    # Stored recordings begin with this state, and have these names.
+    reputations: ReputationTable = msgspec.field(name="standing")
+    registry: JobRegistry = msgspec.field(name="book")
     repair: Repair
     roster: Roster
     directory: Directory
@@ -92,10 +83,11 @@ class NodeState(msgspec.Struct):
     pace: SendPacer = msgspec.field(default_factory=SendPacer)
     quotas: ClaimQuota = msgspec.field(default_factory=ClaimQuota)
     parts: PartQueue = msgspec.field(default_factory=PartQueue)
-    places: HostPlaces = msgspec.field(default_factory=HostPlaces)
+    hosts: HostState = msgspec.field(default_factory=HostState)
+    ban_lists: BanLists = msgspec.field(default_factory=BanLists)
+    gateway: GatewayState = msgspec.field(default_factory=GatewayState)
     rate: FleetRate = msgspec.field(default_factory=FleetRate)
     free_bytes: int = 2**50
-    health: HostHealth | None = None
     custody_bytes: int = CUSTODY_BYTES
     model_bytes: int = MODEL_BYTES
     reclaim_at: Millis = Millis(0)
@@ -106,15 +98,7 @@ class NodeState(msgspec.Struct):
     sampling_secret: bytes = bytes(32)
     snapshots: dict[str, VerifiedSnapshot] = {}
     snapshot_at: dict[str, Millis] = {}
-    refused: dict[PeerId, Millis] = {}
-    bans: BansChanged | None = None
-    owner_bans: VerifiedBanList | None = None
-    kept_bans: VerifiedBanList | None = None
-    bans_at_hosts: dict[PeerId, int] = {}
-    host_blocks: dict[PeerId, Blocks] = {}
     proofs: dict[PeerId, Proof] = {}
-    visits: dict[PeerId, Visit] = {}
-    blocks: VisitorBlocks = msgspec.field(default_factory=VisitorBlocks)
     executed: int = 0
     incarnation: int = 0
     software: str = ""
@@ -125,7 +109,7 @@ class NodeState(msgspec.Struct):
     restored: bool = False
     handled_at: Millis = Millis(0)
     permission: Permission = FREE
-    hindered: str = ""
+    disk_trouble: str = ""
     stopping: bool = False
     jobs_summary_at: Millis | None = None
     announce_at: Millis | None = None
@@ -140,12 +124,12 @@ class NodeState(msgspec.Struct):
     @property
     def jobs(self) -> dict[JobId, Job]:
         """Open jobs, in the order of first sight."""
-        return self.book.open
+        return self.registry.open
 
     @property
     def ended(self) -> dict[JobId, Ended]:
         """The last jobs that ended, in the order of their end."""
-        return self.book.ended
+        return self.registry.ended
 
     @property
     def is_host(self) -> bool:
@@ -179,7 +163,7 @@ class NodeState(msgspec.Struct):
     @property
     def still(self) -> bool:
         """Whether execution is paused, by the owner's policy or by disk trouble."""
-        return self.permission.action != "run" or bool(self.hindered)
+        return self.permission.action != "run" or bool(self.disk_trouble)
 
     @property
     def under_way(self) -> int:
@@ -249,13 +233,13 @@ class NodeState(msgspec.Struct):
         logs = (log for job in own for log in job.logs.values())
         authors = {author for log in logs for author in log.entries}
         authors -= {self.me, *self.consent.hosts}
-        checked = authors & {key[1] for key, one in self.standing.current.items() if one.checks}
+        checked = authors & {key[1] for key, one in self.reputations.current.items() if one.checks}
         writing = len(checked) + min(len(authors - checked), UNSEEN_SHARDS * CROWD)
         hidden = any(job.manifest.trust.step_ms != neighbours.EVERYBODY for job in own)
         if hidden and sum("volunteer" in one.roles for one in records) > neighbours.CONNECTIONS:
             writing = max(writing, UNSEEN_SHARDS * CROWD)
         at_hosts = [one.volunteers for one in self.parts.reports.values()]
-        at_hosts += [one.volunteers for one in self.places.reports.values()]
+        at_hosts += [one.volunteers for one in self.hosts.places.reports.values()]
         return max(len(self.membership.volunteers()), writing, *at_hosts)
 
     def jobs_of(self, publisher: PeerId) -> list[Job]:
@@ -264,7 +248,9 @@ class NodeState(msgspec.Struct):
 
     def decide_again(self, job: Job, numbers: list[int], now: Millis) -> list[Effect]:
         """Decide units again, because some of their votes no longer count."""
-        return rows(job, decision.again(job.settlement, numbers, now, counts(job, self.standing)))
+        return rows(
+            job, decision.again(job.settlement, numbers, now, counts(job, self.reputations))
+        )
 
     def broadcast(self, message: Message, *excepted: PeerId) -> list[Effect]:
         """Send a message to the connected peers."""
@@ -308,13 +294,13 @@ class NodeState(msgspec.Struct):
             job.reason = f"{TOO_LARGE}; its results are kept"
             return False
         # A host or gateway without slots opens the job for others, and claims nothing itself.
-        opens = self.slots or self.visits or job.hosting or job.volunteer is not None
+        opens = self.slots or self.gateway.visits or job.hosting or job.volunteer is not None
         if not opens or own:
             return True
         # A host runs no model, so its sandbox and its limits for a unit do not matter.
         listed = job.hosting and self.consent.lists(job.manifest.publisher)
         job.reason = "" if listed else self.consent.to(job.manifest)
-        if not job.reason and job.id in self.book.unmet:
+        if not job.reason and job.id in self.registry.unmet:
             job.reason = "it needs a GPU or trust in its publisher, which this node no longer has"
         if not self.roster.member(job.manifest.publisher):
             job.reason = "its publisher does not belong to this closed network any more"
@@ -370,7 +356,7 @@ class NodeState(msgspec.Struct):
     def round_context(self, job: Job) -> RoundContext:
         """Return what a round of ``job`` needs to know about this node."""
         return RoundContext(
-            self.standing,
+            self.reputations,
             self.membership.here,
             self.membership.numeric_class,
             lambda: self.sources(job),
@@ -384,7 +370,7 @@ class NodeState(msgspec.Struct):
             ),
             self._deadline_at(job),
             self.wall_offset,
-            self.visits,
+            self.gateway.visits,
         )
 
     def _deadline_at(self, job: Job) -> Millis | None:

@@ -148,7 +148,7 @@ def survey(node: NodeState, terms: JobNeeds, needed: int, now: Millis) -> Survey
     stopped = outcomes(node, required)["stop"] if required else 0
     able = {peer for cause in ABLE for peer in found[cause]}
     lone = isinstance(terms.manifest.stop, QuorumOrOwn) and len(able) == 1 and not tabs[""]
-    lone = lone and able.isdisjoint(node.standing.own_machines())
+    lone = lone and able.isdisjoint(node.reputations.own_machines())
     entry, outdated = _entry(node), len(node.membership.outdated())
     return Survey(tuple(groups), needed, by_reason, entry, required, stopped, outdated, lone)
 
@@ -230,9 +230,11 @@ def _cause(node: NodeState, terms: JobNeeds, peer: PeerId, now: Millis) -> tuple
         return "not_chosen", 0
     if peer in terms.banned:
         return "banned", 0
-    if peer in terms.excluded or peer in node.standing.proved:
+    if peer in terms.excluded or peer in node.reputations.proved:
         return "distrusted", 0
-    if not node.standing.served(peer, terms.manifest.trust.model_class, terms.manifest.issued_ms):
+    if not node.reputations.served(
+        peer, terms.manifest.trust.model_class, terms.manifest.issued_ms
+    ):
         return "distrusted", 0
     record, required = node.membership.records[peer], node.consent.required
     if required and not (offer and offer.available) and record.capability.grade != "none":

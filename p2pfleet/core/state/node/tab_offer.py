@@ -37,7 +37,7 @@ def skipped_by_all(node: NodeState, job: Job, wall_ms: int) -> str:
     if not (job.own or node.is_host or node.membership.here(terms.publisher)):
         return AWAY
     paused = node.still or not node.permission.takes_units
-    return BUSY if node.hindered or (paused and not job.joined) else ""
+    return BUSY if node.disk_trouble or (paused and not job.joined) else ""
 
 
 def skipped_by(job: Job, peer: PeerId, memory_bytes: int, download_bytes: int) -> str:
@@ -57,7 +57,7 @@ def possible_gateways(node: NodeState) -> tuple[PeerId, ...]:
 
 def tabs_offer(node: NodeState, publisher: PeerId, now: Millis) -> TabsOffer:
     """Describe this node's ready tabs to a publisher, which may be this node."""
-    visits = node.visits if node.admits(publisher) else {}
+    visits = node.gateway.visits if node.admits(publisher) else {}
     if not visits:
         return TabsOffer(0, 0, 0, ())
     reasons = {job.id: _skipped(node, job, now) for job in node.jobs_of(publisher)}
@@ -77,7 +77,7 @@ def own_skips(node: NodeState, publisher: PeerId) -> TabsOffer:
     """Name the jobs of a publisher that this volunteer has found itself unable to compute."""
     jobs = [job.id for job in node.jobs_of(publisher) if job.skipped]
     for job, ended in reversed(node.ended.items()):
-        if job in node.book.refused and ended.manifest.publisher == publisher:
+        if job in node.registry.refused and ended.manifest.publisher == publisher:
             jobs.append(job)
     return TabsOffer(0, 0, 0, tuple(Skipped(job, "") for job in jobs[:SKIPPED_MAX]))
 
@@ -86,7 +86,7 @@ def _skipped(node: NodeState, job: Job, now: Millis) -> str:
     """Return why none of the ready tabs gets a job."""
     if why := skipped_by_all(node, job, node.agreed_ms(now)):
         return why
-    for peer, visit in node.visits.items():
+    for peer, visit in node.gateway.visits.items():
         if not (why := skipped_by(job, peer, visit.memory_bytes, visit.download_bytes)):
             break
     return why

@@ -13,40 +13,40 @@ from p2pfleet.core.state.voting import decision
 from p2pfleet.core.state.voting.settlement import Counts, Outcome
 
 
-def record_updates(job: Job, standing: ReputationTable, wall_ms: int) -> list[Effect]:
+def record_updates(job: Job, reputations: ReputationTable, wall_ms: int) -> list[Effect]:
     """Apply the judge's reputation updates. The peers that they expose are barred."""
     assert job.publisher is not None
-    conduct, earlier = job.publisher.judge.conduct, standing.updates[job.id]
+    conduct, earlier = job.publisher.judge.conduct, reputations.updates[job.id]
     moves = [m for m in conduct.updates if earlier.get(m.peer, {}).get(m.unit) not in PROVED]
     conduct.updates = []
     if not moves:
         return []
-    standing.apply(job.id, moves)
+    reputations.apply(job.id, moves)
     conduct.barred += [move.peer for move in moves if conduct.note(move.peer, move.kind)]
-    caught = standing.catch(job.id, (m.peer for m in moves if m.kind in PROVED), wall_ms)
+    caught = reputations.catch(job.id, (m.peer for m in moves if m.kind in PROVED), wall_ms)
     saved = SaveReputationUpdates(job.id, tuple(moves))
     return [SaveRecords(caught), saved] if caught else [saved]
 
 
-def follow_records(job: Job, standing: ReputationTable, now: Millis, counts: Counts) -> Outcome:
+def follow_records(job: Job, reputations: ReputationTable, now: Millis, counts: Counts) -> Outcome:
     """Bar the keys caught since the job's task began, and update whose vote suffices alone."""
     assert job.publisher is not None
     judge, settlement, manifest = job.publisher.judge, job.settlement, job.manifest
     weighs = judge.settling.layout.task and isinstance(manifest.stop, Confidence)
     started_ms = min(manifest.issued_ms, judge.conduct.started_ms or manifest.issued_ms)
-    state = standing.version, started_ms, weighs
+    state = reputations.version, started_ms, weighs
     if state == judge.conduct.applied:
         return Outcome()
     judge.conduct.applied = state
     judge.conduct.barred += [
         peer
-        for peer, at_ms in standing.caught.items()
+        for peer, at_ms in reputations.caught.items()
         if at_ms >= started_ms and not settlement.excluded.get(peer)
     ]
     if weighs:
-        standing.note_visitors(settlement.gateways, manifest.trust.model_class)
-        gate = standing.gate(manifest.trust.model_class, terms.trusted_checks(manifest.stop))
+        reputations.note_visitors(settlement.gateways, manifest.trust.model_class)
+        gate = reputations.gate(manifest.trust.model_class, terms.trusted_checks(manifest.stop))
     else:
-        own = standing.own_machines() if isinstance(manifest.stop, QuorumOrOwn) else None
-        gate = Gate(standing.probation(), own)
+        own = reputations.own_machines() if isinstance(manifest.stop, QuorumOrOwn) else None
+        gate = Gate(reputations.probation(), own)
     return decision.gated(settlement, gate, now, counts)

@@ -1,4 +1,4 @@
-"""Track the places at a project's hosts (``protocol/hosts.md``)."""
+"""Track the places and the health of a project's hosts (``protocol/hosts.md``)."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import msgspec
 from p2pfleet.core.events import PlacesCounted
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.rules.hosts import HOST_PEERS
-from p2pfleet.core.wire.messages import Places
+from p2pfleet.core.wire.messages import HostHealth, Places
 
 
 class HostPlaces(msgspec.Struct):
@@ -23,3 +23,14 @@ class HostPlaces(msgspec.Struct):
     own: PlacesCounted = PlacesCounted(HOST_PEERS, 0, 0)
     spread: bool = False
     named_at: dict[PeerId, Millis] = {}
+
+
+class HostState(msgspec.Struct):
+    """What ``handlers/hosts.py`` and ``handlers/places.py`` keep.
+
+    Attributes:
+        health: What this node, if it is a host, tells the owner and the publishers of itself.
+    """
+
+    places: HostPlaces = msgspec.field(default_factory=HostPlaces)
+    health: HostHealth | None = None

@@ -45,7 +45,7 @@ class Link:
     @property
     def is_local(self) -> bool:
         """Whether the page is on this machine."""
-        from p2pfleet.node.project.description.page_fetch import is_local
+        from p2pfleet.system.web import is_local
 
         return is_local(urlsplit(self.page))
 

@@ -8,11 +8,10 @@ import zlib
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
-from urllib.parse import SplitResult, urlsplit
+from urllib.parse import urlsplit
 
 import trio
 
-from p2pfleet import __version__
 from p2pfleet.core.errors import Malformed, P2pfleetError
 from p2pfleet.node.project.description.document import (
     KEYS_FILE,
@@ -21,6 +20,7 @@ from p2pfleet.node.project.description.document import (
     Project,
     parse_project,
 )
+from p2pfleet.system.web import REDIRECTS_MAX, client_settings, is_local
 
 if TYPE_CHECKING:
     import httpx
@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 FETCH_S = 15.0
-REDIRECTS_MAX = 5
 _TOO_LARGE = f"it is larger than the limit of {MAX_DOCUMENT_BYTES // 1024} KiB"
 
 Allowed = Callable[[str], Awaitable[bool]]
@@ -79,13 +78,6 @@ async def fetch(url: str, allowed: Allowed | None = None) -> tuple[bytes, bool]:
     """
     import httpx
 
-    from p2pfleet.system.tls import client_context_for
-
-    headers = {
-        "Accept-Encoding": "identity",
-        "Cache-Control": "no-cache",
-        "User-Agent": f"p2pfleet/{__version__}",
-    }
     protected = True
     with trio.fail_after(FETCH_S):
         for _ in range(REDIRECTS_MAX + 1):
@@ -93,10 +85,9 @@ async def fetch(url: str, allowed: Allowed | None = None) -> tuple[bytes, bool]:
                 raise Malformed(f"{url[:120]} may not be requested")
             parts = urlsplit(url)
             protected &= parts.scheme == "https" or is_local(parts)
-            trusted = await trio.to_thread.run_sync(client_context_for, url)  # it reads files
-            # A proxy must not answer for this machine.
-            client = httpx.AsyncClient(verify=trusted, timeout=None, trust_env=not is_local(parts))  # noqa: S113
-            async with client, client.stream("GET", url, headers=headers) as answer:
+            settings = await trio.to_thread.run_sync(client_settings, url)
+            client = httpx.AsyncClient(timeout=None, **settings)  # noqa: S113
+            async with client, client.stream("GET", url) as answer:
                 if answer.next_request is None:
                     return await _body(answer), protected
                 url = str(answer.next_request.url)
@@ -129,14 +120,6 @@ async def _body(answer: httpx.Response) -> bytes:
         if len(data) > MAX_DOCUMENT_BYTES:
             raise Malformed(_TOO_LARGE)
     return data
-
-
-def is_local(url: SplitResult) -> bool:
-    """Whether ``url`` is on this machine."""
-    try:
-        return url.hostname == "localhost" or ipaddress.ip_address(url.hostname or "").is_loopback
-    except ValueError:
-        return False
 
 
 async def is_public(url: str) -> bool:

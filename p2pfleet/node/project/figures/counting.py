@@ -32,16 +32,16 @@ from p2pfleet.core.wire.messages import (
 )
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES
 from p2pfleet.core.wire.tables import START_BYTES, kind_of
-from p2pfleet.evidence.batches import Batching
+from p2pfleet.evidence.item_numbers import Batching
 from p2pfleet.evidence.task_summary import summary_of
-from p2pfleet.jobs.group import Member, first_job
-from p2pfleet.jobs.job_note import SUBMITTED, JobNote, note_path
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.ports.replies.jobs import JobView, with_retries
 from p2pfleet.ports.store import Store
-from p2pfleet.publisher.parts.groups import JobGroups
-from p2pfleet.publisher.results.items import LETTERS
-from p2pfleet.publisher.results.outcomes import Outcomes
+from p2pfleet.publishing.node.parts.job_groups import JobGroups
+from p2pfleet.publishing.node.results.items import LETTERS
+from p2pfleet.publishing.node.results.outcomes import Outcomes
+from p2pfleet.publishing.records.group import Member, first_job
+from p2pfleet.publishing.records.job_note import SUBMITTED, JobNote, note_path
 from p2pfleet.runtime.crypto.signing import stored_manifest
 
 REMOVED_PUBLIC: Final = "public-jobs"

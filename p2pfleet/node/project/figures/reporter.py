@@ -30,10 +30,10 @@ from p2pfleet.core.wire.messages import (
     WorkStatement,
 )
 from p2pfleet.core.wire.verified import VerifiedStatement
-from p2pfleet.jobs.job_note import SUBMITTED, is_copy
 from p2pfleet.node.project.figures.counting import TaskCount, TaskCounter
 from p2pfleet.ports.clock import Clock
 from p2pfleet.ports.store import Store
+from p2pfleet.publishing.records.job_note import SUBMITTED, is_copy
 from p2pfleet.runtime.crypto.signing import Signer, stored_manifest
 from p2pfleet.runtime.driver import Driver
 
@@ -126,8 +126,11 @@ class WorkReporter:
 
         It also loses its shares, even in the tasks that were removed.
         """
-        standing = self._node.standing
-        caught: set[tuple[PeerId, object]] = {*standing.caught.items(), *standing.proved.items()}
+        reputations = self._node.reputations
+        caught: set[tuple[PeerId, object]] = {
+            *reputations.caught.items(),
+            *reputations.proved.items(),
+        }
         for peer, _ in caught - (self._caught or set()):
             await trio.to_thread.run_sync(self._strike, peer)
         for peer, _ in () if self._caught is None else caught - self._caught:
@@ -233,7 +236,7 @@ class WorkReporter:
 
     def _state(self, new: WorkStatement, old: WorkStatement | None) -> None:
         """Sign a statement if it has changed. It omits who was caught since its task began."""
-        me, voids = self._node.me, self._node.standing.voids
+        me, voids = self._node.me, self._node.reputations.voids
         shares = tuple(one for one in new.shares if not voids([one.peer], new.figures.started_ms))
         new = replace(new, shares=shares, helpers=new.helpers - len(new.shares) + len(shares))
         if new != old:

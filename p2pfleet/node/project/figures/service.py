@@ -223,7 +223,7 @@ class FiguresService:
             with suppress(Malformed):
                 chosen.add(parse_peer(text))
         await self._recount()
-        view, health = await self.page.view(chosen, self.visitors()), self._node.health
+        view, health = await self.page.view(chosen, self.visitors()), self._node.hosts.health
         if self.driver.disk_trouble or (health and health.disk == "full"):
             view["disk_full"] = True
         return view

@@ -8,13 +8,13 @@ from pathlib import Path
 
 from p2pfleet.adapters.store.sqlite_store import active_own_jobs
 from p2pfleet.core.errors import usage_error
-from p2pfleet.jobs.job_note import SUBMITTED, JobNote
 from p2pfleet.node.project import folders
 from p2pfleet.node.project.description import Project, put_project
 from p2pfleet.node.project.owner import hosts, key_changes
 from p2pfleet.node.project.owner.held_key import MakeKey, Owned, next_key, node_runs
 from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.node.project.owner.recovery_file import TEXTS, Recovery, check_place, write_recovery
+from p2pfleet.publishing.records.job_note import SUBMITTED, JobNote
 from p2pfleet.runtime.crypto.signing import Signer
 
 

@@ -34,7 +34,7 @@ async def ask_impact(driver: Driver, clock: Clock, required: Required) -> Impact
 def impact(node: NodeState, required: Required, now: Millis) -> Impact:
     """Count from what the node knows now."""
     machines, tabs = Counter[str](outcomes(node, required).elements()), Counter[str]()
-    at_hosts = max((one.volunteers for one in node.places.reports.values()), default=0)
+    at_hosts = max((one.volunteers for one in node.hosts.places.reports.values()), default=0)
     machines["unknown"] = max(0, at_hosts - machines.total())
     for gateway, offer in tab_offers(node, now):
         tabs[_tabs_outcome(node, required, gateway)] += offer.tabs
@@ -45,7 +45,7 @@ def impact(node: NodeState, required: Required, now: Millis) -> Impact:
             HostVersions(
                 page=page,
                 connected=record is not None,
-                counts=peer in node.places.reports,
+                counts=peer in node.hosts.places.reports,
                 release=release_of(record.software) if record else "",
                 onnxruntime=record.capability.onnxruntime if record else "",
             )
@@ -58,7 +58,7 @@ def _tabs_outcome(node: NodeState, required: Required, gateway: PeerId) -> str:
     if gateway == node.me:
         return outcome(required, node.consent.release, node.consent.tab_engine)
     release = release_of(node.membership.records[gateway].software)
-    if report := node.places.reports.get(gateway):
+    if report := node.hosts.places.reports.get(gateway):
         return outcome(required, release, report.tab_engine)
     if required.unmet(release, "").release:
         return "stop"

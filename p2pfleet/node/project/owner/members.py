@@ -65,7 +65,7 @@ def name_workers(
     Raises:
         P2pfleetError: The key in ``folder`` is not the owner's, or a name is unknown or ambiguous.
     """
-    from p2pfleet.publisher.own_machines import workers_file
+    from p2pfleet.publishing.node.own_machines import workers_file
     from p2pfleet.runtime.crypto.membership import check_owner
 
     check_owner(network, folder_key(folder, existing=True))
@@ -90,7 +90,7 @@ def removed_peers(network: NetworkFile, folder: Path, who: Sequence[str]) -> set
 def known_members(network: NetworkFile, folder: Path) -> list[Member]:
     """Return the owner, the listed keys, and the invited peers that the folder's node knows."""
     from p2pfleet.node.project.owner.names import machine_names_file
-    from p2pfleet.publisher.own_machines import workers_file
+    from p2pfleet.publishing.node.own_machines import workers_file
     from p2pfleet.runtime.crypto.membership import listed
 
     owner = network.owner

@@ -13,7 +13,7 @@ from p2pfleet import __version__
 from p2pfleet.config.page import PageConfig
 from p2pfleet.core.wire.messages import HostHealth
 from p2pfleet.durable_file import MIN_FREE_BYTES
-from p2pfleet.node.project.web.certificate import Renewal
+from p2pfleet.node.project.web.tls_certificate import Renewal
 
 HEALTH_PATH: Final = "health"
 LOW_BYTES: Final = 2 * 2**30

@@ -15,14 +15,13 @@ from urllib.parse import urlsplit
 import msgspec
 import trio
 
-from p2pfleet import __version__
-from p2pfleet.node.project.description.page_fetch import is_local, is_public
+from p2pfleet.node.project.description.page_fetch import is_public
 from p2pfleet.node.project.web.health import HEALTH_PATH, Summary
 from p2pfleet.ports.network import PageRoute
 from p2pfleet.system.proxy import configured_proxy
 from p2pfleet.system.routes import LOOPBACK, main_host
 from p2pfleet.system.sockets import causes
-from p2pfleet.system.tls import client_context_for
+from p2pfleet.system.web import client_settings, is_local
 
 ANSWER_S: Final = 10.0
 _BODY_BYTES: Final = 4096
@@ -61,11 +60,10 @@ async def probe(route: PageRoute) -> Probe:
 async def _get(url: str) -> tuple[int, bytes]:
     import httpx
 
-    headers = {"Accept-Encoding": "identity", "User-Agent": f"p2pfleet/{__version__}"}
-    trusted, body = await trio.to_thread.run_sync(client_context_for, url), b""
-    client = httpx.AsyncClient(verify=trusted, timeout=None, trust_env=not is_local(urlsplit(url)))  # noqa: S113
+    settings, body = await trio.to_thread.run_sync(client_settings, url), b""
+    client = httpx.AsyncClient(timeout=None, **settings)  # noqa: S113
     with trio.fail_after(ANSWER_S):
-        async with client, client.stream("GET", url, headers=headers) as answer:
+        async with client, client.stream("GET", url) as answer:
             if "json" not in answer.headers.get("Content-Type", ""):  # a proxy's error page
                 return answer.status_code, b""
             async for part in answer.aiter_raw():

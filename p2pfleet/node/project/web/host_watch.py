@@ -65,7 +65,7 @@ class HostWatch:
         if not self._node.is_host:
             return ("removed",)
         await self._driver.durable_unless_stalled()  # a node that hangs must not look healthy
-        return () if self._node.health is None else problems_of(self._node.health)
+        return () if self._node.hosts.health is None else problems_of(self._node.hosts.health)
 
     def view(self) -> list[HostStatus]:
         """Describe each host; none unless this node is the owner's or a publisher's."""
@@ -130,7 +130,7 @@ class HostWatch:
         node, unwritable = self._node, bool(self._driver.disk_trouble)
         used = 100 - 100 * node.host_room() // max(1, node.host_quota)
         found = await trio.to_thread.run_sync(measure, self._folder, self._page, unwritable, used)
-        if found != node.health:
+        if found != node.hosts.health:
             await self._driver.carry_out(HealthMeasured(found))
 
     async def _probe(self, peer: PeerId, absence: _Absence) -> None:

@@ -26,8 +26,8 @@ from p2pfleet.node.data_dir import folder_option
 from p2pfleet.node.project.description import Project, pins
 from p2pfleet.node.project.description.page_fetch import fetch_offers, is_public
 from p2pfleet.node.project.folders import home_of
-from p2pfleet.node.project.web.certificate import Renewal
 from p2pfleet.node.project.web.project_keeper import ProjectKeeper
+from p2pfleet.node.project.web.tls_certificate import Renewal
 from p2pfleet.ports.replies.node import UPGRADE, NoticeKind, ProjectNotice
 from p2pfleet.runtime.driver import Driver
 from p2pfleet.runtime.power.traffic_budget import TrafficBudget

@@ -93,7 +93,7 @@ def _hosts(node: Node) -> tuple[Host, ...]:
 
 def places_view(node: Node) -> list[HostPlacesView]:
     """Describe the hosts that report to this node. A volunteer gets no current reports."""
-    reports = node.places.reports | ({node.me: places.report(node)} if node.is_host else {})
+    reports = node.hosts.places.reports | ({node.me: places.report(node)} if node.is_host else {})
     return [
         HostPlacesView(
             peer=peer_text(peer), page=page, places=one.places, taken=one.taken,
@@ -182,7 +182,7 @@ class PlacesWatch:
         """Run until cancelled."""
         node, logged = self.driver.node, dict[str, float]()
         while True:
-            if node.is_host and (counted := self._count()) != node.places.own:
+            if node.is_host and (counted := self._count()) != node.hosts.places.own:
                 await self.driver.carry_out(counted)
             now = trio.current_time()
             logged = {cause: at for cause, at in logged.items() if now - at < LOG_EVERY_S}

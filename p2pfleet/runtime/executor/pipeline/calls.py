@@ -16,11 +16,11 @@ from p2pfleet.core.model.job import Limits
 from p2pfleet.core.model.memory import UNSHARED, Sharing
 from p2pfleet.core.wire.batches import Item
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
-from p2pfleet.runtime.executor.batches import duration_ms, run_items, run_units
 from p2pfleet.runtime.executor.pipeline.groups import native_control, run_group
 from p2pfleet.runtime.executor.pipeline.job import OpenedJob
 from p2pfleet.runtime.executor.pipeline.queue import AHEAD_BYTES, Step, UnitQueue
 from p2pfleet.runtime.executor.pipeline.workload import ONE_THREAD, Workload
+from p2pfleet.runtime.executor.run_units import duration_ms, run_items, run_units
 from p2pfleet.runtime.executor.slots import Ramp, divide_cores
 from p2pfleet.runtime.executor.worker_pool import THREAD_FAULTS, WarmChildFault
 

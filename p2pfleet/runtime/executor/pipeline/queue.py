@@ -18,10 +18,10 @@ from p2pfleet.core.model.job import units_text
 from p2pfleet.ports.bulk import BlobNotFound
 from p2pfleet.ports.sandbox import Execution, ExecutionFault
 from p2pfleet.ports.traffic import OverBudget
-from p2pfleet.runtime.executor.batches import fault_reason
 from p2pfleet.runtime.executor.output_writer import Finished
 from p2pfleet.runtime.executor.pipeline.buffer import OutputBuffer
 from p2pfleet.runtime.executor.pipeline.job import OpenedJob
+from p2pfleet.runtime.executor.run_units import fault_reason
 from p2pfleet.runtime.executor.unit_keys import encrypted_within
 
 log = logging.getLogger(__name__)

@@ -17,12 +17,12 @@ from p2pfleet.core.model.decoding import GROUP_UNITS
 from p2pfleet.core.model.job import Exact
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
 from p2pfleet.ports.tabs import TabWork, Unsuited
-from p2pfleet.runtime.executor.batches import run_units
 from p2pfleet.runtime.executor.gpu_slots import CheckRecord
 from p2pfleet.runtime.executor.gpus.checks import SpotChecks
 from p2pfleet.runtime.executor.pipeline import JobPipeline
 from p2pfleet.runtime.executor.pipeline.groups import GroupControl, run_group
 from p2pfleet.runtime.executor.pipeline.queue import Pace, Step
+from p2pfleet.runtime.executor.run_units import run_units
 from p2pfleet.runtime.executor.tab_slots import BrowserDemand, TabSlot
 from p2pfleet.runtime.executor.tabs.gpu_terms import too_slow
 

@@ -28,10 +28,10 @@ from p2pfleet.core.wire.tables import decode_table
 from p2pfleet.ports.bulk import BlobNotFound
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.ports.tabs import Admit, Tab, TabWork, Unsuited
-from p2pfleet.runtime.executor.batches import run_units
 from p2pfleet.runtime.executor.output_writer import Finished
 from p2pfleet.runtime.executor.pipeline import JobPipeline
 from p2pfleet.runtime.executor.pipeline.job import PipelineContext
+from p2pfleet.runtime.executor.run_units import run_units
 from p2pfleet.runtime.executor.tab_slots import TabSlot
 from p2pfleet.runtime.executor.tabs.tab_admission import ModelGone, PackedModel, admitted
 from p2pfleet.runtime.executor.tabs.tab_runner import Outdated

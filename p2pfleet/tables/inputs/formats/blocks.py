@@ -15,7 +15,7 @@ from p2pfleet.ports.sandbox import TensorSpec
 from p2pfleet.tables.inputs.bundles import Array, describe
 from p2pfleet.tables.inputs.casting import cast_note
 from p2pfleet.tables.inputs.formats import cells
-from p2pfleet.tables.inputs.formats.choice import Choice, choose_columns, exact_choice
+from p2pfleet.tables.inputs.formats.column_choice import Choice, choose_columns, exact_choice
 from p2pfleet.tables.inputs.formats.messages import Block, Numbers, Request
 from p2pfleet.tables.inputs.formats.opening import open_table
 from p2pfleet.tables.inputs.formats.spelling import readings

@@ -23,8 +23,7 @@ from p2pfleet.tables.inputs.apostrophes import unguarded
 from p2pfleet.tables.inputs.evidence import stated_of
 from p2pfleet.tables.inputs.file_state import InputFile
 from p2pfleet.tables.inputs.formats import text
-from p2pfleet.tables.inputs.formats.header import Hints
-from p2pfleet.tables.inputs.formats.layout import (
+from p2pfleet.tables.inputs.formats.csv_layout import (
     HEAD_CHARS,
     HEAD_ROWS,
     ONE_COLUMN,
@@ -33,6 +32,7 @@ from p2pfleet.tables.inputs.formats.layout import (
     is_tabular,
     is_total,
 )
+from p2pfleet.tables.inputs.formats.header import Hints
 from p2pfleet.tables.inputs.formats.table import (
     Table,
     TableBatch,

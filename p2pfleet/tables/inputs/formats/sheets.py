@@ -16,8 +16,8 @@ import pyarrow as pa
 
 from p2pfleet.core.errors import P2pfleetError, option, usage_error
 from p2pfleet.tables.inputs.file_state import InputFile
+from p2pfleet.tables.inputs.formats.csv_layout import HEAD_CHARS, HEAD_ROWS, is_total
 from p2pfleet.tables.inputs.formats.header import Hints, Record, find_header
-from p2pfleet.tables.inputs.formats.layout import HEAD_CHARS, HEAD_ROWS, is_total
 from p2pfleet.tables.inputs.formats.table import (
     Table,
     add_note,
@@ -52,10 +52,10 @@ _Wide = Mapping[tuple[int, int], Merge]
 
 def open_sheet(path: InputFile, stream: IO[bytes], asked: str | None, hints: Hints) -> Table:
     """Open the sheet named ``asked``, or the only visible one that fits. Keep ``stream`` open."""
-    book, notes, warnings = Workbook(path, stream), list[str](), list[str]()
-    sheet = _only_sheet(book, hints, notes) if asked is None else _named_sheet(book, asked)
+    workbook, notes, warnings = Workbook(path, stream), list[str](), list[str]()
+    sheet = _only_sheet(workbook, hints, notes) if asked is None else _named_sheet(workbook, asked)
     where = f"the sheet {sheet.name!r} of {path.name}"
-    survey = _Survey(book, sheet, where, notes, hints.first)
+    survey = _Survey(workbook, sheet, where, notes, hints.first)
     header, start = _header(survey, hints, where, notes, warnings)
     body = [row for row in _filled(survey.head, survey.merges) if row.number >= start]
     columns = sorted(set(header).union(*(row.cells for row in body), *(row.errors for row in body)))
@@ -80,7 +80,7 @@ def open_sheet(path: InputFile, stream: IO[bytes], asked: str | None, hints: Hin
         last: Row | None = None
         size, spacer = 0, 0
         for row in _filled(
-            (one for one in book.read(sheet) if isinstance(one, Row)), survey.merges
+            (one for one in workbook.read(sheet) if isinstance(one, Row)), survey.merges
         ):
             if row.number >= start and not used.isdisjoint((*row.cells, *row.errors)):
                 if not spacer and row.number > (due := last.number + 1 if last else start):
@@ -118,58 +118,61 @@ def _check_text(path: InputFile, where: str, size: int) -> None:
         raise too_large(path, f"{where} has too much text", f"{MAX_UNPACKED_BYTES:,} characters")
 
 
-def _named_sheet(book: Workbook, asked: str) -> Sheet:
-    names = [sheet.name for sheet in book.sheets]
+def _named_sheet(workbook: Workbook, asked: str) -> Sheet:
+    names = [sheet.name for sheet in workbook.sheets]
     found = matching(asked, names)
     if len(found) != 1:
         raise usage_error(
-            f"{book.path} has no sheet {asked[:80]!r}.", f"Choose from {listed(found or names)}."
+            f"{workbook.path} has no sheet {asked[:80]!r}.",
+            f"Choose from {listed(found or names)}.",
         )
-    return book.sheets[names.index(found[0])]
+    return workbook.sheets[names.index(found[0])]
 
 
-def _only_sheet(book: Workbook, hints: Hints, notes: list[str]) -> Sheet:
-    filled = [one for one in book.sheets if isinstance(next(book.read(one), None), Row)]
+def _only_sheet(workbook: Workbook, hints: Hints, notes: list[str]) -> Sheet:
+    filled = [one for one in workbook.sheets if isinstance(next(workbook.read(one), None), Row)]
     if not filled:
         raise usage_error(
-            f"{book.path} has no sheet with data.", "Check that it is the right file."
+            f"{workbook.path} has no sheet with data.", "Check that it is the right file."
         )
     visible = [sheet for sheet in filled if not sheet.hidden]
     if len(visible) > 1 and hints.names:
-        found = {sheet: _named_columns(book, sheet, hints) for sheet in visible}
+        found = {sheet: _named_columns(workbook, sheet, hints) for sheet in visible}
         ranks = {sheet: (len(names), plain) for sheet, (names, plain) in found.items()}
         best, second, *_ = sorted(visible, key=ranks.__getitem__, reverse=True)
         if ranks[best] > ranks[second]:
             others = [sheet.name for sheet in filled if sheet != best]
             notes.append(
-                f"using the sheet {best.name!r} of {book.path.name}, whose header has "
+                f"using the sheet {best.name!r} of {workbook.path.name}, whose header has "
                 f"{listed(found[best][0])}; {option('sheet')} can name another: {listed(others)}"
             )
             return best
     if len(visible) != 1:
         names = [sheet.name for sheet in visible or filled]
         raise usage_error(
-            f"{book.path} has data {'in several' if visible else 'only in hidden'} sheets: "
+            f"{workbook.path} has data {'in several' if visible else 'only in hidden'} sheets: "
             f"{listed(names)}.",
             f"Choose one with {option('sheet')}"
             + (f", or check the column names {listed(hints.names)}." if hints.names else "."),
         )
     if hidden := [sheet.name for sheet in filled if sheet.hidden]:
         notes.append(
-            f"using the sheet {visible[0].name!r} of {book.path.name}; {option('sheet')} can name "
-            f"a hidden one: {listed(hidden)}"
+            f"using the sheet {visible[0].name!r} of {workbook.path.name}; {option('sheet')} "
+            f"can name a hidden one: {listed(hidden)}"
         )
     return visible[0]
 
 
-def _named_columns(book: Workbook, sheet: Sheet, hints: Hints) -> tuple[list[str], bool]:
+def _named_columns(workbook: Workbook, sheet: Sheet, hints: Hints) -> tuple[list[str], bool]:
     """Look for ``hints.names`` in a sheet's header, reading only the first rows.
 
     Returns:
         The names that it has, and whether that row is taken as the header without their help.
         This tells the data from a sheet that describes each column in a row of its own.
     """
-    rows = (one for one in book.read(sheet) if isinstance(one, Row) and one.number >= hints.first)
+    rows = (
+        one for one in workbook.read(sheet) if isinstance(one, Row) and one.number >= hints.first
+    )
     head, size = [], 0
     for row in islice((one for one in rows if one.cells), HEAD_ROWS):
         head.append(row)
@@ -208,7 +211,7 @@ class _Survey:
     """
 
     def __init__(
-        self, book: Workbook, sheet: Sheet, where: str, notes: list[str], start: int
+        self, workbook: Workbook, sheet: Sheet, where: str, notes: list[str], start: int
     ) -> None:
         self.head: list[Row] = []
         self.merges: list[Merge] = []
@@ -216,11 +219,11 @@ class _Survey:
         self.types: dict[int, set[type]] = defaultdict(set)
         self.first: dict[int, int] = {}
         self._where, self._notes, self._noted = where, notes, set[str]()
-        for found in book.read(sheet):
+        for found in workbook.read(sheet):
             if isinstance(found, Merge):
                 self.merges.append(found)
                 if len(self.merges) > MAX_ROWS:
-                    raise too_large(book.path, "it has too many merged ranges", f"{MAX_ROWS:,}")
+                    raise too_large(workbook.path, "it has too many merged ranges", f"{MAX_ROWS:,}")
                 continue
             if found.number < start:
                 continue
@@ -234,7 +237,7 @@ class _Survey:
                     self.first[column] = found.number
             self.rows += 1
             size += found.size + len(found.cells)
-            _check_text(book.path, where, size)
+            _check_text(workbook.path, where, size)
 
     def add_types(self, row: Row) -> None:
         for column, value in row.cells.items():

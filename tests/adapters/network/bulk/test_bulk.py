@@ -12,12 +12,12 @@ import msgspec
 import pytest
 import trio
 
-from p2pfleet.adapters.network.bulk.certificate import (
+from p2pfleet.adapters.network.bulk.responder import encoded
+from p2pfleet.adapters.network.bulk.tickets import OPENING_BYTES, opening
+from p2pfleet.adapters.network.bulk.tls_identity import (
     OwnCertificate,
     dialling_context,
 )
-from p2pfleet.adapters.network.bulk.responder import encoded
-from p2pfleet.adapters.network.bulk.tickets import OPENING_BYTES, opening
 from p2pfleet.core.model.ids import Cid, NetworkId, PeerId, cid_of
 from p2pfleet.core.wire.blobs import BlobHeader, BlobRequest, NoTicket, Ticket, TicketRequest
 from p2pfleet.ports.bulk import BlobNotFound

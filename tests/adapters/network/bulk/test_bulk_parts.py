@@ -14,14 +14,14 @@ from cryptography import x509
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pfleet.adapters.network.bulk.certificate import (
+from p2pfleet.adapters.network.bulk.responder import encoded
+from p2pfleet.adapters.network.bulk.tickets import Tickets, opening
+from p2pfleet.adapters.network.bulk.tls_identity import (
     OwnCertificate,
     bound_peer,
     check,
     dialling_context,
 )
-from p2pfleet.adapters.network.bulk.responder import encoded
-from p2pfleet.adapters.network.bulk.tickets import Tickets, opening
 from p2pfleet.adapters.network.bulk.tls_socket import TlsSocket
 from p2pfleet.adapters.network.streams import StreamFailed, TooLong
 from p2pfleet.core.errors import Malformed

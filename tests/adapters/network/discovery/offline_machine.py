@@ -19,8 +19,8 @@ import msgspec
 import trio
 
 from p2pfleet.adapters.network.names import MAX_QUERIES, resolve_dnsaddr
-from p2pfleet.cli.doctor.network import _without_dnsaddr, dial
 from p2pfleet.core.model.ids import peer_text
+from p2pfleet.doctor.network import _without_dnsaddr, dial
 from p2pfleet.testnet.netns import kernel
 from tests.adapters.network.harness import QUICK, identity, meet, node
 

@@ -10,8 +10,9 @@ from p2pfleet.core.rules import sortition
 from p2pfleet.core.state.job import job, participants
 from p2pfleet.core.state.job.frames import AUTHORS_MAX, LIVES_FREE, FrameLog
 from p2pfleet.core.state.node import job_registry
-from p2pfleet.core.state.node.handlers import frames, jobs, trust
+from p2pfleet.core.state.node.handlers import frames, trust
 from p2pfleet.core.state.peers import membership
+from p2pfleet.core.state.peers.ban_lists import REFUSED_MAX
 from p2pfleet.core.wire import messages as ms
 from tests.core.bench import Bench, only, working
 from tests.core.samples import (
@@ -60,10 +61,10 @@ def test_a_lifted_ban_lets_new_jobs_in_and_a_node_never_refuses_itself() -> None
     bench.tell(ev.ManifestReceived(BOB, unseal(seal(manifest(publisher=MALLORY)))))
     assert len(bench.node.jobs) == 2
     bench.tell(ev.PeerRefused(bench.node.me, 10**9))
-    assert bench.node.refused == {}
-    for number in range(jobs.REFUSED_MAX + 5):
+    assert bench.node.ban_lists.refused == {}
+    for number in range(REFUSED_MAX + 5):
         bench.tell(ev.PeerRefused(peer(f"refused {number}"), 10**9))
-    assert len(bench.node.refused) == jobs.REFUSED_MAX
+    assert len(bench.node.ban_lists.refused) == REFUSED_MAX
 
 
 def test_proofs_against_keys_that_nobody_knows_are_few_and_small(monkeypatch) -> None:
@@ -112,7 +113,7 @@ def test_records_and_memories_of_jobs_are_bounded_in_number(monkeypatch) -> None
         bench.tell(ev.ManifestReceived(BOB, bad))
         bench.tell(ev.PeerRefused(MALLORY, 1))
         bench.wait(2)
-    assert (len(bench.node.ended), len(bench.node.book.tombstones)) == (2, 3)
+    assert (len(bench.node.ended), len(bench.node.registry.tombstones)) == (2, 3)
 
 
 def test_a_few_publishers_cannot_fill_the_table_of_jobs_for_all_others(monkeypatch) -> None:
@@ -130,7 +131,7 @@ def test_a_few_publishers_cannot_fill_the_table_of_jobs_for_all_others(monkeypat
     assert hear("one", 3) not in bench.node.jobs, "it has as many as one may"
     late = hear("late", 0)
     assert list(bench.node.jobs) == [mine.job, *flood[:2], flood[3], late]
-    assert not bench.node.book.knows(flood[2]), "it may come again when there is room"
+    assert not bench.node.registry.knows(flood[2]), "it may come again when there is room"
     assert hear("two", 1) not in bench.node.jobs, "it would have as many as any"
 
 

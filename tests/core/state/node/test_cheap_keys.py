@@ -228,7 +228,7 @@ def test_flushing_a_tombstone_reuses_no_frame_number(monkeypatch) -> None:
     jobs = {name: work(bench, announce(bench, MALLORY, name)) for name in "abc"}
     for job in jobs.values():
         close(bench, job)
-    (lost,) = (name for name, job in jobs.items() if not bench.node.book.knows(job))
+    (lost,) = (name for name, job in jobs.items() if not bench.node.registry.knows(job))
     replay(bench, lost)
     assert bench.node.jobs[jobs[lost]].outbox.sequences
     assert_numbers_unique(bench)
@@ -243,8 +243,8 @@ def test_closed_jobs_in_bulk_do_not_flush_one_that_was_worked_for(monkeypatch) -
     close(bench, honest)
     for one in keys(20):
         close(bench, announce(bench, one))
-    assert (len(bench.node.book.tombstones), len(bench.node.ended)) == (8, 4)
-    assert honest in bench.node.book.tombstones
+    assert (len(bench.node.registry.tombstones), len(bench.node.ended)) == (8, 4)
+    assert honest in bench.node.registry.tombstones
     assert honest in bench.node.ended
 
 

@@ -546,4 +546,4 @@ def test_a_job_completes_on_others_when_a_volunteer_denies_its_publisher(seed: i
     assert publisher is not None
     assert publisher.ended[job].counts == {"settled": 40}
     assert len(cluster["carol"].executed) == done < 40
-    assert publisher.standing.record(peer("carol")).contradicted == 0
+    assert publisher.reputations.record(peer("carol")).contradicted == 0

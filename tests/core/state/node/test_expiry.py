@@ -118,7 +118,7 @@ def test_a_host_keeps_the_results_on_disk_and_serves_them_when_the_publisher_ret
     returns(bench, PAULA)
     load(bench, job)
     assert deleted(bench.tell(closure(job))) == [job]
-    assert (bench.node.kept_bytes, bench.node.book.kept) == (0, {})
+    assert (bench.node.kept_bytes, bench.node.registry.kept) == (0, {})
 
 
 def test_a_job_with_an_explicit_expiry_is_deleted():
@@ -133,7 +133,7 @@ def test_results_are_deleted_180_days_after_publication_also_after_a_restart():
     assert not deleted(later(bench, 158.9))
     assert deleted(later(bench, 0.2)) == [job]
     bench = restarted(expired_host()[0], roles=("bootstrap",))
-    assert (list(bench.node.book.kept), bench.node.jobs) == ([job], {})
+    assert (list(bench.node.registry.kept), bench.node.jobs) == ([job], {})
     bench.tell(ev.ClockSet(bench.node.wall_offset + 200 * DAY_MS))
     assert not deleted(later(bench, 0.9)), "its clock may be wrong, and it has no peer to ask"
     assert deleted(later(bench, 0.2)) == [job]
@@ -165,7 +165,7 @@ def test_a_volunteer_that_was_off_at_the_expiry_computes_nothing_more():
     bench = restarted(bench)
     told = bench.tell(ev.ClockSet(bench.node.wall_offset + 21 * DAY_MS)) + returns(bench, BOB)
     told += bench.wait(1) + bench.tell(ev.JobOpened(job.job)) + bench.wait(60_000)
-    assert (executed_units(told), list(bench.node.book.kept)) == ([], [job.job])
+    assert (executed_units(told), list(bench.node.registry.kept)) == ([], [job.job])
 
 
 def test_a_keeper_asks_its_peers_for_the_closure_and_takes_only_the_publishers():
@@ -189,7 +189,7 @@ def test_a_volunteer_keeps_a_job_only_for_a_last_copy(computes):
         execute(bench, job, min(bench.volunteer().held))
         bench.wait(60_000)
     told = later(bench, 15) + bench.wait(60_000)
-    assert (job.job in bench.node.book.kept, not deleted(told)) == (computes, computes)
+    assert (job.job in bench.node.registry.kept, not deleted(told)) == (computes, computes)
     assert not executed_units(told)
 
 
@@ -227,7 +227,7 @@ def test_memory_does_not_grow_with_kept_rows_and_the_oldest_of_too_many_jobs_goe
         )
         sizes.append(sum(one.size for one in own.statistics("filename")))
     tracemalloc.stop()
-    assert (deleted(told), sorted(bench.node.book.kept)) == (jobs[:1], sorted(jobs[1:]))
+    assert (deleted(told), sorted(bench.node.registry.kept)) == (jobs[:1], sorted(jobs[1:]))
     assert (sizes[-1] - sizes[2]) / 4 < 1_000
 
 

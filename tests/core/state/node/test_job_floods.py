@@ -102,7 +102,7 @@ def test_an_unlisted_job_gets_no_place_no_write_no_forwarding_and_its_sender_no_
     for job, key in zip(flood(bench, BOB, 40), keys(40, "flood"), strict=True):
         bench.tell(received(BOB, seal(ms.Closure(NETWORK, job, key, False, WALL_MS))))
     assert bench.effects == []
-    assert (list(bench.node.jobs), bench.node.book.tombstones) == ([honest.job], {})
+    assert (list(bench.node.jobs), bench.node.registry.tombstones) == ([honest.job], {})
     assert offered(bench, BOB) == [honest.job]
 
 
@@ -155,7 +155,7 @@ def test_a_start_deletes_the_unlisted_jobs_of_an_older_store() -> None:
         close(old, job)
     old.node.consent = DESCRIBED
     bench = restarted(old)
-    assert (list(bench.node.jobs), bench.node.book.tombstones) == ([honest], {})
+    assert (list(bench.node.jobs), bench.node.registry.tombstones) == ([honest], {})
     bench.effects[:0] = old.effects
     assert stored(bench) == {honest}
     assert list(restarted(bench).node.jobs) == [honest]
@@ -197,7 +197,7 @@ def test_a_flood_displaces_no_running_job_and_leaves_a_bounded_store(ending: str
     assert len(bench.node.ended) == (0 if ending == "stay" else 8)
     assert stored(bench) == {*bench.node.jobs, *bench.node.ended}
     again = restarted(bench)
-    assert {*again.node.jobs, *again.node.book.tombstones} == stored(bench)
+    assert {*again.node.jobs, *again.node.registry.tombstones} == stored(bench)
 
 
 def test_a_start_deletes_the_ended_jobs_of_an_older_store_and_retries_evicted_ones() -> None:

@@ -15,8 +15,8 @@ from p2pfleet.core.state.node.tab_offer import DECLINED
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.ports.sandbox import Execution
-from p2pfleet.publisher.submit.estimate.figures import NetworkCapacity, estimate, with_offers
-from p2pfleet.publisher.submit.no_volunteer_timeout import NoVolunteerTimeout
+from p2pfleet.publishing.node.submit.estimate.forecast import NetworkCapacity, estimate, with_offers
+from p2pfleet.publishing.node.submit.no_volunteer_timeout import NoVolunteerTimeout
 from tests.core.bench import only
 from tests.core.samples import ALICE, BOB, PAULA, manifest, record, seal, unseal
 from tests.support.core.gateway import handed, serving

@@ -10,7 +10,7 @@ from p2pfleet.core import effects as ef
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.lies import Lies
 from p2pfleet.core.state.job import hand_out, other_voters, visitors
-from p2pfleet.core.state.node import blocks
+from p2pfleet.core.state.node import gateway_state as blocks
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import encode
 from tests.core.bench import Bench, entries, only
@@ -277,7 +277,7 @@ def test_a_ban_is_no_lie():
     job = opened(bench)
     bench.tell(ev.BannedReceived(PAULA, job, (TAB[0],)))
     bench.tell(ev.ExcludedReceived(PAULA, job, (TAB[0],)))
-    assert bench.node.blocks.lies == {}
+    assert bench.node.gateway.blocks.lies == {}
 
 
 def test_a_visitors_lie_voids_its_unsettled_votes_in_all_jobs_of_the_publisher():

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from p2pfleet.cli.jobs.waiting import succeeded
-from p2pfleet.publisher.submit.submitter import Submitter
+from p2pfleet.publishing.node.submit.submitter import Submitter
 from p2pfleet.runtime.views.jobs import ended_view
 from tests.core.cluster import Cluster
 

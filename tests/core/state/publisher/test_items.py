@@ -74,7 +74,7 @@ def test_a_batch_earns_one_check_however_many_of_its_items_pass():
     bench, _, poll = batched()
     told = vote(bench, poll, range(5))
     assert kinds(told) == {(unit, who): "audited" for unit in range(5) for who in (ALICE, BOB)}
-    assert 4_900 < bench.node.standing.record(ALICE).milli <= 5_000
+    assert 4_900 < bench.node.reputations.record(ALICE).milli <= 5_000
 
 
 @pytest.mark.parametrize("audit_ppm", [0, TENTH])
@@ -117,7 +117,7 @@ def test_a_peer_that_is_caught_in_a_batch_that_had_passed_loses_its_later_checks
         return "different" if asked.items and asked.unit in (0, 4) else "same", ()
 
     vote(bench, poll, [4], (CAROL, DAVE), check=check)
-    assert bench.node.standing.record(ALICE).milli <= 1_000, "one check may have been under way"
+    assert bench.node.reputations.record(ALICE).milli <= 1_000, "one check may have been under way"
 
 
 def test_a_batch_whose_labels_differ_on_another_processor_is_executed_whole():

@@ -89,7 +89,7 @@ def test_an_audit_settles_against_a_wrong_certificate_and_costs_its_voters_every
     assert certificate is not None
     assert (certificate.digest, certificate.votes) == (GOOD, ())
     assert kinds(told) == {(0, ALICE): "failed audit", (0, MALLORY): "failed audit"}
-    assert bench.node.standing.record(MALLORY) == Record(0, 1, catches=1)
+    assert bench.node.reputations.record(MALLORY) == Record(0, 1, catches=1)
     assert valid(bench, 0)
 
 
@@ -123,7 +123,7 @@ def test_a_near_answer_of_another_class_lowers_no_record(audit_ppm, move) -> Non
     told = bench.hear(*poll.closed(said), source=ALICE)
     told = attend(bench, told, verdict=lambda one, two: "near")
     assert (kinds(told)[0, ALICE], kinds(told).get((0, CAROL))) == ("audited", move)
-    assert bench.node.standing.record(CAROL) == Record()
+    assert bench.node.reputations.record(CAROL) == Record()
 
 
 @pytest.mark.parametrize("foreign", [True, False])
@@ -136,7 +136,7 @@ def test_a_near_result_is_replaced_and_counts_whatever_its_voters_class(foreign)
         executed=1, wrong=1, findings=1
     )
     assert bench.unit(0).certificate.digest == GOOD
-    assert bench.node.standing.record(ALICE) == Record()
+    assert bench.node.reputations.record(ALICE) == Record()
 
 
 @pytest.mark.parametrize("declared_first", [True, False])
@@ -150,7 +150,7 @@ def test_a_job_for_one_class_counts_no_voter_that_declares_another(declared_firs
     foreigner(bench, DAVE)
     bench.wait(60)
     assert (bench.state(0), list(bench.settlement().excluded)) == ("open", [DAVE])
-    assert bench.node.standing.record(DAVE) == Record()
+    assert bench.node.reputations.record(DAVE) == Record()
 
 
 def test_a_possible_tie_is_a_penalty_only_within_the_publishers_own_numeric_class() -> None:
@@ -162,7 +162,7 @@ def test_a_possible_tie_is_a_penalty_only_within_the_publishers_own_numeric_clas
         told = bench.hear(*poll.closed({**said, MALLORY: {0: BAD}, DAVE: {0: UGLY}}), source=ALICE)
         told = attend(bench, told, verdict=lambda one, two, verdict=verdict: verdict)
         assert (kinds(told)[0, MALLORY], kinds(told)[0, DAVE]) == ("failed audit", "differed")
-        assert bench.node.standing.record(DAVE) == Record()
+        assert bench.node.reputations.record(DAVE) == Record()
         assert list(bench.settlement().excluded) == [MALLORY]
 
 
@@ -245,13 +245,13 @@ def test_an_output_that_is_gone_when_commitments_are_opened_is_fetched_again() -
 
 def test_a_peer_that_is_not_served_wins_its_vote_back_by_right_answers() -> None:
     bench, _, poll = court(trust=ALL, units=20)
-    bench.node.standing.restore(ef.RecordRow("any", MALLORY, Record(0, 4)))
-    assert not served(bench.node.standing.record(MALLORY))
+    bench.node.reputations.restore(ef.RecordRow("any", MALLORY, Record(0, 4)))
+    assert not served(bench.node.reputations.record(MALLORY))
     for unit in range(4):
         said = {who: {unit: GOOD} for who in (ALICE, BOB, MALLORY)}
         told = attend(bench, bench.hear(*poll.closed(said)))
         assert kinds(told)[unit, MALLORY] == "audited"
-    assert served(bench.node.standing.record(MALLORY))
+    assert served(bench.node.reputations.record(MALLORY))
 
 
 # ---- ringers ---------------------------------------------------------------------------------
@@ -273,7 +273,7 @@ def test_who_answers_a_ringer_rightly_passes_a_check() -> None:
     bench, _, poll = with_ringers({0: GOOD})
     told = attend(bench, bench.hear(*poll.closed({ALICE: {0: GOOD}, BOB: {0: GOOD}})))
     assert kinds(told) == {(0, ALICE): "ringer", (0, BOB): "ringer"}
-    assert bench.node.standing.record(ALICE) == Record(1, 0, MILLI, own=1)
+    assert bench.node.reputations.record(ALICE) == Record(1, 0, MILLI, own=1)
 
 
 def test_ringers_stay_hidden_until_the_job_ends_and_are_opened_then() -> None:
@@ -343,9 +343,9 @@ def test_a_lie_after_a_good_record_costs_all_of_it() -> None:
     for unit in range(5):
         said = {MALLORY: {unit: GOOD}, BOB: {unit: GOOD}}
         attend(bench, bench.hear(*poll.closed(said)))
-    assert bench.node.standing.record(MALLORY).checks == 4, "a little of each is forgotten"
+    assert bench.node.reputations.record(MALLORY).checks == 4, "a little of each is forgotten"
     attend(bench, bench.hear(*poll.closed({MALLORY: {5: BAD}, ALICE: {5: BAD}})))
-    assert bench.node.standing.record(MALLORY).checks == 0
+    assert bench.node.reputations.record(MALLORY).checks == 0
 
 
 def test_a_proved_penalty_stays_however_many_volunteers_are_wrong() -> None:
@@ -356,7 +356,7 @@ def test_a_proved_penalty_stays_however_many_volunteers_are_wrong() -> None:
         bench.meet(*pair)
         attend(bench, bench.hear(*poll.closed({who: {unit: BAD} for who in pair})))
     for node in (bench.node, restarted(bench).node):
-        assert [node.standing.record(who) for who in liars] == [Record(0, 1, catches=1)] * 16
+        assert [node.reputations.record(who) for who in liars] == [Record(0, 1, catches=1)] * 16
 
 
 # ---- disputes and failures -------------------------------------------------------------------
@@ -383,7 +383,7 @@ def test_fresh_keys_get_a_limited_number_of_executions_and_nobody_is_blamed_with
         told += attend(bench, bench.hear(*poll.closed(said)))
     assert executed_units(told) == list(range(optional_checks(40)))
     assert [bench.state(unit) for unit in range(30)] == ["settled"] * 30
-    assert bench.node.standing.record(peer("29")) == Record()
+    assert bench.node.reputations.record(peer("29")) == Record()
     said = {ALICE: {30: GOOD}, DAVE: {30: BAD}, MALLORY: {30: BAD}}
     bench.meet(DAVE, MALLORY)
     told = attend(bench, bench.hear(*poll.closed(said)))
@@ -421,7 +421,7 @@ def test_false_failure_reports_fail_nothing_and_cost_three_executions() -> None:
     assert len(executed_units(told)) == 3
     assert bench.settlement().tally == {"certified": 0, "settled": 3}
     assert set(bench.settlement().excluded) == {ALICE, BOB}
-    assert bench.node.standing.record(ALICE) == Record(), "its machine may be too small"
+    assert bench.node.reputations.record(ALICE) == Record(), "its machine may be too small"
 
 
 def test_answers_that_are_near_are_no_dispute() -> None:

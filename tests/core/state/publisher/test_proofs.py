@@ -80,7 +80,7 @@ def test_a_reveal_of_what_is_no_commitment_becomes_a_proof_in_either_order(
     order = (opens, claims) if reveal_first else (claims, opens)
     told = bench.hear(*order)
     assert only(ef.SaveProof, told) == [ef.SaveProof(MALLORY, order[0].sealed, order[1].sealed)]
-    assert "no commitment" in bench.node.standing.proved[MALLORY]
+    assert "no commitment" in bench.node.reputations.proved[MALLORY]
     assert bench.settlement().pending == {}
     assert bench.unit(0).votes == {}
 
@@ -167,10 +167,10 @@ def test_a_proof_costs_everything_here_and_wherever_it_arrives() -> None:
         bench.meet(BOB)
         told = bench.tell(ev.ProofReceived(BOB, one, two))
         assert ef.Report(BOB, ACCEPT) in told
-        known = bench.node.standing.record(MALLORY)
+        known = bench.node.reputations.record(MALLORY)
         assert (known.faults, known.checks, score(known)) == (1, 0, 0.0)
-        assert not bench.node.standing.served(MALLORY, "any")
-        assert not bench.node.standing.honest(MALLORY)
+        assert not bench.node.reputations.served(MALLORY, "any")
+        assert not bench.node.reputations.honest(MALLORY)
 
 
 def test_a_proof_bans_its_author_whoever_brings_it_and_only_once() -> None:
@@ -251,7 +251,7 @@ def test_what_proves_nothing_is_held_against_who_brings_it() -> None:
     for first, second in ((made, one), (one, again), (one, one), tuple(elsewhere)):
         (report,) = bench.tell(ev.ProofReceived(BOB, first, second))
         assert (report.peer, type(report.verdict)) == (BOB, Reject)
-    assert bench.node.standing.proved == {}
+    assert bench.node.reputations.proved == {}
     assert bench.tell(ev.ProofReceived(bench.node.me, made, one)) == [], (
         "our own frames were not two"
     )
@@ -289,7 +289,7 @@ def test_a_proof_outlasts_the_process_and_weighs_what_is_read_back() -> None:
     bench.hear(made, one, two)
     bench.hear(*poll.closed({MALLORY: {1: GOOD}, BOB: {1: GOOD}}, attempt=1))
     again = restarted(bench)
-    assert list(again.node.standing.proved) == [MALLORY]
+    assert list(again.node.reputations.proved) == [MALLORY]
     assert [again.state(unit) for unit in (0, 1)] == ["open", "open"]
     told = again.meet(CAROL)
     assert (CAROL,) in sent_proofs(told)
@@ -324,7 +324,7 @@ def test_a_peer_that_leaves_after_its_commitment_has_done_nothing() -> None:
     bench.tell(ev.PeerDisconnected(BOB))
     told = bench.wait(120_000)
     assert only(ef.Prove, told) == []
-    assert bench.node.standing.honest(BOB)
+    assert bench.node.reputations.honest(BOB)
 
 
 LOSSES: dict[str, tuple[type[Any], ...]] = {
@@ -351,7 +351,7 @@ def test_no_crash_and_no_restored_backup_makes_a_proof(lost: str, revealed: bool
     other, _ = working(units=1)
     other.hear(*said, source=BOB)
     assert only(ef.SaveProof, other.effects) == []
-    assert other.node.standing.honest(ALICE)
+    assert other.node.reputations.honest(ALICE)
 
 
 def test_an_honest_volunteer_endorses_one_answer_in_an_attempt_however_they_come() -> None:

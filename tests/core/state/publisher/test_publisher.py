@@ -213,8 +213,8 @@ def test_a_publisher_that_comes_back_keeps_what_is_settled_and_every_move() -> N
     bench.hear(*poll.closed({who: {1: BAD} for who in (ALICE, BOB)}))
     again = restarted(bench)
     assert [again.state(0), again.state(1)] == ["settled", "certified"]
-    assert again.node.standing.updates == bench.node.standing.updates
-    assert again.node.standing.current == bench.node.standing.current
+    assert again.node.reputations.updates == bench.node.reputations.updates
+    assert again.node.reputations.current == bench.node.reputations.current
     assert moves(again.wait(60_000)) == []
 
 
@@ -234,7 +234,7 @@ def test_moves_that_a_kill_cut_off_are_made_up_for_at_the_next_start(told_before
         [] if told_before else sorted((ALICE, BOB, CAROL))
     )
     assert again.state(0) == "settled"
-    assert again.node.standing.updates == bench.node.standing.updates
+    assert again.node.reputations.updates == bench.node.reputations.updates
 
 
 def test_a_publisher_of_many_shards_looks_for_those_who_have_its_outputs() -> None:

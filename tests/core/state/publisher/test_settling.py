@@ -372,7 +372,7 @@ def test_a_publisher_that_comes_back_still_distrusts_whom_it_caught(audited: boo
         bench.wait(60)
     again = restarted(bench)
     assert again.state(1) == ("open" if audited else "certified")
-    assert again.node.standing.current == bench.node.standing.current
+    assert again.node.reputations.current == bench.node.reputations.current
 
 
 def test_an_audit_that_a_crash_cut_off_is_not_forgotten() -> None:

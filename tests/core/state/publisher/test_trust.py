@@ -273,8 +273,8 @@ def test_a_job_that_ends_leaves_totals() -> None:
 def test_what_a_node_thinks_of_a_peer_counts_in_its_own_jobs_only() -> None:
     rows = (RecordRow("any", BOB, Record(0, 9, 0), caught_ms=manifest().issued_ms - 1),)
     bench, job = working()
-    bench.node.standing.restore(rows[0])
-    assert not bench.node.standing.served(BOB, "any")
+    bench.node.reputations.restore(rows[0])
+    assert not bench.node.reputations.served(BOB, "any")
     bench.hear(*Poll(job.job).closed({who: {0: GOOD} for who in (BOB, CAROL)}))
     assert bench.state(0) == "certified", "Paula judges her job"
     judging = Bench(PAULA, slots=0, restore=[ev.RecordsRestored(rows)])

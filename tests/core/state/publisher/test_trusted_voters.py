@@ -72,7 +72,7 @@ def catch(bench, poll, unit=0):
 
 
 def status(bench):
-    return record_view(bench.node.standing, ALICE, bench.node.wall_ms(bench.now))["status"]
+    return record_view(bench.node.reputations, ALICE, bench.node.wall_ms(bench.now))["status"]
 
 
 @pytest.mark.parametrize(
@@ -112,9 +112,9 @@ def test_checks_of_a_trusted_voter_need_no_new_snapshot(record, signed):
     settlement, poll = task(bench, audit_ppm=EVERY_BATCH)
     bench.hear(poll[BOB].says(ms.Claim((399,))))
     alone(bench, poll, range(3))
-    before, checks = settlement.snapshot, bench.node.standing.record(ALICE).checks
+    before, checks = settlement.snapshot, bench.node.reputations.record(ALICE).checks
     alone(bench, poll, range(3, 8))
-    assert bench.node.standing.record(ALICE).checks > checks
+    assert bench.node.reputations.record(ALICE).checks > checks
     assert (settlement.snapshot != before) == signed
 
 
@@ -140,7 +140,7 @@ def test_a_trusted_key_cannot_vouch_for_another(monkeypatch):
     settlement, poll = task(bench, units=30)
     vote(bench, poll, range(30))
     assert settlement.count("settled") == 30
-    assert bench.node.standing.record(BOB).checks == 1, "the one audit"
+    assert bench.node.reputations.record(BOB).checks == 1, "the one audit"
 
 
 def test_a_visitor_needs_a_second_signature_whatever_its_record():
@@ -200,11 +200,11 @@ def test_a_catch_takes_away_the_trust_of_other_kinds_also_after_a_restart():
     bench.meet(ALICE)
     bench.screens = False
     catch(bench, task(bench, audit_ppm=EVERY_BATCH)[1])
-    for standing in (bench.node.standing, restarted(bench).node.standing):
+    for standing in (bench.node.reputations, restarted(bench).node.reputations):
         assert standing.record(ALICE, "task:embed") == Record(agreed=40, catches=1)
         assert standing.gate("task:embed", 10).probation == {ALICE}
-    assert bench.node.standing.listed("task:embed") == ()
-    assert bench.node.standing.record(ALICE, "named by a user") == TRUSTED
+    assert bench.node.reputations.listed("task:embed") == ()
+    assert bench.node.reputations.record(ALICE, "named by a user") == TRUSTED
 
 
 def test_the_last_of_10_000_trusted_voters_signs_alone_and_its_certificate_verifies(monkeypatch):
@@ -243,7 +243,9 @@ def test_a_second_execution_exposes_a_lie_of_any_class_that_audits_miss(verdict,
         if executed_units(vote(bench, poll, [unit], (ALICE,), lambda _: BAD, verdict=verdict)):
             break
     assert status(bench) == after
-    assert bench.node.standing.voids([ALICE], settlement.manifest.issued_ms) == (verdict != "near")
+    assert bench.node.reputations.voids([ALICE], settlement.manifest.issued_ms) == (
+        verdict != "near"
+    )
 
 
 def test_a_voter_that_has_left_with_its_output_keeps_its_record():
@@ -266,7 +268,7 @@ def test_a_caught_key_stays_excluded_for_the_whole_task(restart):
     if restart:
         now, bench = bench.now, restarted(bench)
         bench.wait(now)
-    second, standing = bench.node.jobs[second.job].settlement, bench.node.standing
+    second, standing = bench.node.jobs[second.job].settlement, bench.node.reputations
     assert (list(second.excluded), second.count("certified")) == ([ALICE], 0)
     assert (standing.record(ALICE).checks, status(bench)) == (0, "on probation")
     (third, _), (other, _) = task(bench), task(bench)
@@ -361,9 +363,9 @@ def test_an_own_machine_decides_alone_from_its_first_batch_until_it_is_caught(st
         one.certificate for one in settlement.units.values() if one.certificate and not one.audit
     )
     assert check_certificate(settlement.manifest, settlement.job, single, *evidence) is None
-    bench.node.standing.catch(settlement.job, [ALICE], WALL_MS)
-    assert not bench.node.standing.gate("any", 10).admits([ALICE], ())
-    assert bench.node.standing.snapshot("any") == ()
+    bench.node.reputations.catch(settlement.job, [ALICE], WALL_MS)
+    assert not bench.node.reputations.gate("any", 10).admits([ALICE], ())
+    assert bench.node.reputations.snapshot("any") == ()
 
 
 def test_a_quorum_that_was_asked_for_binds_own_machines_too():

@@ -31,7 +31,7 @@ def vote(bench, poll, units):
 def test_newcomers_are_checked_until_one_vote_is_enough():
     bench, _, poll = job_of(1_000)
     assert len(executed_units(vote(bench, poll, range(40)))) == 21, "records decay a little"
-    assert bench.node.standing.record(ALICE).checks == terms.trusted_checks(STOP) == 20
+    assert bench.node.reputations.record(ALICE).checks == terms.trusted_checks(STOP) == 20
 
 
 @pytest.mark.parametrize(

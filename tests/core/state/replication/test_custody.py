@@ -242,7 +242,7 @@ def test_a_keeper_that_does_not_answer_twice_counts_no_more_and_is_replaced() ->
     assert asked[BOB] == 2, "then it is not asked for it any more"
     assert 1 <= asked[CAROL] <= 2 + 120_000 // (CHALLENGE_MS // 2)
     assert bench.node.kept(job_here, bench.now)[blob] == 2, "itself and Carol"
-    assert not bench.node.standing.proved, "nobody else hears of it"
+    assert not bench.node.reputations.proved, "nobody else hears of it"
 
 
 def test_wrong_bytes_are_enough_once() -> None:

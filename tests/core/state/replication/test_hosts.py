@@ -288,7 +288,7 @@ def test_only_a_newer_list_of_the_owners_key_is_taken():
     bench.tell(ev.BanListReceived(HOST, listed))
     for other in (ban_list(sequence=1), ban_list(ALICE, sequence=3, owner=HOST)):
         assert bench.tell(ev.BanListReceived(HOST, other)) == []
-    assert bench.node.owner_bans == listed
+    assert bench.node.ban_lists.of_owner == listed
 
 
 def test_a_host_serves_no_blob_to_a_banned_volunteer():
@@ -307,7 +307,7 @@ def test_visitors_blocks_go_from_a_host_to_the_owner_alone():
     owner = member(OWNER)
     owner.tell(ev.BlocksReceived(ALICE, blocks))
     owner.tell(ev.BlocksReceived(HOST, blocks))
-    assert owner.node.host_blocks == {HOST: blocks}
+    assert owner.node.ban_lists.host_blocks == {HOST: blocks}
 
 
 def test_a_banned_peer_is_not_counted_as_a_volunteer_of_the_job():

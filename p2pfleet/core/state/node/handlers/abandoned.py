@@ -71,7 +71,7 @@ def _shelve(node: NodeState, job: Job, now: Millis) -> list[Effect]:
 
 
 def _delete(node: NodeState, job: Job) -> list[Effect]:
-    node.book.abandoned[job.id] = job.manifest.expires_ms
+    node.registry.abandoned[job.id] = job.manifest.expires_ms
     return jobs.drop(node, job)
 
 
@@ -79,7 +79,7 @@ def on_quota_full(node: NodeState, event: ev.QuotaReached, now: Millis) -> list[
     """Shelve abandoned jobs, or else delete them. If none can go, the job has to wait for room."""
     job, held = node.jobs.get(event.job), dict(event.held)
     # The store has evicted all their outputs, but their frames take room too.
-    if empty := [one for one in node.book.kept if not (held.get(one) or one in node.jobs)]:
+    if empty := [one for one in node.registry.kept if not (held.get(one) or one in node.jobs)]:
         return [effect for one in empty for effect in jobs.delete_kept(node, one)]
     if job is None:
         return []

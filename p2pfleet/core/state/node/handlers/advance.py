@@ -37,10 +37,10 @@ ENOUGH_VOLUNTEERS = "volunteers that are connected to its publisher go first"
 
 def advance(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     """Run this node's round of a job, and then that of its visitors."""
-    if not node.restored or node.stopping or job.id not in node.book.open:
+    if not node.restored or node.stopping or job.id not in node.registry.open:
         return []
     job.participants.slotless = node.membership.slotless()
-    if job.visitors is None and not node.visits:
+    if job.visitors is None and not node.gateway.visits:
         return _own_round(node, job, now)
     if job.visitors is not None and job.visitors.suits:
         job.visitors.touch({**job.settlement.touched, **job.settlement.dirty})
@@ -68,7 +68,7 @@ def _own_round(node: NodeState, job: Job, now: Millis) -> list[Effect]:
         return []
     if not volunteer.open:
         # Commitments from before a restart must be revealed even so.
-        job.write(volunteer.answers.reveal(job.settlement, now, counts(job, node.standing)), now)
+        job.write(volunteer.answers.reveal(job.settlement, now, counts(job, node.reputations)), now)
         return _open(node, job, volunteer, now) if _wants_to_open(node, job, volunteer, now) else []
     if job.id in node.parts.finished:
         return models.suspend(node, job, FINISHED, now)
@@ -91,7 +91,7 @@ def _as_publisher(node: NodeState, job: Job, around: RoundContext, now: Millis) 
         for other in node.jobs_of(node.me):
             if other.publisher is not None and other.publisher.judge.share.waits:
                 effects.extend(advance(node, other, now))
-    kinds, wall_ms = node.standing.updates[job.id], node.wall_ms(now)
+    kinds, wall_ms = node.reputations.updates[job.id], node.wall_ms(now)
     effects.extend(node.ledger.settled(job.settlement, judge, kinds, effects, now, wall_ms))
     job.prune(node.ledger.open[job.id].settled)
     effects.extend(snapshot_due(node, job, now))
@@ -153,7 +153,7 @@ def _open(node: NodeState, job: Job, volunteer: Volunteer, now: Millis) -> list[
     if begun:
         node.openings.begin(publisher, job.id, distant)
         if distant:
-            node.openings.pass_turn(node.book.sources, job.id)
+            node.openings.pass_turn(node.registry.sources, job.id)
     else:
         node.openings.end(publisher, job.id)
     return begun
@@ -230,7 +230,7 @@ def _goes_first(other: Job, job: Job) -> bool:
 
 def announce(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     """Tell the peers of an own job, unless it is withheld."""
-    if job.id in node.book.withheld:
+    if job.id in node.registry.withheld:
         return []
     node.announce_later(now)
     sealed, present = job.sealed.sealed, node.membership.present()
@@ -243,7 +243,7 @@ def announce(node: NodeState, job: Job, now: Millis) -> list[Effect]:
 
 def release(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     """Announce a withheld job, because its publisher now wants volunteers to compute it."""
-    return announce(node, job, now) if node.book.withheld.pop(job.id, False) else []
+    return announce(node, job, now) if node.registry.withheld.pop(job.id, False) else []
 
 
 def close(node: NodeState, job: Job, completed: bool, now: Millis) -> list[Effect]:
@@ -258,9 +258,9 @@ def close(node: NodeState, job: Job, completed: bool, now: Millis) -> list[Effec
 def sign_snapshot(node: NodeState, model_class: str, now: Millis) -> list[Effect]:
     """Sign a trust snapshot for a class of models, unless no record has changed."""
     known = node.snapshots.get(model_class)
-    records = node.standing.snapshot(model_class)
+    records = node.reputations.snapshot(model_class)
     node.snapshot_at.pop(model_class, None)
-    if records == node.standing.listed(model_class):
+    if records == node.reputations.listed(model_class):
         return []
     wall = node.wall_ms(now)
     number = wall if known is None else max(wall, known.snapshot.number + 1)
@@ -287,7 +287,10 @@ def _changes_trust(node: NodeState, model_class: str) -> bool:
         return True
     before, after = (
         {one.peer: min(one.checks, max(needed)) for one in records}
-        for records in (node.standing.listed(model_class), node.standing.snapshot(model_class))
+        for records in (
+            node.reputations.listed(model_class),
+            node.reputations.snapshot(model_class),
+        )
     )
     return before != after
 

@@ -57,23 +57,23 @@ def on_cores_set(node: NodeState, event: ev.OwnCoresSet, now: Millis) -> list[Ef
 
 
 def on_job_withheld(node: NodeState, event: ev.JobWithheld, now: Millis) -> list[Effect]:
-    node.book.withheld[event.job] = True
+    node.registry.withheld[event.job] = True
     return []
 
 
 def on_own_machines_known(node: NodeState, event: ev.OwnMachinesKnown, now: Millis) -> list[Effect]:
-    node.standing.own_gpu, node.standing.worker_keys = event.gpu, frozenset(event.workers)
-    node.standing.version += 1
+    node.reputations.own_gpu, node.reputations.worker_keys = event.gpu, frozenset(event.workers)
+    node.reputations.version += 1
     return follow_workers(node, now)
 
 
 def follow_workers(node: NodeState, now: Millis) -> list[Effect]:
     """Find the owner's workers among the members, and tell the volunteers of its open jobs."""
-    standing, workers = node.standing, node.roster.admitted_by(node.standing.worker_keys)
-    if workers == standing.workers:
+    reputations, workers = node.reputations, node.roster.admitted_by(node.reputations.worker_keys)
+    if workers == reputations.workers:
         return []
-    standing.workers = workers
-    standing.version += 1
+    reputations.workers = workers
+    reputations.version += 1
     names = {job.manifest.trust.model_class for job in node.jobs_of(node.me) if node.restored}
     return [effect for name in sorted(names) for effect in sign_snapshot(node, name, now)]
 

@@ -19,7 +19,7 @@ BANNED = "its publisher has banned this node"
 
 def on_changed(node: NodeState, event: ev.BansChanged, now: Millis) -> list[Effect]:
     """Replace this node's bans. Each of its jobs applies them in its next round."""
-    node.bans = event
+    node.ban_lists.applied = event
     own = [job for job in node.jobs.values() if job.own]
     return [effect for job in own for effect in advance(node, job, now)]
 
@@ -46,7 +46,7 @@ def on_received(node: NodeState, event: ev.BannedReceived, now: Millis) -> list[
 
 def on_list(node: NodeState, event: ev.BanListReceived, now: Millis) -> list[Effect]:
     """Keep a newer list by the project's owner, and forward it. The sender's copy confirms it."""
-    offered, known = event.bans.bans, node.owner_bans
+    offered, known = event.bans.bans, node.ban_lists.of_owner
     if offered.network != node.network:
         return [Report(event.source, Reject("the bans belong to another network"))]
     if event.before_ms:
@@ -55,23 +55,23 @@ def on_list(node: NodeState, event: ev.BanListReceived, now: Millis) -> list[Eff
     if offered.owner != node.consent.signer or node.me not in node.consent.name_readers:
         return []
     if event.source in node.consent.hosts:
-        node.bans_at_hosts[event.source] = offered.sequence
+        node.ban_lists.at_hosts[event.source] = offered.sequence
     if known is not None and offered.sequence <= known.bans.sequence:
         return []
-    node.owner_bans = event.bans
+    node.ban_lists.of_owner = event.bans
     return [ReviewBans(), *_deliver(node, node.membership.present())]
 
 
 def _on_kept(node: NodeState, event: ev.BanListReceived) -> list[Effect]:
     """Take an earlier key's list only on a host's word that it arrived in time."""
-    consent, known = node.consent, node.kept_bans
+    consent, known = node.consent, node.ban_lists.of_earlier_key
     if event.source not in consent.hosts or node.me not in (event.source, consent.signer):
         return []
     if event.before_ms != _cutoff(node) or event.bans.bans.owner not in consent.retired:
         return []
     if known is not None and event.bans.bans.sequence <= known.bans.sequence:
         return []
-    node.kept_bans = event.bans
+    node.ban_lists.of_earlier_key = event.bans
     return [ReviewBans(), *_deliver_kept(node, node.membership.present())]
 
 
@@ -85,21 +85,17 @@ def on_blocks(node: NodeState, event: ev.BlocksReceived, now: Millis) -> list[Ef
     owner = node.consent.signer
     if event.peer not in node.consent.hosts or node.me not in (event.peer, owner):
         return []
-    if node.host_blocks.get(event.peer) == event.blocks:
+    if node.ban_lists.host_blocks.get(event.peer) == event.blocks:
         return []
-    node.host_blocks[event.peer] = event.blocks
+    node.ban_lists.host_blocks[event.peer] = event.blocks
     return (
         _tell_blocks(node, node.membership.present()) if event.peer == node.me else [ReviewBans()]
     )
 
 
 def follow_description(node: NodeState) -> list[Effect]:
-    """Drop the bans of a replaced key and the visitors of removed hosts; tell new readers."""
-    consent = node.consent
-    if node.owner_bans is not None and node.owner_bans.bans.owner != consent.signer:
-        node.owner_bans = None
-    node.kept_bans = None  # a host chooses it again
-    node.host_blocks = {p: one for p, one in node.host_blocks.items() if p in consent.hosts}
+    """Adapt the bans to a new description, and tell its new readers."""
+    node.ban_lists.follow_description(node.consent.signer, node.consent.hosts)
     return [ReviewBans(), *tell(node, node.membership.present())]
 
 
@@ -109,21 +105,23 @@ def tell(node: NodeState, peers: tuple[PeerId, ...]) -> list[Effect]:
 
 
 def _deliver_kept(node: NodeState, peers: tuple[PeerId, ...]) -> list[Effect]:
-    owner, kept = node.consent.signer, node.kept_bans
+    owner, kept = node.consent.signer, node.ban_lists.of_earlier_key
     if kept is None or owner is None or owner not in peers:
         return []
     return [Send((owner,), KeptBans(_cutoff(node), kept.sealed))]
 
 
 def _deliver(node: NodeState, peers: Iterable[PeerId]) -> list[Effect]:
-    if node.owner_bans is None:
+    if node.ban_lists.of_owner is None:
         return []
     readers = node.consent.name_readers.intersection(peers)
-    return [Send(tuple(sorted(readers)), Deliver(node.owner_bans.sealed))] if readers else []
+    return (
+        [Send(tuple(sorted(readers)), Deliver(node.ban_lists.of_owner.sealed))] if readers else []
+    )
 
 
 def _tell_blocks(node: NodeState, peers: tuple[PeerId, ...]) -> list[Effect]:
-    owner, blocks = node.consent.signer, node.host_blocks.get(node.me)
+    owner, blocks = node.consent.signer, node.ban_lists.host_blocks.get(node.me)
     if blocks is None or owner is None or owner not in peers:
         return []
     return [Send((owner,), blocks)]

@@ -68,8 +68,8 @@ def on_unavailable(node: NodeState, event: ev.JobUnavailable, now: Millis) -> li
         return []
     job.reason = event.reason
     has_results = not job.hosting and must_keep(node, job)  # a refusal would delete them
-    if event.final and not node.book.rejudged.pop(job.id, False) and not has_results:
-        node.book.refused[job.id] = True
+    if event.final and not node.registry.rejudged.pop(job.id, False) and not has_results:
+        node.registry.refused[job.id] = True
         return end(node, job, "refused", None, now) + open_next(node, now)
     if job.volunteer.open:
         return models.suspend(node, job, event.reason, now)

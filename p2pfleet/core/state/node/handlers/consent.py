@@ -20,7 +20,7 @@ def look_again(node: NodeState, now: Millis) -> list[Effect]:
     """
     effects: list[Effect] = []
     if node.restored and node.consent.description is not None:
-        effects.extend(node.broadcast(node.repair.known_jobs(node.book)))
+        effects.extend(node.broadcast(node.repair.known_jobs(node.registry)))
     if node.restored and not all(node.admits(job.manifest.publisher) for job in node.jobs.values()):
         node.jobs_summary_at = now
     for job in node.jobs.values():
@@ -57,25 +57,25 @@ def on_limits(node: NodeState, event: ev.LimitsChanged, now: Millis) -> list[Eff
 
 def on_backend(node: NodeState, event: ev.BackendChanged, now: Millis) -> list[Effect]:
     """Leave the jobs that no longer fit, move others to their new back end, and retry refusals."""
-    consent, book = node.consent, node.book
+    consent, registry = node.consent, node.registry
     if (event.accepts, event.native) == (consent.accepts, consent.native):
         return []
     moved = set(consent.native).symmetric_difference(event.native).difference(consent.trusted)
     consent.accepts, consent.native = event.accepts, event.native
-    effects = delete(node, book.forget_refused())
-    book.unmet, book.rejudged = {}, {}
+    effects = delete(node, registry.forget_refused())
+    registry.unmet, registry.rejudged = {}, {}
     for job in node.jobs.values():
         publisher = job.manifest.publisher
         if job.own or job.hosting:
             continue
-        book.rejudged[job.id] = True
+        registry.rejudged[job.id] = True
         if set(job.needs).difference(consent.accepts_from(publisher)):
-            book.unmet[job.id] = True
+            registry.unmet[job.id] = True
         if publisher in moved:
             effects.extend(job.leave(node.me, node.incarnation, now))
             node.openings.end(publisher, job.id)
     if node.restored and consent.description is None:  # in a project, look_again asks
-        effects.extend(node.broadcast(node.repair.known_jobs(book)))
+        effects.extend(node.broadcast(node.repair.known_jobs(registry)))
     return effects + look_again(node, now)
 
 

@@ -11,7 +11,7 @@ from p2pfleet.core.state.voting.leases import GRACE_MS
 def gone(node: NodeState, peer: PeerId, now: Millis) -> None:
     """Forget a disconnected peer. Its leases last for a grace period."""
     node.membership.disconnect(peer)
-    node.places.reports.pop(peer, None)
+    node.hosts.places.reports.pop(peer, None)
     if peer in node.consent.hosts:
         node.targets_at = now
     node.skew.left(peer)

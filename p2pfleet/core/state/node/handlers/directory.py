@@ -18,22 +18,22 @@ def on_jobs_record(node: NodeState, event: ev.JobsRecordReceived, now: Millis) -
     effects = node.directory.received(
         event.source, event.record, node.membership.terms, here, open_here, now, node.wall_ms(now)
     )
-    unknown = [job for job in node.directory.named if not node.book.knows(job)]
+    unknown = [job for job in node.directory.named if not node.registry.knows(job)]
     if publisher == node.me and unknown:
-        effects += node.broadcast(node.repair.known_jobs(node.book))
+        effects += node.broadcast(node.repair.known_jobs(node.registry))
     return effects
 
 
 def on_jobs_wanted(node: NodeState, event: ev.JobsWanted, now: Millis) -> list[Effect]:
     node.directory.wanted = True
-    return node.broadcast(node.repair.known_jobs(node.book))
+    return node.broadcast(node.repair.known_jobs(node.registry))
 
 
 def due(node: NodeState, now: Millis) -> list[Effect]:
     """Sign the own jobs record and republish records, where that is due."""
     own = [(job.id, job.manifest) for job in node.jobs.values() if job.own]
     wall_ms, terms = node.wall_ms(now), node.membership.terms
-    effects = node.directory.sign(terms, own, node.book.tombstones, now, wall_ms)
+    effects = node.directory.sign(terms, own, node.registry.tombstones, now, wall_ms)
 
     def keeps_for(publisher: PeerId) -> bool:
         return any(job.custody.copies.mine for job in node.jobs_of(publisher))

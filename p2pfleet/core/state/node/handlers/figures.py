@@ -50,7 +50,9 @@ def on_figures(node: NodeState, event: ev.FiguresReceived, now: Millis) -> list[
         owns = node.roster.closed and node.roster.terms.signer == node.me
         return [KeepFigures(peer, message)] if owns and node.roster.member(peer) else []
     if isinstance(message, Amounts):
-        jobs = tuple(one for one in message.jobs if theirs(one.job) and node.book.worked(one.job))
+        jobs = tuple(
+            one for one in message.jobs if theirs(one.job) and node.registry.worked(one.job)
+        )
         return [KeepFigures(peer, Amounts(jobs))] if jobs else []
     if isinstance(message, TaskProgress) and not _is_hosts_report(node, peer):
         parts = tuple(one for one in message.figures.open if theirs(one.job))

@@ -40,7 +40,7 @@ def on_frame(node: NodeState, event: ev.FrameReceived, now: Millis) -> list[Effe
     also return a frame that this node wrote before its last restart.
     """
     source, frame = event.source, event.frame
-    job, told = node.book.open.get(frame.frame.job), source != node.me
+    job, told = node.registry.open.get(frame.frame.job), source != node.me
     if job is None or (told and not job.joined):
         return []
     verdict = judge_frame(frame.frame, job.sealed.manifest, node.membership.terms)
@@ -133,7 +133,7 @@ def _apply(
 ) -> list[Effect]:
     """Apply a frame's entries to the units, and then to each role that this node has."""
     body, own, told = frame.frame, frame.author == node.me, source != node.me
-    counting, corner = counts(job, node.standing), _subnet_limit(node)
+    counting, corner = counts(job, node.reputations), _subnet_limit(node)
     outcome = intake.apply(
         job.settlement, frame, now, counting, corner=corner, own=own, past=own and told
     )
@@ -188,7 +188,7 @@ def _unserved(node: NodeState, job: Job, author: PeerId) -> list[Effect]:
     Otherwise it computes in vain, and the others leave it the units that are assigned to it.
     """
     terms, caught = job.manifest, job.settlement.excluded.get(author)
-    served = node.standing.served(author, terms.trust.model_class, terms.issued_ms)
+    served = node.reputations.served(author, terms.trust.model_class, terms.issued_ms)
     if author in job.participants.unserved or (served and not caught):
         return []
     job.participants.unserved[author] = True
@@ -299,7 +299,7 @@ def _relay(
         peers = job.participants.mates(
             shard, node.membership.present()
         )  # nobody follows a new author yet
-    if node.places.spread and job.hosting and source not in job.participants.hosts:
+    if node.hosts.places.spread and job.hosting and source not in job.participants.hosts:
         peers = list({*peers, *node.connected_hosts()})  # the author has only one of them
     others = tuple(sorted([peer for peer in peers if peer not in (source, author)]))
     return [Send(others, Deliver(frame.sealed))] if others else []

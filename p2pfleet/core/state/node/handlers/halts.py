@@ -28,7 +28,9 @@ def on_received(node: NodeState, event: ev.HaltReceived, now: Millis) -> list[Ef
         return []
     if job is None:  # the publisher waits for a host's answer
         nothing = FramesSummary(event.job, (), serving=False, whole=False)
-        return [Send((peer,), nothing)] if node.is_host and event.job not in node.book.kept else []
+        return (
+            [Send((peer,), nothing)] if node.is_host and event.job not in node.registry.kept else []
+        )
     from_publisher = peer == job.manifest.publisher
     if not (from_publisher or peer in job.participants.hosts):
         return []

@@ -32,7 +32,10 @@ def tell(node: NodeState, peers: Iterable[PeerId], now: Millis) -> list[Effect]:
     room = min(node.host_room(), node.free_bytes) - sum(map(_inputs_to_come, jobs))
     state = max(0, room), len(node.membership.candidates()), rows
     listed = tuple(peer for peer in peers if peer in node.consent.name_readers)
-    groups = (listed, node.health), (tuple(peer for peer in peers if peer not in listed), None)
+    groups = (
+        (listed, node.hosts.health),
+        (tuple(peer for peer in peers if peer not in listed), None),
+    )
     return [Send(group, HostState(*state, health)) for group, health in groups if group]
 
 
@@ -46,7 +49,7 @@ def _open_units(node: NodeState, job: Job, now: Millis) -> int:
         return max(1, units)
     if job.id in node.parts.told:
         return 0
-    if node.hindered:  # its last votes may not be on disk
+    if node.disk_trouble:  # its last votes may not be on disk
         return 1
     if job.archive is not None:  # an output that nobody delivers may be no certified one
         return int(any(not one.failures for one in job.archive.missing.values()))
@@ -76,7 +79,7 @@ def on_disk_measured(node: NodeState, event: ev.DiskMeasured, now: Millis) -> li
 
 
 def on_health_measured(node: NodeState, event: ev.HealthMeasured, now: Millis) -> list[Effect]:
-    node.health = event.health
+    node.hosts.health = event.health
     return tell(node, sorted(node.consent.name_readers), now)
 
 

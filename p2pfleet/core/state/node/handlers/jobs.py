@@ -43,7 +43,6 @@ from p2pfleet.core.state.voting import decision
 from p2pfleet.core.wire.messages import Deliver, Sealed
 from p2pfleet.core.wire.verified import VerifiedManifest
 
-REFUSED_MAX = 1_024
 EXCLUDED_KEPT = 4_096
 # Caches of hashes by unit, blob and peer of a job.
 _CACHES = (sortition.eligible_after_ms, claims.rank, custody.rank)
@@ -58,10 +57,10 @@ def new_job(node: NodeState, sealed: VerifiedManifest, own: bool, now: Millis) -
         judge = Judge.create(node.sampling_secret, sealed.manifest)
         job.publisher = Publisher(judge, REACH_MS if many else 0)
         node.record_at = now if many else node.record_at
-        node.standing.open(job.id, sealed.manifest.trust.model_class, sealed.manifest.issued_ms)
+        node.reputations.open(job.id, sealed.manifest.trust.model_class, sealed.manifest.issued_ms)
         node.ledger.begin(job.id, sealed.manifest)
     node.consents(job)
-    node.book.add(job)
+    node.registry.add(job)
     return job
 
 
@@ -72,27 +71,27 @@ def on_manifest(node: NodeState, event: ev.ManifestReceived, now: Millis) -> lis
     if recalled and not node.directory.wants(sealed.job):
         # The store has all own jobs; this one would be mistaken for another publisher's.
         return [Report(source, Ignore("a job of this node's own"))]
-    if node.book.knows(sealed.job):
+    if node.registry.knows(sealed.job):
         return []
     verdict = judge_manifest(sealed.manifest, node.membership.terms, node.wall_ms(now))
     if not isinstance(verdict, Accept):
         return [] if own else [Report(source, verdict)]
     publisher = sealed.manifest.publisher
-    if not node.admits(publisher) or node.book.must_wait(sealed.job, now):
+    if not node.admits(publisher) or node.registry.must_wait(sealed.job, now):
         return []  # no verdict: an honest sender may hold another description, or none
-    if sealed.job in node.book.abandoned and not node.membership.here(publisher):
+    if sealed.job in node.registry.abandoned and not node.membership.here(publisher):
         return []
-    if not own and node.refused.get(publisher, 0) > now:
+    if not own and node.ban_lists.is_refused(publisher, now):
         return [Report(source, Ignore("its publisher is refused here"))]
     room: list[Effect] = []
-    if not own and node.book.full_for(publisher):
+    if not own and node.registry.full_for(publisher):
         return [Report(source, Ignore("too many jobs of its publisher are known already"))]
     if not own and len(node.jobs) >= job_registry.JOBS_MAX:
         other = eviction.victim(node, publisher, source, now)
         if other is None:
             return [Report(source, Ignore("too many jobs are known already"))]
         room = drop(node, other)
-    if node.book.needs_incarnation(sealed.job, now):
+    if node.registry.needs_incarnation(sealed.job, now):
         node.outlive(node.incarnation)
     if recalled:
         return [*room, *_recall(node, source, sealed, now)]
@@ -102,7 +101,7 @@ def on_manifest(node: NodeState, event: ev.ManifestReceived, now: Millis) -> lis
         node.directory.changed(now)
         effects += [*announce(node, job, now), *_latest_trust(node, job, now)]
     else:
-        node.book.sources[job.id] = source
+        node.registry.sources[job.id] = source
         job.heard = Heard(source, event.gossiped)
         effects.append(Report(source, Accept()))
         if node.membership.here(source):
@@ -116,9 +115,9 @@ def _latest_trust(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     if not uses_snapshot(job.manifest.stop):
         return []
     name = job.manifest.trust.model_class
-    pages = node.standing.signed.get(name, ())
+    pages = node.reputations.signed.get(name, ())
     effects = [effect for page in pages for effect in weigh(node, job, page, now)]
-    if node.standing.own_machines():
+    if node.reputations.own_machines():
         effects.extend(sign_snapshot(node, name, now))
     return effects
 
@@ -137,14 +136,11 @@ def _recall(node: NodeState, source: PeerId, sealed: VerifiedManifest, now: Mill
 
 def on_refused(node: NodeState, event: ev.PeerRefused, now: Millis) -> list[Effect]:
     """Note or lift a ban, and end the jobs of a banned publisher. A host keeps them."""
-    peer, for_ms = event.peer, event.for_ms
-    node.refused = {one: until for one, until in node.refused.items() if until > now}
-    if for_ms <= 0 or peer == node.me:
-        node.refused.pop(peer, None)
+    peer = event.peer
+    for_ms = 0 if peer == node.me else event.for_ms
+    node.ban_lists.refuse(peer, for_ms, now)
+    if for_ms <= 0:
         return []
-    while len(node.refused) >= REFUSED_MAX:
-        del node.refused[next(iter(node.refused))]
-    node.refused[peer] = Millis(now + for_ms)
     jobs = [job for job in node.jobs_of(peer) if not job.hosting]
     return [effect for job in jobs for effect in end(node, job, "refused", None, now)]
 
@@ -174,7 +170,7 @@ def on_excluded(node: NodeState, event: ev.ExcludedReceived, now: Millis) -> lis
         return [Report(event.peer, Reject("only its publisher excludes peers from a job"))]
     if job.volunteer is None or len(job.settlement.excluded) >= EXCLUDED_KEPT:
         return []
-    outcome = decision.exclude(job.settlement, event.peers, now, counts(job, node.standing))
+    outcome = decision.exclude(job.settlement, event.peers, now, counts(job, node.reputations))
     job.volunteer.rescan_at = None
     if node.me in event.peers and node.me not in job.participants.banned:
         job.reason = "its publisher excluded this node: its answers differed from the publisher's"
@@ -201,7 +197,7 @@ def on_remove(node: NodeState, event: ev.RemovalRequested, now: Millis) -> list[
 def on_closure(node: NodeState, event: ev.ClosureReceived, now: Millis) -> list[Effect]:
     closure = event.closure.closure
     own = event.source == node.me
-    job, kept = node.jobs.get(closure.job), node.book.kept.get(closure.job)
+    job, kept = node.jobs.get(closure.job), node.registry.kept.get(closure.job)
     if job is None:
         if kept is None or (closure.network, closure.publisher) != (node.network, kept.publisher):
             return []
@@ -225,11 +221,11 @@ def on_closure(node: NodeState, event: ev.ClosureReceived, now: Millis) -> list[
 def end(node: NodeState, job: Job, state: str, closure: Sealed | None, now: Millis) -> list[Effect]:
     """Stop work on a job. Of another publisher's job, the store keeps manifest and closure."""
     effects = node.settle_last_lot(job, now)
-    if node.book.kept.pop(job.id, None):
+    if node.registry.kept.pop(job.id, None):
         job.reason = ""
     evicted = unregister(node, job, state, closure, now)
     if job.publisher is not None:
-        judge, kinds = job.publisher.judge, node.standing.updates.get(job.id, {})
+        judge, kinds = job.publisher.judge, node.reputations.updates.get(job.id, {})
         wall_ms = node.wall_ms(now)
         effects.extend(node.ledger.end(job.settlement, judge, kinds, now, wall_ms))
     effects.append(CloseJob(job.id, state, closure))
@@ -237,7 +233,7 @@ def end(node: NodeState, job: Job, state: str, closure: Sealed | None, now: Mill
         if job.private is not None:
             effects.extend(job.private.delegation.over(job.id))
         node.directory.changed(now)
-        totals = node.standing.end(job.id)
+        totals = node.reputations.end(job.id)
         # No job of this class may be left to clear the timer.
         node.snapshot_at.pop(job.manifest.trust.model_class, None)
         if totals:
@@ -253,7 +249,7 @@ def unregister(
     node: NodeState, job: Job, state: str, closure: Sealed | None, now: Millis
 ) -> list[Ended]:
     """Replace an open job by its summary in memory, and return the summaries that made room."""
-    evicted = node.book.end(job.ended(state, closure, now))
+    evicted = node.registry.end(job.ended(state, closure, now))
     _release(node, job)
     return evicted
 
@@ -262,7 +258,7 @@ def delete_kept(
     node: NodeState, job: JobId, state: str = "expired", closure: Sealed | None = None
 ) -> list[Effect]:
     """Delete the results of a kept job that is not loaded."""
-    del node.book.kept[job]
+    del node.registry.kept[job]
     effects: list[Effect] = [CloseJob(job, state, closure), ForgetJob(job), ShutJob(job, False)]
     if job not in node.ended:
         return [*effects, DeleteJob(job)]
@@ -293,8 +289,8 @@ def must_keep(node: NodeState, job: Job) -> bool:
 
 def drop(node: NodeState, job: Job) -> list[Effect]:
     """Delete another publisher's open job. It leaves no tombstone, so it may return."""
-    node.book.drop(job)
-    for visit in node.visits.values():
+    node.registry.drop(job)
+    for visit in node.gateway.visits.values():
         if visit.job == job.id:
             visit.job = None
     node.ledger.forget((job.id,))
@@ -328,7 +324,7 @@ def drop_unlisted(node: NodeState) -> list[Effect]:
 
 def _release(node: NodeState, job: Job) -> None:
     node.repair.forget_job(job.id)
-    node.book.withheld.pop(job.id, None)
+    node.registry.withheld.pop(job.id, None)
     node.openings.end(job.manifest.publisher, job.id)
     for known in _CACHES:  # else its entries stay until thousands of others evict them
         known.cache_clear()

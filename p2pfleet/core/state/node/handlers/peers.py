@@ -74,7 +74,7 @@ def _greet(node: NodeState, event: ev.HelloReceived, now: Millis) -> list[Effect
         effects.append(Send((event.peer,), node.roster.summary()))
     for peer in list(node.proofs)[-PROOFS_TOLD:]:
         effects.append(Send((event.peer,), node.proofs[peer]))
-    effects.append(Send((event.peer,), node.repair.known_jobs(node.book)))
+    effects.append(Send((event.peer,), node.repair.known_jobs(node.registry)))
     effects.extend(node.ledger.greet(event.peer, now))
     effects.extend(node.directory.greet(event.peer))
     for job in node.jobs.values():

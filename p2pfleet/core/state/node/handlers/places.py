@@ -38,12 +38,12 @@ def _marks(reports: Iterable[Places]) -> set[bytes]:
 
 def placed(node: NodeState) -> set[bytes]:
     """Return the marks of the volunteers here, and on a host of those at the other hosts."""
-    return _own_marks(node) | _marks(node.places.reports.values())
+    return _own_marks(node) | _marks(node.hosts.places.reports.values())
 
 
 def _versions(node: NodeState) -> tuple[VersionCount, ...]:
     """Count the volunteers by version. One that has several hosts counts at the lowest key."""
-    counted = _marks(one for host, one in node.places.reports.items() if host < node.me)
+    counted = _marks(one for host, one in node.hosts.places.reports.items() if host < node.me)
     own = versions_of(node, (one for one in welcome_volunteers(node) if mark(one) not in counted))
     return tuple(
         VersionCount(*versions, count) for versions, count in own.most_common(VERSIONS_MAX)
@@ -52,16 +52,16 @@ def _versions(node: NodeState) -> tuple[VersionCount, ...]:
 
 def report(node: NodeState) -> Places:
     """Return a host's own report, without marks."""
-    own, taken = node.places.own, len(node.membership.connected)
+    own, taken = node.hosts.places.own, len(node.membership.connected)
     waiting = own.waiting, own.waiting_at_addresses
-    return Places(own.places, taken, *waiting, len(placed(node)), node.places.spread, b"")
+    return Places(own.places, taken, *waiting, len(placed(node)), node.hosts.places.spread, b"")
 
 
 def tell(node: NodeState, peers: Iterable[PeerId]) -> list[Effect]:
     """As a host, send its report to ``peers``, or to all if volunteers begin or cease to spread."""
     if not node.is_host:
         return []
-    state, hosts, told = node.places, node.connected_hosts(), report(node)
+    state, hosts, told = node.hosts.places, node.connected_hosts(), report(node)
     fewest = min(one.places for one in (told, *state.reports.values()))
     machines = told.volunteers + len(node.consent.name_readers)
     state.spread = must_spread(machines, fewest, state.spread)
@@ -82,20 +82,20 @@ def tell(node: NodeState, peers: Iterable[PeerId]) -> list[Effect]:
 
 
 def on_counted(node: NodeState, event: ev.PlacesCounted, now: Millis) -> list[Effect]:
-    node.places.own = event
+    node.hosts.places.own = event
     return tell(node, node.consent.name_readers)
 
 
 def on_report(node: NodeState, event: ev.PlacesReceived, now: Millis) -> list[Effect]:
     if event.peer in node.connected_hosts():
-        node.places.reports[event.peer] = event.places
-        node.places.named_at.setdefault(event.peer, now)  # with the greeting
+        node.hosts.places.reports[event.peer] = event.places
+        node.hosts.places.named_at.setdefault(event.peer, now)  # with the greeting
     return []
 
 
 def peer_targets(node: NodeState, now: Millis) -> list[PeerTarget]:
     """Return the hosts to dial and those to avoid. Each is visited, to be told this node's name."""
-    hosts, named = [one for one in node.consent.hosts if one != node.me], node.places.named_at
+    hosts, named = [one for one in node.consent.hosts if one != node.me], node.hosts.places.named_at
     here, spreads = node.membership.here, _spreads(node)
     for host in [one for one, at in named.items() if now - at >= VISIT_EVERY_MS and not here(one)]:
         del named[host]
@@ -107,6 +107,6 @@ def peer_targets(node: NodeState, now: Millis) -> list[PeerTarget]:
 
 def _spreads(node: NodeState) -> bool:
     """Whether this node keeps to one host. Those whom all volunteers must reach do not."""
-    asked = any(one.spread for one in node.places.reports.values())
+    asked = any(one.spread for one in node.hosts.places.reports.values())
     delegates = (job.private.delegation.peer for job in node.jobs.values() if job.private)
     return asked and node.me not in node.consent.name_readers and node.me not in delegates

@@ -33,7 +33,7 @@ def on_requested(node: NodeState, event: ev.KeysRequested, now: Millis) -> list[
     if job.private is None or job.private.chosen is None:
         # A recovered job: fetch its table, which says who may have keys.
         return job.publisher.judge.executions.open_job(job.settlement, node.sources(job))
-    counting = counts(job, node.standing)
+    counting = counts(job, node.reputations)
     effects = job.private.give(
         job.settlement, job.readers, event.peer, event.recipient, event.units, now, counting
     )
@@ -50,7 +50,7 @@ def _delegated(node: NodeState, job: Job, event: ev.KeysRequested, now: Millis) 
         return []  # the owner no longer names this publisher
     if node.membership.here(publisher):
         return []  # the list of readers must not grow while the publisher reads it
-    counting = counts(job, node.standing)
+    counting = counts(job, node.reputations)
     return private.give(
         job.settlement, job.readers, event.peer, event.recipient, event.units, now, counting
     )

@@ -62,7 +62,9 @@ def on_description(node: NodeState, event: ev.DescriptionReceived, now: Millis) 
         told[event.source] = TELLINGS
     if not isinstance(verdict, Accept):
         return effects
-    node.places.reports = {p: r for p, r in node.places.reports.items() if p in node.consent.hosts}
+    node.hosts.places.reports = {
+        p: r for p, r in node.hosts.places.reports.items() if p in node.consent.hosts
+    }
     return [
         KeepDescription(event.description.sealed),
         *effects,
@@ -92,7 +94,7 @@ def _follow_key(node: NodeState, now: Millis) -> list[Effect]:
 
 def on_name_chosen(node: NodeState, event: ev.NameChosen, now: Millis) -> list[Effect]:
     node.display_name = event.name
-    node.places.named_at, node.targets_at = dict.fromkeys(node.connected_hosts(), now), now
+    node.hosts.places.named_at, node.targets_at = dict.fromkeys(node.connected_hosts(), now), now
     return _name(node, node.consent.name_readers, event.name)
 
 

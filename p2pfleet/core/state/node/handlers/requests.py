@@ -15,7 +15,7 @@ from p2pfleet.core.wire.messages import AuthorPosition, Offer, OfferWanted, Sync
 def on_jobs_summary(node: NodeState, event: ev.JobsSummaryReceived, now: Millis) -> list[Effect]:
     if not node.membership.here(event.peer):
         return []
-    return node.repair.answer_jobs(node.book, event, now)
+    return node.repair.answer_jobs(node.registry, event, now)
 
 
 def on_frames_summary(
@@ -23,7 +23,7 @@ def on_frames_summary(
 ) -> list[Effect]:
     if not node.membership.here(event.peer):
         return []
-    return node.repair.answer_frames(node.book, event, now) + halts.on_summary(node, event, now)
+    return node.repair.answer_frames(node.registry, event, now) + halts.on_summary(node, event, now)
 
 
 def on_sync(node: NodeState, event: ev.SyncRequested, now: Millis) -> list[Effect]:
@@ -67,14 +67,14 @@ def on_offer_wanted(node: NodeState, event: ev.OfferRequested, now: Millis) -> l
         return []
     effects: list[Effect] = []
     computes = "volunteer" in node.roles
-    if node.visits or not computes:
+    if node.gateway.visits or not computes:
         effects.append(Send((event.peer,), tabs_offer(node, event.peer, now)))
     elif (own := own_skips(node, event.peer)).skipped:
         effects.append(Send((event.peer,), own))
     if not computes:
         return effects
     working = node.slots > 0 and node.permission.takes_units and not (node.still or node.stopping)
-    welcome = node.consent.serves(event.peer) and node.refused.get(event.peer, 0) <= now
+    welcome = node.consent.serves(event.peer) and not node.ban_lists.is_refused(event.peer, now)
     accepts = node.consent.accepts_from(event.peer)
     offer = Offer(node.consent.most, accepts, working and welcome)
     return [*effects, Send((event.peer,), offer)]

@@ -34,9 +34,11 @@ def on_snapshot(node: NodeState, event: ev.SnapshotReceived, now: Millis) -> lis
         return [Report(source, verdict)]
     if own:
         name, number = snapshot.snapshot.model_class, snapshot.snapshot.number
-        same = [one for one in node.standing.signed.get(name, ()) if one.snapshot.number == number]
-        node.standing.signed[name] = [*same, snapshot]
-        node.snapshots[name] = node.standing.signed[name][0]
+        same = [
+            one for one in node.reputations.signed.get(name, ()) if one.snapshot.number == number
+        ]
+        node.reputations.signed[name] = [*same, snapshot]
+        node.snapshots[name] = node.reputations.signed[name][0]
     effects: list[Effect] = []
     for job in node.jobs.values():
         # A job that is not open yet takes no disk; its first summary brings the snapshot.
@@ -55,14 +57,14 @@ def weigh(node: NodeState, job: Job, snapshot: VerifiedSnapshot, now: Millis) ->
     others = job.participants.others(node.membership.present())
     if job.publisher is not None and others and not job.deferred:
         effects.append(Send(others, Deliver(snapshot.sealed)))
-    outcome = decision.weighed(job.settlement, now, counts(job, node.standing))
+    outcome = decision.weighed(job.settlement, now, counts(job, node.reputations))
     return [*effects, *rows(job, outcome), *advance(node, job, now)]
 
 
 def proved(node: NodeState, first: VerifiedFrame, second: VerifiedFrame) -> bool:
     """Record a proof of a fault; return whether it is valid and new for its author."""
     why = fault(first, second)
-    if not why or not node.standing.prove(first.author, why):
+    if not why or not node.reputations.prove(first.author, why):
         return False
     node.proofs[first.author] = Proof(first.sealed, second.sealed)
     if len(node.proofs) > PROOFS_KEPT:
@@ -81,7 +83,7 @@ def _costs_too_much(node: NodeState, first: VerifiedFrame, second: VerifiedFrame
     ):
         return False
     size = len(first.sealed.body) + len(second.sealed.body)
-    return size > STRANGERS_PROOF_BYTES or len(node.standing.proved) >= STRANGERS_PROVED_MAX
+    return size > STRANGERS_PROOF_BYTES or len(node.reputations.proved) >= STRANGERS_PROVED_MAX
 
 
 def on_proof(node: NodeState, event: ev.ProofReceived, now: Millis) -> list[Effect]:
@@ -90,7 +92,7 @@ def on_proof(node: NodeState, event: ev.ProofReceived, now: Millis) -> list[Effe
     own = event.source == node.me
     if not own and not fits(node.membership.terms, first.author):
         return [Report(event.source, Reject("the author's key does not fit the network"))]
-    if len(node.standing.proved) >= PROOFS_MAX:
+    if len(node.reputations.proved) >= PROOFS_MAX:
         return []
     if first.frame.network != node.network or not fault(first, second):
         return [] if own else [Report(event.source, Reject("the proof proves nothing"))]
@@ -120,7 +122,7 @@ def on_receipt(node: NodeState, event: ev.ReceiptReceived, now: Millis) -> list[
         return node.ledger.issued(event.receipt, node.membership.here(body.peer))
     known = node.jobs.get(body.job) or node.ended.get(body.job)
     # A receipt keeps its job in the store, so one for no work counts as one for an unknown job.
-    manifest = known.manifest if known is not None and node.book.worked(body.job) else None
+    manifest = known.manifest if known is not None and node.registry.worked(body.job) else None
     terms = node.membership.terms
     effects = node.ledger.received(event.source, event.receipt, node.me, manifest, terms)
     if manifest is not None and event.source == manifest.publisher and body.job in node.ended:

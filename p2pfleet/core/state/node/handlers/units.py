@@ -46,7 +46,7 @@ def _executed(node: NodeState, job: Job, event: ev.UnitExecuted, now: Millis) ->
             job.settlement, event.unit, event.digest, event.length, event.wall_ms
         )
         if event.draft:
-            counting = counts(job, node.standing)
+            counting = counts(job, node.reputations)
             job.write(drafts.offer(job.settlement, event.unit, event.draft, counting), now)
 
 

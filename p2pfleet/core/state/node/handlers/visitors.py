@@ -20,14 +20,14 @@ STATEMENTS_MAX = 2**14
 
 
 def on_blocks_restored(node: NodeState, event: ev.BlocksRestored, now: Millis) -> list[Effect]:
-    node.blocks.restore(event.secret, event.lies, node.wall_ms(now))
+    node.gateway.blocks.restore(event.secret, event.lies, node.wall_ms(now))
     return []
 
 
 def on_ready(node: NodeState, event: ev.VisitorReady, now: Millis) -> list[Effect]:
-    first = not node.visits
-    node.blocks.secret = node.blocks.secret or node.sampling_secret
-    node.visits[event.peer] = Visit(
+    first = not node.gateway.visits
+    node.gateway.blocks.secret = node.gateway.blocks.secret or node.sampling_secret
+    node.gateway.visits[event.peer] = Visit(
         block_of(event.address), subnet(event.address), event.memory_bytes, event.download_bytes
     )
     effects: list[Effect] = []
@@ -39,7 +39,7 @@ def on_ready(node: NodeState, event: ev.VisitorReady, now: Millis) -> list[Effec
 
 
 def on_gone(node: NodeState, event: ev.VisitorGone, now: Millis) -> list[Effect]:
-    node.visits.pop(event.peer, None)
+    node.gateway.visits.pop(event.peer, None)
     return []
 
 
@@ -60,7 +60,7 @@ def on_answer(node: NodeState, event: ev.FromVisitor, now: Millis) -> list[Effec
     answers = visitors.workers[peer].answers
     match answer:
         case ev.UnitExecuted():
-            node.blocks.note_answer(peer)
+            node.gateway.blocks.note_answer(peer)
             visitors.executed(peer, answer.unit, answer.digest, answer.length, answer.wall_ms)
         case ev.UnitFaulted():
             visitors.failed(settlement, peer, answer.unit, answer.kind, now)

@@ -27,13 +27,13 @@ ALONE_MS = 86_400_000
 def expire(node: NodeState, job: Job, now: Millis) -> list[Effect]:
     """Stop the work on a job whose time is up, or end one whose results have waited in vain."""
     waits = isinstance(job.manifest, KeptManifest) and not job.expired
-    has_results = job.id not in node.book.withheld if job.oversees else has_last_copy(node, job)
+    has_results = job.id not in node.registry.withheld if job.oversees else has_last_copy(node, job)
     if not (waits and has_results):
         return jobs.end(node, job, "expired", None, now)
     job.expired_at, job.custody.look_at = now, None  # nobody can answer a challenge for an input
     if job.own:
         return halts.on_requested(node, ev.HaltRequested(job.id), now)
-    node.book.kept[job.id] = Kept.of(job.manifest, now)
+    node.registry.kept[job.id] = Kept.of(job.manifest, now)
     node.consents(job)
     effects = [one for one in job.leave(node.me, node.incarnation, now) if type(one) is not ShutJob]
     effects += [CloseJob(job.id, KEPT, None), ShutJob(job.id, keep=False)]
@@ -42,7 +42,7 @@ def expire(node: NodeState, job: Job, now: Millis) -> list[Effect]:
 
 def sweep(node: NodeState, now: Millis) -> list[Effect]:
     """Unload the kept jobs of absent publishers, and delete those that are due or too many."""
-    kept, effects = node.book.kept, list[Effect]()
+    kept, effects = node.registry.kept, list[Effect]()
     for job in [one for one in node.jobs.values() if one.id in kept]:
         effects += _unload(node, job, now)
     unloaded = [one for one in kept if one not in node.jobs]
@@ -51,7 +51,7 @@ def sweep(node: NodeState, now: Millis) -> list[Effect]:
     for one in unloaded:
         if len(kept) > KEPT_MAX or _is_due(node, kept[one], now):
             effects += jobs.delete_kept(node, one)
-    node.book.rotate_kept()
+    node.registry.rotate_kept()
     return effects
 
 

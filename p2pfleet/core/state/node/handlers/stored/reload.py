@@ -42,7 +42,7 @@ def begin(node: NodeState, now: Millis) -> list[Effect]:
 
 def recall(node: NodeState, now: Millis) -> list[Effect]:
     """Start to load the oldest kept job of a connected publisher, unless a job is being loaded."""
-    kept, here = node.book.kept, node.membership.here
+    kept, here = node.registry.kept, node.membership.here
     due = [job for job, one in kept.items() if here(one.publisher) and job not in node.jobs]
     if not due or now < node.reload_at or len(node.jobs) >= JOBS_MAX:
         return []
@@ -58,11 +58,11 @@ def _recalled(node: NodeState, job: Job, page: ev.FramesLoaded, now: Millis) -> 
     if not page.last:
         node.reloading, node.reload_at = job, Millis(now + PATIENCE_MS)
         return []
-    if job.id not in node.book.kept:  # it was closed meanwhile
+    if job.id not in node.registry.kept:  # it was closed meanwhile
         return recall(node, now)
     assert job.archive is not None
     job.archive.missing.clear()  # they may be on disk all the same, as under a host's new key
-    node.book.add(job)
+    node.registry.add(job)
     effects = hosts.tell(node, (job.manifest.publisher,), now)
     return effects + halts.list_frames(node, job) + recall(node, now)
 

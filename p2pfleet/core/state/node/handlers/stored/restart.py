@@ -24,7 +24,7 @@ from p2pfleet.core.wire.verified import VerifiedFrame
 
 def on_records_restored(node: NodeState, event: ev.RecordsRestored, now: Millis) -> list[Effect]:
     for row in event.rows:
-        node.standing.restore(row)
+        node.reputations.restore(row)
     return []
 
 
@@ -55,7 +55,7 @@ def _restore_job(node: NodeState, event: ev.JobRestored, now: Millis) -> list[Ef
     for statement in event.visitors:
         remember(node, job, statement)
     if event.own:
-        node.standing.apply(job.id, list(event.moves))
+        node.reputations.apply(job.id, list(event.moves))
         node.ledger.open[job.id].restore(event.units, event.earnings, event.receipts, now)
     for receipt in () if event.own else event.receipts:
         node.ledger.keep(receipt.receipt)
@@ -84,12 +84,12 @@ def _restore_keys(job: Job, event: ev.JobRestored, now: Millis) -> None:
 
 def _end(node: NodeState, job: Job, event: ev.JobRestored, now: Millis) -> list[Effect]:
     state, closure = event.state, None if event.closure is None else event.closure.sealed
-    node.standing.drop(job.id)
+    node.reputations.drop(job.id)
     node.ledger.open.pop(job.id, None)
     if state == KEPT:
-        node.book.kept[job.id] = Kept.of(job.manifest, now)
+        node.registry.kept[job.id] = Kept.of(job.manifest, now)
         state, job.reason = "expired", RESULTS_WAIT
-    return delete(node, node.book.end(job.ended(state, closure, now), restored=True))
+    return delete(node, node.registry.end(job.ended(state, closure, now), restored=True))
 
 
 def _kept_job(node: NodeState, event: ev.JobRestored, now: Millis) -> Job:
@@ -124,7 +124,7 @@ def replay(node: NodeState, job: Job, frame: VerifiedFrame, now: Millis) -> None
     """Apply a stored frame. Its units are decided later, by :func:`resume`."""
     own = frame.author == node.me
     job.readers.hear(frame.frame)
-    intake.apply(job.settlement, frame, now, counts(job, node.standing), decide=False, own=own)
+    intake.apply(job.settlement, frame, now, counts(job, node.reputations), decide=False, own=own)
     job.custody.applied(frame.frame, now)
     if own and job.volunteer is not None:
         job.volunteer.written(job.settlement, frame.hash, frame.frame.entries, now)
@@ -136,7 +136,7 @@ def on_restore_finished(node: NodeState, event: ev.RestoreFinished, now: Millis)
     node.restored = True
     effects: list[Effect] = [node.sign_record(now)]
     node.tell_jobs_later(now)
-    for name in sorted({name for name, _ in node.standing.current}):
+    for name in sorted({name for name, _ in node.reputations.current}):
         effects.extend(sign_snapshot(node, name, now))
     for job in node.jobs.values():
         if job.publisher is not None:
@@ -153,4 +153,4 @@ def resume(node: NodeState, job: Job, now: Millis) -> list[Effect]:
             job.settlement.leases.vanished(peer, Millis(now + HEARSAY_MS))
     if job.volunteer is not None:
         job.volunteer.answers.restored()
-    return rows(job, decision.restored(job.settlement, now, counts(job, node.standing)))
+    return rows(job, decision.restored(job.settlement, now, counts(job, node.reputations)))

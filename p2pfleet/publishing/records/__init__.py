@@ -1,0 +1,1 @@
+"""The requests, records and file names of a job that the client and the node share."""

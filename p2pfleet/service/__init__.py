@@ -1,0 +1,1 @@
+"""Run a node in the background: as a systemd unit, or through a login item and a supervisor."""

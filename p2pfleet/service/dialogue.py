@@ -1,0 +1,13 @@
+"""What installing a service needs of its user."""
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from p2pfleet.config.node_file import NodeConfig
+
+
+class Dialogue(NamedTuple):
+    """``settle_agreement`` raises :class:`P2pfleetError` unless the user accepts it."""
+
+    settle_agreement: Callable[[NodeConfig], object]
+    note: Callable[[str], None]

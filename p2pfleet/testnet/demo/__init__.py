@@ -1,0 +1,1 @@
+"""The story of ``p2pfleet demo``, and the check of its results."""

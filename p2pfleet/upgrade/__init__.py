@@ -1,0 +1,1 @@
+"""Replace or remove an installed version: the installer's steps that need the libraries."""
