@@ -13,9 +13,10 @@ from p2pfleet.core.model.comparison import OutputTolerance
 from p2pfleet.core.rules.terms import TASK_STOP, TRUSTED_STOP
 from p2pfleet.evidence.row_text import missed_bound
 from p2pfleet.publishing.node.reuse.usable import cause_text
-from p2pfleet.publishing.node.reuse.weaker_terms import terms_hash, votes_needed, weaker_term
-from p2pfleet.publishing.node.submit.submission import comparable, stop_of
+from p2pfleet.publishing.node.reuse.weaker_terms import votes_needed, weaker_term
+from p2pfleet.publishing.node.submit.submission import stop_of
 from p2pfleet.publishing.records.request import TERMS, rule_terms
+from p2pfleet.publishing.records.stored_terms import noted, terms_hash
 from p2pfleet.publishing.records.usage import KEY_ENTRY, WHOLE_UNIT, Usage, most_rows, packed
 from p2pfleet.tasks import row_keys
 from p2pfleet.tasks.classify import Classify
@@ -139,19 +140,23 @@ def test_which_rules_meet_the_default(detached):
     assert unmet(trusted, SURE) == "assume_faulty"
 
 
+def _votes(earlier, asked):
+    return votes_needed(earlier.checking, asked.checking)
+
+
 def test_a_strangers_single_vote_is_reused_only_where_it_was_asked_for():
     default, trusted = flat_request(weighted=True), flat_request(weighted=True, quorum="trusted")
     of_0_7 = flat_request(**rule_terms(TRUSTED_STOP, {"quorum": None, "confidence": None}))
     assert of_0_7 == trusted
     earlier = trusted, flat_request(**SURE), default
-    assert [votes_needed(one, default) for one in earlier] == [2, 2, 1]
-    assert [votes_needed(one, flat_request(quorum=2)) for one in earlier] == [2, 2, 2]
-    assert [votes_needed(one, trusted) for one in earlier] == [1, 1, 1]
+    assert [_votes(one, default) for one in earlier] == [2, 2, 1]
+    assert [_votes(one, flat_request(quorum=2)) for one in earlier] == [2, 2, 2]
+    assert [_votes(one, trusted) for one in earlier] == [1, 1, 1]
 
 
 def test_the_default_rule_is_no_term_and_needs_audits():
     plain, weighted = flat_request(), flat_request(weighted=True)
-    assert (terms_hash(plain), comparable(plain)) == (terms_hash(weighted), comparable(weighted))
+    assert (terms_hash(plain), noted(plain)) == (terms_hash(weighted), noted(weighted))
     assert stop_of(weighted.checking) == TASK_STOP
     assert stop_of(flat_request(weighted=True, quorum="trusted").checking) == TRUSTED_STOP
     assert stop_of(flat_request(weighted=True, audit=0).checking) == stop_of(plain.checking)

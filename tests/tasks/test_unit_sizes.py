@@ -51,9 +51,6 @@ def test_a_very_large_job_continues_with_large_units(
     assert rows_of_units(model, TEXTS) == [128] * 32 + [512] * 8
 
 
-@pytest.mark.parametrize(
-    ("unfinished", "sizes"), [("", [1] * 128), ("batch 000000, row 1 and 15 more", [16] * 8)]
-)
-def test_a_call_holds_one_picture(tmp_path: Path, unfinished: str, sizes: list[int]) -> None:
+def test_a_call_holds_one_picture(tmp_path: Path) -> None:
     model = picture_model(tmp_path / "tiny", side=224)
-    assert rows_of_units(model, [np.zeros((8, 8, 3), np.uint8)] * 128, unfinished) == sizes
+    assert rows_of_units(model, [np.zeros((8, 8, 3), np.uint8)] * 128) == [1] * 128

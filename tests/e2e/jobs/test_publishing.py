@@ -46,7 +46,6 @@ from p2pfleet.publishing.node.submit.prepare import (
 from p2pfleet.publishing.node.submit.ringers import Bench, Ringers, compute, how_many
 from p2pfleet.publishing.node.submit.submission import (
     audit_ppm,
-    comparable,
     comparison_of,
     limits_of,
     shortage,
@@ -56,6 +55,7 @@ from p2pfleet.publishing.node.submit.submission import (
 from p2pfleet.publishing.node.submit.submitter import Submitter
 from p2pfleet.publishing.records.keywords import request_from
 from p2pfleet.publishing.records.request import SubmitRequest
+from p2pfleet.publishing.records.stored_terms import noted
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
 from p2pfleet.runtime.executor.inputs import packs_known
 from p2pfleet.sandbox import SandboxConfig, open_sandbox
@@ -680,7 +680,7 @@ async def test_ringers_are_noted_before_the_job_is_published_and_told_to_the_cor
     assert note["ringers"] == [[one.unit, one.digest.hex()] for one in draft.ringers]
     assert bytes.fromhex(note["ringers_secret"]) == draft.ringers_secret
     asked_again = request(model_class="faces", split="0")  # as the draft was cut
-    assert comparable(msgspec.convert(note["request"], SubmitRequest)) == comparable(asked_again)
+    assert noted(SubmitRequest.from_flat(note["request"])) == noted(asked_again)
     assert len(node.unit_names(job)) == 4
 
     asked.clear()

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from p2pfleet.publishing.node.reuse.weaker_terms import terms_hash
+from p2pfleet.publishing.records.stored_terms import terms_hash
 from tests.support.requests import flat_request
 
 

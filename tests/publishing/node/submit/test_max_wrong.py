@@ -15,9 +15,9 @@ from p2pfleet.core.rules.error_bound import wrong_share_max
 from p2pfleet.publishing.node.submit.submission import (
     audit_notes,
     audit_ppm,
-    comparable,
 )
 from p2pfleet.publishing.records.keywords import merged, request_from
+from p2pfleet.publishing.records.stored_terms import noted
 from tests.sandbox import models
 from tests.support.jobs.publisher import DOUBLE, publisher, running
 from tests.support.requests import flat_request
@@ -80,8 +80,8 @@ def test_a_job_that_the_publisher_would_execute_itself_gets_a_note(items, ppm, w
 
 
 def test_other_requests_keep_their_fingerprint():
-    assert "max_wrong" not in comparable(asking(None))
-    assert comparable(asking(0.01)) != comparable(asking(0.02))
+    assert "max_wrong" not in noted(asking(None))
+    assert noted(asking(0.01)) != noted(asking(0.02))
 
 
 def test_python_takes_a_number_or_a_text_and_a_jobs_term_replaces_the_clients():
