@@ -98,7 +98,7 @@ class Client(TaskMethods):
         Args:
             nodes: Start so many volunteers at once, and give them the tasks too. With one, the
                 default quorum is 1. A job whose quorum is above this number gets a warning, unless
-                it has ``own_cores``.
+                this machine computes it too.
             liars: How many of them return wrong results.
             **terms: Default :class:`Terms` for every job.
 

@@ -103,6 +103,7 @@ def measure(gigabytes: float, folder: Path) -> dict[str, float]:
             configure(project.laptop, **memory)
             laptop = project.run(project.laptop)
             options = ("--split=0:1", "--quorum=3", "--batch=1", "--own-cores=0")
+            submitted = time.monotonic()
             made = project.owner("submit", model, folder / "x.npy", *options, timeout_s=1200)
             job = made["job"]["id"]
             began = time.monotonic()
@@ -126,10 +127,12 @@ def measure(gigabytes: float, folder: Path) -> dict[str, float]:
             )
             project.owner("job", "results", job, "--output", folder / "y.npz", timeout_s=1200)
             assert host.client.call("status")["pid"] == pid, "the host was restarted"
+            job_s = time.monotonic() - submitted
     result = np.load(folder / "y.npz")[f"x{layers}"]
     np.testing.assert_allclose(result.reshape(x.shape), chained(x, layers), atol=1e-3)
     return {
         "model_mb": round(size / 1e6),
+        "job_s": round(job_s, 1),
         "copies_sent_by_the_publisher": round(sent / size, 3),
         "host_idle_mb": round(idle / 1e6),
         "host_peak_mb": round(peak[0] / 1e6),

@@ -87,12 +87,40 @@ def test_an_import_that_runs_the_wrong_way_breaks_its_contract(copy: Path) -> No
 def test_the_architecture_lists_the_packages_in_the_order_of_their_layers() -> None:
     settings = tomllib.loads((CHECKOUT / "pyproject.toml").read_text("utf-8"))
     layers = settings["tool"]["importlinter"]["contracts"][0]["layers"]
-    depth = {name: at for at, row in enumerate(layers) for name in re.findall(r"\b[a-z]\w+", row)}
+    depth = {
+        name: at for at, row in enumerate(layers) for name in re.findall(r"\b[a-z][\w.]+", row)
+    }
     page = (CHECKOUT / "docs/architecture.md").read_text("utf-8")
-    listed = re.findall(r"`(\w+)`", "".join(re.findall(r"^\|.*?\|", page, re.MULTILINE)))
+    names = "".join(re.findall(r"^\|.*?\|", page, re.MULTILINE))
+    listed = re.findall(r"`([\w.]+)`", names.replace("publishing/", "publishing."))
 
     assert sorted(listed) == sorted(depth)
     assert listed == sorted(listed, key=depth.get)
+
+
+def test_only_the_readers_of_stored_formats_and_the_installer_name_a_release() -> None:
+    """Let the reader return today's type, so that nothing behind it needs a release's number."""
+    package, release = CHECKOUT / "p2pfleet", re.compile(r"(?<![\d./])0\.[1-9]\.0(?!\.?\d)")
+    files = (path for kind in ("py", "js") for path in package.rglob(f"*.{kind}"))
+    naming = (path for path in files if release.search(path.read_text("utf-8")))
+
+    assert {path.relative_to(package).as_posix() for path in naming} == {
+        "__init__.py",
+        "api/terms.py",  # pickles
+        "core/rules/required.py",  # the first release whose nodes take part
+        "evidence/reader.py",
+        "evidence/report/format_1.py",
+        "installation/environment.py",
+        "installation/installer.py",
+        "installation/layout.py",
+        "publishing/node/results/items.py",
+        "publishing/records/job_note.py",
+        "publishing/records/stored_terms.py",
+        "publishing/records/task_record.py",
+        "runtime/basis.py",  # a sentence of stored reports
+        "runtime/recording.py",
+        "tables/inputs/column_metadata.py",
+    }
 
 
 def test_no_folder_of_the_package_is_crowded() -> None:

@@ -1,7 +1,7 @@
 """The HTTP server of the tabs and of the project's page. Each connection carries one request.
 
-Hypercorn's handler starts several tasks for each connection and takes about 60 % more processor
-time, which a job on the same machine loses.
+Strangers reach it, so it limits each address before TLS and reads no byte that was not announced.
+Hypercorn, which serves the dashboard, allows neither (``protocol/decisions/0092``).
 """
 
 from __future__ import annotations

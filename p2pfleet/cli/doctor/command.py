@@ -40,7 +40,7 @@ def doctor(output: Output, place: DataDir, gpu: bool | None, yes: bool = False) 
     """
     import trio
 
-    from p2pfleet.cli.doctor import tabs
+    from p2pfleet.doctor import tabs
 
     context, found = _context(place)
     sandbox, more = trio.run(_examine, context, any(one.check == "node" for one in found))
@@ -108,7 +108,6 @@ async def _examine(context: CheckContext, frozen: bool) -> tuple[SandboxView, li
     """Everything, in the order in which it is told; whatever waits, waits at the same time."""
     import trio
 
-    from p2pfleet.cli.doctor import tabs
     from p2pfleet.doctor import (
         hosts,
         installation,
@@ -117,6 +116,7 @@ async def _examine(context: CheckContext, frozen: bool) -> tuple[SandboxView, li
         membership,
         network,
         sensors,
+        tabs,
     )
 
     answering: list[Finding] = []

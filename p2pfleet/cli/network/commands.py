@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 import time
 from pathlib import Path
 
@@ -21,7 +20,7 @@ from p2pfleet.cli.options import (
 )
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.config.addresses import check_bootstrap
-from p2pfleet.config.network_file import MAX_BOOTSTRAP, NETWORK_FILE, load_network, save_network
+from p2pfleet.config.network_file import MAX_BOOTSTRAP, load_network, save_network
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import (
@@ -29,17 +28,16 @@ from p2pfleet.core.model.network import (
     MAX_PUZZLE_BITS,
     MAX_VOTES_A_SUBNET,
     NetworkFile,
-    NetworkParameters,
 )
 from p2pfleet.core.model.puzzle import DEFAULT_BITS, DEFAULT_TIME, fits
 from p2pfleet.core.model.swarm_key import (
     MAX_SWARM_KEY_FILE_BYTES,
-    SWARM_KEY_BYTES,
     parse_swarm_key,
 )
 from p2pfleet.core.rules.required import Required
-from p2pfleet.node.data_dir import DataDir, folder_option, is_on
+from p2pfleet.node.data_dir import DataDir, folder_option
 from p2pfleet.node.project.owner.entry_points import running_addresses
+from p2pfleet.node.project.owner.new_network import new_network, usual_parameters
 from p2pfleet.node.project.owner.records import folder_key
 
 
@@ -99,14 +97,10 @@ def create(
         raise usage_error("Only a closed network has a swarm key.", "Add --closed.")
     swarm_key = None if swarm_key_file is None else _swarm_key(swarm_key_file)
     owner = folder_key(folder).peer if owned or closed else None
-    if puzzle_bits is None:  # the members of a closed network are known, and may share a subnet
-        puzzle_bits = 0 if testnet or closed else DEFAULT_BITS
-    if votes_a_subnet is None:
-        votes_a_subnet = 0 if testnet or closed else DEFAULT_VOTES_A_SUBNET
-    parameters = NetworkParameters(name, testnet, owner, puzzle_bits, votes_a_subnet, closed)
-    if closed and swarm_key is None:
-        swarm_key = secrets.token_bytes(SWARM_KEY_BYTES)
-    found = NetworkFile(parameters, bootstrap, swarm_key=swarm_key)
+    parameters = usual_parameters(name, owner, closed, testnet)
+    given = {"puzzle_bits": puzzle_bits, "votes_a_subnet": votes_a_subnet}
+    changes = {key: value for key, value in given.items() if value is not None}
+    found = new_network(msgspec.structs.replace(parameters, **changes), bootstrap, swarm_key)
     save_network(file, found)
     try:
         found = load_network(file)
@@ -144,36 +138,20 @@ def require(output: Output, folder: Path, file: Path | None, onnxruntime: str) -
     updated FILE, spreads the requirement. A project's hosts get it at once; 'p2pfleet project
     require' also takes a release and a reason.
     """
-    from p2pfleet.cli.project.require import publish
-    from p2pfleet.node.project.description import read_project
+    from p2pfleet.cli.project.reach import note_spread
     from p2pfleet.node.project.folders import reload_network
-    from p2pfleet.runtime.crypto.requirements import with_requirement
+    from p2pfleet.node.project.owner.requirement import require_runtime
 
     file = network_file(file, folder)
-    signer = folder_key(folder, existing=True)
-    after = with_requirement(load_network(file), signer, onnxruntime, time.time_ns() // 10**6)
-    # The key may be kept apart from the node whose file this is.
-    homes = [one for one in (folder, file.parent) if (one / "identity.key").exists()]
-    home = next((one for one in homes if is_on(one, after)), None)
-    project = None if home is None else read_project(home)
-    if home is not None and project is not None:
-        known = project.required
-        kept = Required(known.release, "", known.reason if known.release else "")
-        publish(output, home, project, signer, kept.with_runtime(onnxruntime))
-        signed = load_network(home / NETWORK_FILE).requirement
-        after = msgspec.structs.replace(after, requirement=signed)
-    save_network(file, after)
+    after, home, project = require_runtime(folder, file, onnxruntime, time.time_ns() // 10**6)
     if home is None:
         output.note(f"No node has it yet. It spreads from the first one that starts with {file}.")
-    elif project is None:
-        own = load_network(home / NETWORK_FILE)
-        own = msgspec.structs.replace(own, requirement=after.requirement)
-        save_network(home / NETWORK_FILE, own)
-        output.note(
-            "The running node passes it to the members."
-            if reload_network(home)
-            else f"Members get it once the node runs: p2pfleet run{folder_option(home)}"
-        )
+    elif project is not None:
+        note_spread(output, home, project, reload_network(home))
+    elif reload_network(home):
+        output.note("The running node passes it to the members.")
+    else:
+        output.note(f"Members get it once the node runs: p2pfleet run{folder_option(home)}")
     _show(output, file, after)
 
 

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import os
-import secrets
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import click
-import msgspec
 
 from p2pfleet.cli.network.members import network_file
 from p2pfleet.cli.node.identity_setup import make_identity
@@ -40,11 +38,10 @@ from p2pfleet.config.toml_file import write_file
 from p2pfleet.core.errors import ExitCode, usage_error
 from p2pfleet.core.model.amounts import duration
 from p2pfleet.core.model.ids import peer_text
-from p2pfleet.core.model.network import NetworkFile, NetworkParameters
-from p2pfleet.core.model.swarm_key import SWARM_KEY_BYTES
-from p2pfleet.node.data_dir import folder_option, join_network, remembered_network, set_up
+from p2pfleet.core.model.network import NetworkFile
+from p2pfleet.node.data_dir import folder_option, remembered_network, set_up
 from p2pfleet.node.project.folders import home_of
-from p2pfleet.node.project.joining.invitation import open_invitation, store_admission, with_known
+from p2pfleet.node.project.joining.invitation import bind_folder, open_invitation, take_identity
 from p2pfleet.node.project.owner.entry_points import FIRST_PORT, free_port
 from p2pfleet.node.project.owner.invitations import (
     MAX_HOURS,
@@ -52,6 +49,7 @@ from p2pfleet.node.project.owner.invitations import (
     address_warning,
     issue_invitation,
 )
+from p2pfleet.node.project.owner.new_network import listen_addresses, new_network, usual_parameters
 from p2pfleet.node.project.owner.records import folder_key, issued_file
 from p2pfleet.system.console import quote
 
@@ -120,12 +118,8 @@ def new(
         port = int(load_config(None, data_dir=folder).listen[0].split("/")[4])
     port = free_port(port)
     owner = folder_key(folder).peer
-    network = begun or NetworkFile(
-        NetworkParameters(name, owner=owner, puzzle_bits=0, votes_a_subnet=0, closed=True),
-        swarm_key=secrets.token_bytes(SWARM_KEY_BYTES),
-    )
-    listen = [f"/ip4/0.0.0.0/tcp/{port}", f"/ip6/::/tcp/{port}"]
-    settings = {"listen": listen, "upnp": upnp}
+    network = begun or new_network(usual_parameters(name, owner, closed=True))
+    settings = {"listen": listen_addresses(port), "upnp": upnp}
     if configured:
         profile = resume_setup(output, folder, profile, settings)
     else:
@@ -248,19 +242,13 @@ def join(
     kept. Then start the node with 'p2pfleet run'. The first member that it connects to admits it,
     which must happen before the invitation expires.
     """
-    from p2pfleet.adapters.store import peer_of
-
     opened = open_invitation(invitation)
     require_bootstrap(bootstrap)
     if not awaits_consent(folder):
         require_profile(home_of(folder), profile)
-    addresses = tuple(dict.fromkeys((*opened.network.bootstrap, *bootstrap)))
-    network = with_known(msgspec.structs.replace(opened.network, bootstrap=addresses), folder)
+    network = bind_folder(folder, opened, bootstrap)
     parameters = network.parameters
-    join_network(folder, network)
-    load_network(folder / NETWORK_FILE)  # what the invitation brought may hold mistakes
-    peer = peer_of(make_identity(output, folder, network))
-    store_admission(folder, opened, peer)
+    peer = take_identity(folder, make_identity(output, folder, network), opened)
     if awaits_consent(folder):
         profile = resume_setup(output, folder, profile)
     elif not (home_of(folder) / NODE_FILE).exists():

@@ -28,13 +28,11 @@ from p2pfleet.core.model.ids import PeerId, parse_peer, short_peer
 from p2pfleet.core.rules.energy.words import RULES, rule_name
 from p2pfleet.installation.build import described
 from p2pfleet.node.data_dir import DataDir
+from p2pfleet.node.tabs.device_text import device_text, gpu_work_text
 from p2pfleet.ports.replies.energy import FINISH, PAUSE, RESUME, DecisionView
 from p2pfleet.ports.replies.node import MEASURING, MORE_DISK, STATUS, Grants, Status, WorkedJob
 from p2pfleet.ports.replies.peers import BANS, PEERS, PeerView
 from p2pfleet.ports.replies.sandbox import (
-    BrowserView,
-    DeviceView,
-    GpuWork,
     NativeGpusView,
     ProbeView,
     SandboxView,
@@ -253,31 +251,6 @@ def works_on_text(jobs: list[WorkedJob]) -> str:
     ]
     more = len(jobs) - len(named)
     return ", ".join([*named, *([f"{more} more"] if more else [])]) or "nothing"
-
-
-def device_text(device: DeviceView | BrowserView) -> str:
-    """Say what a paired device or this machine's browser does."""
-    if problem := device.get("problem"):
-        return f"not used: {problem}"
-    if device["state"] == "computing":
-        return f"computing {device['job']}{' on its GPU' if device['gpu'] else ''}"
-    if device["state"] == "away" and isinstance(seen_ms := device.get("seen_ms"), int):
-        return f"last seen {duration(time.time() - seen_ms / 1000)} ago"
-    state = "starting" if device["state"] == "away" else device["state"]
-    return f"{state}, skips a job: {device['skips']}" if device["skips"] else state
-
-
-def gpu_work_text(work: GpuWork) -> str:
-    """Give the GPU's share of the work, or say why it has none."""
-    from p2pfleet.evidence.row_text import counted
-
-    if not work["units"]:
-        return f"none: {work['reason']}"
-    text = (
-        f"{100 * work['share']:.3g} % since the start: "
-        f"{work['units']:,} of {counted(work['all_units'], 'unit')}"
-    )
-    return f"{text}; {work['reason']}" if work["reason"] else text
 
 
 def native_gpu_lines(found: NativeGpusView | None) -> list[str]:

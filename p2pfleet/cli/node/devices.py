@@ -11,7 +11,6 @@ import click
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.hints import command
-from p2pfleet.cli.node.control import device_text
 from p2pfleet.cli.node.machines import Listing
 from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, exit_codes, table
@@ -20,6 +19,7 @@ from p2pfleet.core.model.amounts import duration
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.project.folders import home_of
 from p2pfleet.node.project.transitions import with_or_without_node
+from p2pfleet.node.tabs.device_text import device_text
 from p2pfleet.ports.replies.sandbox import DEVICE_PAIR, DEVICE_REMOVE, DEVICES, PairedView
 
 

@@ -6,7 +6,6 @@ import time
 from collections.abc import Iterator
 from importlib import metadata
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 from msgspec.structs import asdict, replace
@@ -29,9 +28,6 @@ from p2pfleet.node.project.description.source import source_of
 from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.requirement import IMPACT, Impact
-
-if TYPE_CHECKING:
-    from p2pfleet.runtime.crypto.signing import Signer
 
 REASON_MAX = 200
 COUNT_S = 60.0
@@ -70,7 +66,7 @@ def require(
     shows how many it would stop. A version that is not given stays as it is. Without options, it
     shows the requirement in force.
     """
-    from p2pfleet.node.project.owner.requirement import in_force
+    from p2pfleet.node.project.owner.requirement import in_force, sign_required
 
     project = read_project(folder)
     if project is None:
@@ -96,7 +92,8 @@ def require(
         asks = required and not yes and can_ask(output)
         if asks and not click.confirm(f"Require {required.text}?", err=True):
             raise P2pfleetError("Nothing was changed.")
-        publish(output, folder, project, signer, required)
+        project = sign_required(folder, project, signer, required, time.time_ns() // 10**6)
+        note_spread(output, folder, project, folders.reload_network(folder))
         if required:
             output.note(f"To undo it: p2pfleet project require --lift{folder_option(folder)}")
     rows = {label: required.text, "reason": required.reason}
@@ -109,16 +106,6 @@ def require(
         },
         [f"{key:<15}{text}" for key, text in rows.items() if text],
     )
-
-
-def publish(
-    output: Output, folder: Path, known: Project, signer: Signer, required: Required
-) -> None:
-    """Sign a requirement, and pass it to the running node and the hosts."""
-    from p2pfleet.node.project.owner.requirement import sign_required
-
-    project = sign_required(folder, known, signer, required, time.time_ns() // 10**6)
-    note_spread(output, folder, project, folders.reload_network(folder))
 
 
 def _changed(before: Required, changes: dict[str, str]) -> Required:

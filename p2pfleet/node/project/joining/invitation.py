@@ -11,13 +11,13 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from p2pfleet.config.addresses import require_bootstrap
-from p2pfleet.config.network_file import MAX_BOOTSTRAP
+from p2pfleet.config.network_file import MAX_BOOTSTRAP, NETWORK_FILE, load_network
 from p2pfleet.config.toml_file import MAX_FILE_BYTES
 from p2pfleet.core.errors import usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.durable_file import os_errors_explained, replace_file
-from p2pfleet.node.data_dir import remembered_network
+from p2pfleet.node.data_dir import join_network, remembered_network
 
 if TYPE_CHECKING:
     from p2pfleet.runtime.crypto.membership import OpenedInvitation
@@ -73,6 +73,25 @@ def with_known(network: NetworkFile, folder: Path) -> NetworkFile:
     addresses = tuple(dict.fromkeys((*network.bootstrap, *known.bootstrap)))[:MAX_BOOTSTRAP]
     requirement = known.requirement if known.owner == network.owner else None
     return msgspec.structs.replace(network, requirement=requirement, bootstrap=addresses)
+
+
+def bind_folder(folder: Path, opened: OpenedInvitation, bootstrap: tuple[str, ...]) -> NetworkFile:
+    """Bind ``folder`` to the invitation's network, with further addresses, and return that."""
+    addresses = tuple(dict.fromkeys((*opened.network.bootstrap, *bootstrap)))
+    network = with_known(msgspec.structs.replace(opened.network, bootstrap=addresses), folder)
+    join_network(folder, network)
+    load_network(folder / NETWORK_FILE)  # what the invitation brought may hold mistakes
+    return network
+
+
+def take_identity(folder: Path, seed: bytes, opened: OpenedInvitation | None) -> PeerId:
+    """Return the peer id of ``seed``, and let it use the invitation, if there is one."""
+    from p2pfleet.adapters.store import peer_of
+
+    peer = peer_of(seed)
+    if opened is not None:
+        store_admission(folder, opened, peer)
+    return peer
 
 
 def store_admission(folder: Path, opened: OpenedInvitation, peer: PeerId) -> None:

@@ -29,7 +29,7 @@ from p2pfleet.node.profiles import (
 )
 from p2pfleet.node.project import folders
 from p2pfleet.node.project.description import keep_project, pins, put_project
-from p2pfleet.node.project.joining.invitation import store_admission
+from p2pfleet.node.project.joining.invitation import take_identity
 from p2pfleet.node.project.joining.offer import Offer
 from p2pfleet.node.project.trust import give_trust
 
@@ -124,7 +124,6 @@ def apply_join(
         make_identity: Returns the seed of a folder's identity, which it creates if needed.
         note: Shows what became of an earlier identity or configuration.
     """
-    from p2pfleet.adapters.store import peer_of
     from p2pfleet.config.editing import set_keys
 
     home, offer = plan.home, plan.offer
@@ -135,9 +134,7 @@ def apply_join(
     folder = _make_folder(home, offer, note)
     if plan.share is not None:
         folders.set_share(folder, plan.share)
-    peer = peer_of(make_identity(folder))
-    if offer.invitation is not None:
-        store_admission(folder, offer.invitation, peer)
+    peer = take_identity(folder, make_identity(folder), offer.invitation)
     if not (home / NODE_FILE).exists():
         set_up(home, plan.profile, remembered_network(home) or offer.network)
     if plan.settings:

@@ -13,15 +13,15 @@ from p2pfleet.config.addresses import require_bootstrap
 from p2pfleet.core.errors import Malformed, suggest, usage_error
 from p2pfleet.core.model.ids import PeerId, parse_peer
 from p2pfleet.core.model.network import (
-    DEFAULT_VOTES_A_SUBNET,
     NetworkFile,
     NetworkParameters,
     network_terms,
 )
-from p2pfleet.core.model.puzzle import DEFAULT_BITS, fits
+from p2pfleet.core.model.puzzle import fits
 from p2pfleet.core.wire.messages import PROJECT_ADDRESSES_MAX, PUBLISHERS_MAX
 from p2pfleet.node.data_dir import folder_option, remembered_network
 from p2pfleet.node.project import folders
+from p2pfleet.node.project.owner.new_network import usual_parameters
 
 
 def check_unused(folder: Path) -> None:
@@ -47,11 +47,7 @@ def network_name(name: str) -> str:
 
 def owner_key(name: str, closed: bool) -> tuple[bytes, NetworkParameters]:
     """Draw keys until one fits the puzzle of the network that it would own."""
-    bits, votes = (0, 0) if closed else (DEFAULT_BITS, DEFAULT_VOTES_A_SUBNET)
-    owned = (
-        (seed, owner, NetworkParameters(name, False, owner, bits, votes, closed))
-        for seed, owner in _keys()
-    )
+    owned = ((seed, owner, usual_parameters(name, owner, closed)) for seed, owner in _keys())
     return next((seed, one) for seed, owner, one in owned if fits(network_terms(one), owner))
 
 

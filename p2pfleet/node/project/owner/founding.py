@@ -12,14 +12,14 @@ from p2pfleet.adapters.store.identity import put_identity
 from p2pfleet.config.editing import set_keys
 from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.core.model.ids import PeerId, peer_text
-from p2pfleet.core.model.network import NetworkFile, with_recovery
-from p2pfleet.core.model.swarm_key import SWARM_KEY_BYTES
+from p2pfleet.core.model.network import with_recovery
 from p2pfleet.node.data_dir import set_up
 from p2pfleet.node.project import folders
 from p2pfleet.node.project.description import Project, sign_project
 from p2pfleet.node.project.owner import description, hosting
 from p2pfleet.node.project.owner.entry_points import own_addresses
 from p2pfleet.node.project.owner.new_host import NewHost, admit
+from p2pfleet.node.project.owner.new_network import new_network
 from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.node.project.owner.recovery_file import Recovery, write_recovery
 from p2pfleet.runtime.crypto.signing import Signer
@@ -37,8 +37,7 @@ class Founding:
         name = description.network_name(fields["name"])
         name = with_recovery(name, Signer(self._recovery_seed).peer)
         self._seed, parameters = description.owner_key(name, closed)
-        swarm_key = secrets.token_bytes(SWARM_KEY_BYTES) if closed else None
-        self.network = NetworkFile(parameters, swarm_key=swarm_key)
+        self.network = new_network(parameters)
 
     def save_recovery_key(self, folder: Path, place: Path | None) -> Path:
         """Write the recovery key to ``place`` or beside ``folder``, before anything else."""

@@ -18,6 +18,7 @@ from p2pfleet.core.wire.messages import PROJECT_ADDRESSES_MAX
 from p2pfleet.node.project.description import Project
 from p2pfleet.node.project.description.links import parse_link
 from p2pfleet.node.project.owner.entry_points import free_port
+from p2pfleet.node.project.owner.new_network import listen_addresses
 
 
 def first_settings(
@@ -26,7 +27,7 @@ def first_settings(
     """Return the keys of ``node.toml`` for a new owner's node."""
     port = free_port(port)
     settings: dict[str, Any] = {
-        "listen": [f"/ip4/0.0.0.0/tcp/{port}", f"/ip6/::/tcp/{port}"],
+        "listen": listen_addresses(port),
         "upnp": upnp,
         "page_port": _page_port(page_port, page, port),
     }
@@ -37,8 +38,9 @@ def first_settings(
 
 def hosted_settings(port: int | None) -> dict[str, Any]:
     """Return the keys of ``node.toml`` for an owner's node that only dials its hosts."""
-    listen = [f"/ip4/0.0.0.0/tcp/{port}", f"/ip6/::/tcp/{port}"]
-    return {"upnp": False} | ({"listen": listen} if port and free_port(port) else {})
+    return {"upnp": False} | (
+        {"listen": listen_addresses(port)} if port and free_port(port) else {}
+    )
 
 
 def plain_settings() -> dict[str, Any]:

@@ -12,9 +12,12 @@ from p2pfleet import __version__
 from p2pfleet.adapters.store import JsonFile
 from p2pfleet.config.network_file import NETWORK_FILE, load_network, save_network
 from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.core.rules.required import RELEASE, RUNTIME, Required, is_any
-from p2pfleet.node.project.description import Project, sign_project
+from p2pfleet.node.data_dir import is_on
+from p2pfleet.node.project.description import Project, read_project, sign_project
 from p2pfleet.node.project.description.files import project_lock
+from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.runtime.crypto.requirements import with_requirement
 from p2pfleet.runtime.crypto.signing import Signer
 
@@ -53,6 +56,33 @@ def sign_required(
         save_network(file, with_requirement(load_network(file), signer, runtime, now_ms))
     _own(folder).save(required)
     return project
+
+
+def require_runtime(
+    folder: Path, file: Path, onnxruntime: str, now_ms: int
+) -> tuple[NetworkFile, Path | None, Project | None]:
+    """Sign an ONNX Runtime version into the network ``file``, with the key in ``folder``.
+
+    Returns:
+        The new network; the data folder that has the requirement too, if one is on that network;
+        and the new description of that folder's project, if it has one.
+    """
+    signer = folder_key(folder, existing=True)
+    network = with_requirement(load_network(file), signer, onnxruntime, now_ms)
+    # The key may be kept apart from the node whose file this is.
+    homes = [one for one in (folder, file.parent) if (one / "identity.key").exists()]
+    home = next((one for one in homes if is_on(one, network)), None)
+    project = None if home is None else read_project(home)
+    if home is not None and project is not None:
+        known = project.required
+        kept = Required(known.release, "", known.reason if known.release else "")
+        project = sign_required(home, project, signer, kept.with_runtime(onnxruntime), now_ms)
+        network = replace(network, requirement=load_network(home / NETWORK_FILE).requirement)
+    save_network(file, network)
+    if home is not None and project is None:
+        own = load_network(home / NETWORK_FILE)
+        save_network(home / NETWORK_FILE, replace(own, requirement=network.requirement))
+    return network, home, project
 
 
 def recovered_requirement(folder: Path, seen: Sequence[Project]) -> tuple[Required, str]:

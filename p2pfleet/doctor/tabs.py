@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from p2pfleet.cli.node.control import device_text, gpu_work_text
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import P2pfleetError, suggest
 from p2pfleet.core.rules.consent import version_at_least
 from p2pfleet.doctor.finding import CheckContext, Finding, Level
 from p2pfleet.node.project.folders import home_of, project_folders
 from p2pfleet.node.project.trust import trusted_in
+from p2pfleet.node.tabs.device_text import device_text, gpu_work_text
 from p2pfleet.node.tabs.pairing import devices_file
 from p2pfleet.ports.replies.sandbox import BrowserView, TabsView
 
