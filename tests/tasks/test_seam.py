@@ -151,7 +151,3 @@ def test_results_are_read_by_kind_without_importing_what_prepares_a_job() -> Non
 def test_an_unknown_kind_is_refused_by_name(kind: str) -> None:
     with pytest.raises(P2pfleetError, match=f"the task '{kind}'"):
         task_results({"kind": kind})
-
-
-TEXTS = [" ".join(["red", "cat", "dog"][: number % 4]) for number in range(50)]
-PICTURES = [np.full((8, 8, 3), number, np.uint8) for number in range(20)]

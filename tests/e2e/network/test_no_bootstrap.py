@@ -20,8 +20,6 @@ pytestmark = [pytest.mark.e2e, wants_hosts]
 
 BACK_WITHIN_S = 30.0
 
-Start = Callable[..., NodeProcess]
-
 
 @pytest.fixture
 def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Place]:
