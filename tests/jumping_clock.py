@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -22,3 +23,17 @@ def run_jumping(main: Callable[[], Awaitable[None]]) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(trio.to_thread, "run_sync", _at_once)
         trio.run(main, clock=MockClock(autojump_threshold=0))
+
+
+def timeless(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    """Run an async test on a clock that jumps to the next deadline; at most three days of it."""
+
+    @functools.wraps(test)
+    def run(**fixtures: Any) -> None:
+        async def main() -> None:
+            with trio.fail_after(3 * 24 * 3600):
+                await test(**fixtures)
+
+        run_jumping(main)
+
+    return run

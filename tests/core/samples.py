@@ -297,3 +297,7 @@ class Poll:
 
 
 SAMPLE: VerifiedManifest = unseal(seal(manifest()))
+
+
+def everybody(who: PeerId) -> bool:
+    return True

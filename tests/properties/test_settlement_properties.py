@@ -22,7 +22,7 @@ from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.wire import messages as ms
 from p2pfleet.core.wire.codec import decode
 from p2pfleet.core.wire.verified import VerifiedFrame
-from tests.core.samples import PAULA, SAMPLE, Poll, digest, manifest, peer, snapshot
+from tests.core.samples import PAULA, SAMPLE, Poll, digest, everybody, manifest, peer, snapshot
 
 NOW = Millis(1_000)
 PEERS = [peer(f"peer {number}") for number in range(6)]
@@ -36,10 +36,6 @@ STOPS: tuple[StopRule, ...] = (
     Confidence(100_000_000, 100_000, 64),
     Confidence(1_000_000, 200_000, 64),
 )
-
-
-def everybody(who: PeerId) -> bool:
-    return True
 
 
 @st.composite

@@ -30,22 +30,14 @@ from tests.runtime.signed_bodies import (
     NETWORK,
     NETWORK_FILE,
     PAULA,
-    WALL_MS,
     closure,
     frame,
     manifest,
     snapshot,
 )
+from tests.support.runtime.power import StandingClock
 
 JOB = JobId(manifest().hash)
-
-
-class StoppedClock:
-    def monotonic_ms(self) -> int:
-        return 0
-
-    def wall_ms(self) -> int:
-        return WALL_MS
 
 
 def received(message: object) -> object:
@@ -151,7 +143,7 @@ def test_half_a_proof_is_malformed() -> None:
 
 
 def test_announcements_stay_manifests_and_closures() -> None:
-    validate = announcement_validator(NETWORK_FILE.terms, StoppedClock())
+    validate = announcement_validator(NETWORK_FILE.terms, StandingClock())
 
     assert validate(CAROL.peer, encode(manifest())) == ACCEPT
     assert validate(CAROL.peer, encode(manifest(trust=Trust(audit_ppm=1)))) == ACCEPT
@@ -186,7 +178,7 @@ def test_whoever_delivers_known_bodies_without_end_is_charged_and_nothing_is_los
         for _ in range(5):
             send.send_nowait(Received(CAROL.peer, encode(Deliver(frame(JOB)))))
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(inbound.receive, network, NETWORK, submit, StoppedClock())
+            nursery.start_soon(inbound.receive, network, NETWORK, submit, StandingClock())
             await everything.wait()
             nursery.cancel_scope.cancel()
 
@@ -221,6 +213,6 @@ def test_a_body_of_the_wrong_kind_inside_a_message_is_refused() -> None:
 )
 def test_the_announcements_of_strangers_are_not_forwarded(terms, belongs, verdict) -> None:
     terms = msgspec.structs.replace(NETWORK_FILE.terms, **terms)
-    validate = announcement_validator(terms, StoppedClock(), lambda _: belongs)
+    validate = announcement_validator(terms, StandingClock(), lambda _: belongs)
     for sealed in (manifest(), closure(JOB)):
         assert isinstance(validate(CAROL.peer, encode(sealed)), verdict)

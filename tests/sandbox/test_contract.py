@@ -39,6 +39,7 @@ from p2pfleet.sandbox.inside.model import session_options
 from p2pfleet.sandbox.pool import LINUX
 from p2pfleet.sandbox.selector import BACKENDS
 from p2pfleet.sandbox.unconfined import UNCONFINED, UnconfinedSandbox
+from tests.support.sandbox import wait_until_it_computes
 from tests.support.waiting import until
 
 from . import models
@@ -108,11 +109,6 @@ async def with_process(sandbox: Sandbox, model: bytes) -> tuple[SandboxJob, Any]
         return job, Renderers()
     (process,) = set(psutil.Process().children(recursive=True)) - set(before)
     return job, process
-
-
-async def computes(process: psutil.Process) -> None:
-    before = sum(process.cpu_times()[:2])
-    await until(lambda: sum(process.cpu_times()[:2]) > before + 0.02)
 
 
 async def rests(process: Renderers) -> None:
@@ -387,7 +383,7 @@ async def test_a_running_unit_can_be_ended(backend: Backend) -> None:
             job, process = await with_process(sandbox, ENDLESS)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(fails, job, ONE, "^killed: .*stopped by this node")
-                await computes(process)
+                await wait_until_it_computes(process)
                 for _ in range(2):
                     job.kill() if how == "killed" else nursery.cancel_scope.cancel()
             if backend is TAB:
@@ -419,7 +415,7 @@ def test_a_frozen_unit_uses_no_cpu_and_outlives_its_wall_limit(
                 job, process = await with_process(sandbox, models.counting_loop(rounds))
                 nursery.start_soon(work, job)
                 if running:
-                    await computes(process)
+                    await wait_until_it_computes(process)
                 job.freeze()  # otherwise before the task has begun the unit
                 job.freeze()
                 if backend is TAB:  # it abandons the unit, and repeats it after the thaw

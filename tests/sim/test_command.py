@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from p2pfleet.cli.main import cli
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.sim.scenario import MAX_FILE_BYTES, ScenarioError, load_scenario, parse_scenario
 from tests.sim.worlds import table
+from tests.support.sim import run
 
 ALONE = """
 about = "Nobody comes."
@@ -23,12 +23,6 @@ units = 3
 [expect]
 within_ms = 20_000
 """
-
-
-def run(*arguments: str) -> int:
-    with pytest.raises(SystemExit) as end:
-        cli.main(list(arguments))
-    return int(end.value.code or 0)
 
 
 def test_every_mistake_in_a_scenario_is_reported_at_once() -> None:

@@ -27,14 +27,9 @@ from tests.adapters.store.stored_values import (
     closure,
     save_job,
 )
-from tests.support.node.store import receipt
+from tests.support.node.store import again, receipt
 
 OTHER, THIRD = save_job(1).job, save_job(2).job
-
-
-@pytest.fixture
-def path(tmp_path: Path) -> Path:
-    return tmp_path / "store.sqlite"
 
 
 @pytest.fixture
@@ -43,13 +38,6 @@ def store(path: Path) -> Iterator[SqliteStore]:
     opened.apply([save_job(own=True), save_job(1, own=True), save_job(2, own=False)])
     yield opened
     opened.close()
-
-
-def again(store: SqliteStore, path: Path) -> SqliteStore:
-    """The same store as the next process finds it."""
-    store.close()
-    store._database = SqliteStore.open(path)._database
-    return store
 
 
 def test_earnings_come_back_by_unit_and_peer(store: SqliteStore, path: Path) -> None:

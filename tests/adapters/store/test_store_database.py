@@ -38,11 +38,6 @@ from tests.adapters.store.stored_values import (
 )
 
 
-@pytest.fixture
-def path(tmp_path: Path) -> Path:
-    return tmp_path / "store.sqlite"
-
-
 def filled(path: Path) -> None:
     """A store of a few hundred kilobytes, closed."""
     store = SqliteStore.open(path)

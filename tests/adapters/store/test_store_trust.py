@@ -40,13 +40,9 @@ from tests.adapters.store.stored_values import (
     save_job,
     snapshot,
 )
+from tests.support.node.store import again
 
 OTHER = save_job(1).job
-
-
-@pytest.fixture
-def path(tmp_path: Path) -> Path:
-    return tmp_path / "store.sqlite"
 
 
 @pytest.fixture
@@ -55,14 +51,6 @@ def store(path: Path) -> Iterator[Store]:
     opened.apply([save_job(own=True), save_job(1, own=True)])
     yield opened
     opened.close()
-
-
-def again(store: Store, path: Path) -> Store:
-    """The same store as the next process finds it."""
-    assert isinstance(store, SqliteStore)
-    store.close()
-    store._database = SqliteStore.open(path)._database
-    return store
 
 
 def moves(*rows: ReputationUpdate, job: JobId = JOB) -> SaveReputationUpdates:

@@ -44,11 +44,7 @@ from tests.adapters.store.stored_values import (
     sealed,
     snapshot,
 )
-
-
-@pytest.fixture
-def path(tmp_path: Path) -> Path:
-    return tmp_path / "store.sqlite"
+from tests.support.node.store import again
 
 
 @pytest.fixture
@@ -56,14 +52,6 @@ def store(path: Path) -> Iterator[Store]:
     opened = SqliteStore.open(path)
     yield opened
     opened.close()
-
-
-def again(store: Store, path: Path) -> Store:
-    """The same store as the next process finds it."""
-    assert isinstance(store, SqliteStore)
-    store.close()
-    store._database = SqliteStore.open(path)._database
-    return store
 
 
 def test_jobs_come_back_in_the_order_in_which_they_were_first_seen(

@@ -2,31 +2,16 @@
 
 from __future__ import annotations
 
-import functools
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Any
 
 import pytest
 import trio
 import trio.testing
 
 from p2pfleet.runtime.executor.governor import PERIOD_S, Governor
+from tests.jumping_clock import timeless
 from tests.runtime.fake_sandbox import FOREVER, FakeChild, FakeSandbox
-
-
-def timeless(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    """Run an async test on a clock that jumps to the next deadline; at most three days of it."""
-
-    @functools.wraps(test)
-    def run(**fixtures: Any) -> None:
-        async def main() -> None:
-            with trio.fail_after(3 * 24 * 3600):
-                await test(**fixtures)
-
-        trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
-
-    return run
 
 
 @asynccontextmanager

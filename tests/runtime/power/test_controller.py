@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import functools
 import logging
 import os
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -22,25 +21,11 @@ from p2pfleet.core.model.energy import Departure, Plan, Preferences, Stretch, Ta
 from p2pfleet.core.model.permission import Permission
 from p2pfleet.ports.telemetry import Listener, SourceState
 from p2pfleet.runtime.power.controller import PowerController
-from tests.jumping_clock import run_jumping
+from tests.jumping_clock import timeless
 from tests.support.runtime.power import MONDAY_MS, Node
 
 HOUR_MS = 3_600_000
 PARKED = Preferences(only_parked=True, pause_on_drive=True, dwell_s=5, stale_after_s=120)
-
-
-def timeless(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
-    """Run an async test on a clock that jumps to the next deadline; at most three days of it."""
-
-    @functools.wraps(test)
-    def run(**fixtures: Any) -> None:
-        async def main() -> None:
-            with trio.fail_after(3 * 24 * 3600):
-                await test(**fixtures)
-
-        run_jumping(main)
-
-    return run
 
 
 @pytest.fixture(autouse=True)

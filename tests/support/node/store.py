@@ -8,10 +8,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from p2pfleet.adapters.store import data_folder, database, lease
+from p2pfleet.adapters.store import SqliteStore, data_folder, database, lease
 from p2pfleet.core.effects import SaveReceipt
 from p2pfleet.core.model.ids import JobId, PeerId
 from p2pfleet.core.wire.messages import Receipt
+from p2pfleet.ports.store import Store
 from tests.adapters.store.stored_values import ALICE, BOB, JOB, NETWORK, sealed
 
 
@@ -40,3 +41,11 @@ def crash(monkeypatch: pytest.MonkeyPatch, folder: Path) -> None:
 def receipt(number: int, peer: PeerId = BOB, job: JobId = JOB, units: int = 1) -> SaveReceipt:
     body = Receipt(NETWORK, job, ALICE, peer, number, units, units * 10, units * 15, 3)
     return SaveReceipt(job, sealed(body, ALICE))
+
+
+def again(store: Store, path: Path) -> Store:
+    """The same store as the next process finds it."""
+    assert isinstance(store, SqliteStore)
+    store.close()
+    store._database = SqliteStore.open(path)._database
+    return store

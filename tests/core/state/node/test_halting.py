@@ -9,19 +9,10 @@ from p2pfleet.core.state.node import collecting
 from p2pfleet.core.wire import messages as ms
 from tests.core.bench import Bench, commits, entries, execute, executed_units, only, working
 from tests.core.judge_bench import attend
-from tests.core.samples import ALICE, BOB, CAROL, GOOD, PAULA, Poll, digest, record
-from tests.support.core.hosts import HOST, described, hosting, member, opened
+from tests.core.samples import ALICE, BOB, CAROL, GOOD, PAULA, Poll, digest
+from tests.support.core.hosts import HOST, described, hosting, meet, member, opened
 
 TENTH = Trust(audit_ppm=100_000)
-
-
-def meet(bench, *peers):
-    told = []
-    for one in peers:
-        roles = ("bootstrap",) if one == HOST else ("volunteer",)
-        told += bench.tell(ev.PeerConnected(one))
-        told += bench.tell(ev.HelloReceived(one, record(one, roles=roles)))
-    return told
 
 
 def halts(told):

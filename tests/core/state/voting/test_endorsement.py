@@ -34,6 +34,7 @@ from tests.core.samples import (
     MALLORY,
     Poll,
     digest,
+    everybody,
     output_of,
     peer,
 )
@@ -56,10 +57,6 @@ def outvoted(**how: Any) -> tuple[Bench, VerifiedManifest, ef.Compare, Poll]:
     told += bench.hear(*(poll[each.author].reveals(each, seen) for each in theirs))
     (compare,) = only(ef.Compare, told)
     return bench, job, compare, poll
-
-
-def everybody(who: PeerId) -> bool:
-    return True
 
 
 def revealed_by(

@@ -10,13 +10,20 @@ from p2pfleet.core.model.job import Effort
 from p2pfleet.core.state.job import intake
 from p2pfleet.core.state.voting.settlement import Settlement
 from p2pfleet.core.wire.messages import Claim, Failure, Release
-from tests.core.samples import ALICE, BAD, BOB, GOOD, MALLORY, SAMPLE, Poll, manifest, peer
+from tests.core.samples import (
+    ALICE,
+    BAD,
+    BOB,
+    GOOD,
+    MALLORY,
+    SAMPLE,
+    Poll,
+    everybody,
+    manifest,
+    peer,
+)
 
 NOW = 1_000_000
-
-
-def everybody(who):
-    return True
 
 
 def desk(*frames, **how):

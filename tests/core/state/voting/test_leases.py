@@ -27,6 +27,7 @@ from tests.core.samples import (
     PAULA,
     SAMPLE,
     Poll,
+    everybody,
     frame,
     manifest,
     peer,
@@ -37,10 +38,6 @@ from tests.core.samples import (
 
 LEASE_MS = 10_000
 NOW = Millis(1_000_000)
-
-
-def everybody(who: PeerId) -> bool:
-    return True
 
 
 def after(ms: int) -> Millis:
