@@ -38,9 +38,8 @@ def first_settings(
 
 def hosted_settings(port: int | None) -> dict[str, Any]:
     """Return the keys of ``node.toml`` for an owner's node that only dials its hosts."""
-    return {"upnp": False} | (
-        {"listen": listen_addresses(port)} if port and free_port(port) else {}
-    )
+    listen = {"listen": listen_addresses(port)} if port and free_port(port) else {}
+    return {"upnp": False, **listen}
 
 
 def plain_settings() -> dict[str, Any]:
