@@ -72,7 +72,7 @@ from p2pfleet.publishing.node.submit.no_volunteer_timeout import (
     is_summary,
     works_alone,
 )
-from p2pfleet.publishing.node.submit.prepare import PreparedJob
+from p2pfleet.publishing.node.submit.prepared import PreparedJob
 from p2pfleet.publishing.node.submit.submission import limits_of
 from p2pfleet.publishing.node.submit.submitter import Submitter, answer, told_of
 from p2pfleet.publishing.records.job_note import SUBMITTED, is_copy
@@ -563,17 +563,23 @@ class JobService(JobViews):
         async with self._groups.changing:
             await self._tasks.release()
             free, users = await self._records.remove(found)
-            for job in set(parts) - set(free):
-                await trio.to_thread.run_sync(self.finished.fetched, job)
-            for job in (*free, *(task for task in found if task not in parts)):
-                if job in free:
-                    await self.driver.carry_out(ev.RemovalRequested(job))
-                self.outcomes.forget(job)
-                done["freed_bytes"] += await trio.to_thread.run_sync(self.finished.clear, job)
-                await self._groups.forget(job)
-            await trio.to_thread.run_sync(self._groups.index.remove, free)
+            done["freed_bytes"] = await self._erase(found, parts, free)
         if unnamed := [job.hex() for job in retries if job.hex() not in done["removed"]]:
             await trio.to_thread.run_sync(gone.add, unnamed)
         if users:
             done["kept_for"] = [task.hex() for task in users]
         return done
+
+    async def _erase(self, found: list[JobId], parts: list[JobId], free: list[JobId]) -> int:
+        """Delete the data of removed tasks and of their ``free`` parts; return the bytes freed."""
+        freed = 0
+        for job in set(parts) - set(free):
+            await trio.to_thread.run_sync(self.finished.fetched, job)
+        for job in (*free, *(task for task in found if task not in parts)):
+            if job in free:
+                await self.driver.carry_out(ev.RemovalRequested(job))
+            self.outcomes.forget(job)
+            freed += await trio.to_thread.run_sync(self.finished.clear, job)
+            await self._groups.forget(job)
+        await trio.to_thread.run_sync(self._groups.index.remove, free)
+        return freed

@@ -21,7 +21,7 @@ from p2pfleet.publishing.node.parts.view import retried_view, task_view, used_vi
 from p2pfleet.publishing.node.results.items import LETTERS
 from p2pfleet.publishing.node.results.outcomes import Outcomes
 from p2pfleet.publishing.node.reuse.index import KeyIndex, dependence_of
-from p2pfleet.publishing.node.submit.prepare import PreparedJob
+from p2pfleet.publishing.node.submit.prepared import PreparedJob
 from p2pfleet.publishing.node.submit.submitter import Submitter, answer
 from p2pfleet.publishing.records.group import JobGroup, Member, first_job, read_retries
 from p2pfleet.publishing.records.job_note import JobNote

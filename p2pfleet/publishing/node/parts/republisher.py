@@ -25,7 +25,7 @@ from p2pfleet.publishing.node.parts.stopping import Stopper
 from p2pfleet.publishing.node.results.items import LETTERS
 from p2pfleet.publishing.node.results.outcomes import Outcomes
 from p2pfleet.publishing.node.reuse.index import dependence_of
-from p2pfleet.publishing.node.submit.prepare import PreparedJob
+from p2pfleet.publishing.node.submit.prepared import PreparedJob
 from p2pfleet.publishing.node.submit.submitter import Submitter
 from p2pfleet.publishing.records.group import Member
 from p2pfleet.publishing.records.job_note import JobNote

@@ -32,7 +32,7 @@ from p2pfleet.publishing.node.reuse.copy_job import CopiedRows, CopyWriter, copy
 from p2pfleet.publishing.node.reuse.earlier_jobs import EarlierJobs
 from p2pfleet.publishing.node.reuse.index import Entry, dependence_of
 from p2pfleet.publishing.node.reuse.lookup import Lookup
-from p2pfleet.publishing.node.submit.prepare import PreparedJob
+from p2pfleet.publishing.node.submit.prepared import PreparedJob
 from p2pfleet.publishing.node.submit.rows.staging import StagedRows
 from p2pfleet.publishing.node.submit.submission import told
 from p2pfleet.publishing.node.submit.submitter import Submitter, told_of

@@ -389,11 +389,11 @@ class JobItems:
             over = view["state"] != "active"
             ledger.update(over, wait=over)
             counts, first = ledger.summary
-        basis = view["basis"]
-        if basis and job in self._token_gaps:
-            basis = {**basis, "token_gap": self._token_gaps[job]}
-        if basis and (batching.size or job in self._token_gaps or self.malformed(job)):
-            basis = restated(basis, manifest, batching, counts["settled"])
+        if basis := view["basis"]:
+            if job in self._token_gaps:
+                basis = {**basis, "token_gap": self._token_gaps[job]}
+            if batching.size or job in self._token_gaps or self.malformed(job):
+                basis = restated(basis, manifest, batching, counts["settled"])
         decided = sum(counts[state] for state in _DECIDED)
         done = items if completed else decided - counts["contested"]
         for one in view.get("silent", ()):

@@ -82,6 +82,11 @@ def _is_skipped(job: JobView) -> bool:
     return "skips" in causes and "unavailable" not in causes
 
 
+def _waits_for_tabs(job: JobView) -> bool:
+    waiting = job["waiting"]
+    return any(one["cause"] == TABS for one in waiting["causes"]) if waiting else False
+
+
 class NoVolunteerTimeout:
     """Fail a job that no volunteer joins within ``timeout_s``; ``None`` waits forever.
 
@@ -127,11 +132,7 @@ class NoVolunteerTimeout:
             self.restart()
             return
         sent = upload["sent_bytes"] if (upload := job.get("upload")) else 0
-        tabs = (
-            any(one["cause"] == TABS for one in job["waiting"]["causes"])
-            if job["waiting"]
-            else False
-        )
+        tabs = _waits_for_tabs(job)
         if self._sleep.slept() or sent != self._sent_bytes or job.get("disk_trouble") or tabs:
             self._sent_bytes = sent
             self.restart()

@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import secrets
 from collections import deque
-from collections.abc import Awaitable, Callable, Generator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from itertools import chain
@@ -18,48 +17,27 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import NamedTuple
 
-import msgspec
 import trio
 from msgspec.structs import replace
 
 from p2pfleet.core.errors import P2pfleetError, option, usage_error
-from p2pfleet.core.model.ids import Cid, Digest, JobId, NetworkId, PeerId, cid_of
-from p2pfleet.core.model.job import (
-    PLAIN,
-    Effort,
-    Limits,
-    PrivateTable,
-    RunOptions,
-    StopRule,
-    Trust,
-    UnitTable,
-    uses_snapshot,
-)
-from p2pfleet.core.model.memory import UNSHARED, Sharing
-from p2pfleet.core.model.needs import WEIGHTS
+from p2pfleet.core.model.ids import Cid, Digest, JobId, PeerId, cid_of
+from p2pfleet.core.model.job import Effort, PrivateTable, StopRule, Trust, UnitTable, uses_snapshot
+from p2pfleet.core.model.memory import UNSHARED
 from p2pfleet.core.model.notes import VOTING, Note
-from p2pfleet.core.model.rows import NO_ROWS, RowLayout
-from p2pfleet.core.rules.comparison import FLOATS
-from p2pfleet.core.rules.tabs import unfit_outputs, unfit_table
+from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.rules.terms import ITEM_OVERHEAD_US, Load
 from p2pfleet.core.state.job.neighbours import Supply
 from p2pfleet.core.wire.codec import encode
-from p2pfleet.core.wire.messages import KeptManifest, Manifest, Ringer
+from p2pfleet.core.wire.messages import KeptManifest, Manifest
 from p2pfleet.core.wire.names import MAX_TABLE_BYTES
 from p2pfleet.core.wire.tables import for_members, options_of, with_needs, with_options
-from p2pfleet.core.wire.tensors import decode_bundle
-from p2pfleet.models import store_model
-from p2pfleet.models.as_written import as_written
 from p2pfleet.models.generation.long_texts import needs_of
-from p2pfleet.ports.bulk import Packs
-from p2pfleet.ports.replies.jobs import SizesView, TermsView
-from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, Sandbox
+from p2pfleet.ports.sandbox import Execution
 from p2pfleet.publishing.node.submit.batch_size import Audience, batch_size, timed
 from p2pfleet.publishing.node.submit.fingerprint import SameJob
-from p2pfleet.publishing.node.submit.fitting_bench import DEFAULT_NODE, FittingBench, SpareBench
+from p2pfleet.publishing.node.submit.fitting_bench import DEFAULT_NODE
 from p2pfleet.publishing.node.submit.generation import trial as generation
-from p2pfleet.publishing.node.submit.generation.findings import Findings, StoredTrials
-from p2pfleet.publishing.node.submit.generation.timing import TRIAL_TOKENS
 from p2pfleet.publishing.node.submit.items import (
     InputFiles,
     Items,
@@ -67,11 +45,18 @@ from p2pfleet.publishing.node.submit.items import (
     pack_items,
     stored_items,
 )
-from p2pfleet.publishing.node.submit.limits import CPU, MEMORY, OUTPUT, fitted
-from p2pfleet.publishing.node.submit.model.job_model import JobModel, Pin, keep_blob, read_job_model
-from p2pfleet.publishing.node.submit.model.warm_trials import WarmTrials, with_trial_time
+from p2pfleet.publishing.node.submit.limits import fitted
+from p2pfleet.publishing.node.submit.model.job_model import Pin, keep_blob
+from p2pfleet.publishing.node.submit.model.loading import (
+    Loaded,
+    load_model,
+    read_model,
+    read_signature,
+)
+from p2pfleet.publishing.node.submit.model.warm_trials import with_trial_time
 from p2pfleet.publishing.node.submit.packing import Keep, parted
 from p2pfleet.publishing.node.submit.pinning import pin_class
+from p2pfleet.publishing.node.submit.prepared import NodeServices, PreparedJob, PublisherContext
 from p2pfleet.publishing.node.submit.retry import StoredUnits
 from p2pfleet.publishing.node.submit.rows.layout import indexed_rows, row_inputs
 from p2pfleet.publishing.node.submit.sizing import measures, sized, small_units
@@ -88,28 +73,18 @@ from p2pfleet.publishing.node.submit.submission import (
     plan_of,
     shortage,
     stop_of,
-    told,
     window_ms,
 )
-from p2pfleet.publishing.node.submit.trial import (
-    Trial,
-    cannot_load,
-    split_axis,
-    unconfined,
-    warning,
-)
+from p2pfleet.publishing.node.submit.trial import Trial, split_axis, unconfined, warning
 from p2pfleet.publishing.records.effort import effort_of, too_little
 from p2pfleet.publishing.records.keywords import check_complete
 from p2pfleet.publishing.records.request import SubmitRequest
-from p2pfleet.publishing.records.term_groups import LEAST_LIMITS, TRUSTED, Checking, JobLimits
+from p2pfleet.publishing.records.term_groups import TRUSTED, Checking
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
-from p2pfleet.runtime.executor.unit_keys import SecretOf
-from p2pfleet.runtime.executor.worker_pool import WarmChild
-from p2pfleet.runtime.uploads import ASSUMED_MBIT
+
+__all__ = ["DEFAULT_NODE", "PreparedJob", "PublisherContext", "prepare", "read_signature"]
 
 MAX_WORK = 2**53 - 1
-RETRY_CPU_MS = 300_000
-"""How long a unit may run in the trial of a retry: it may have failed for lack of time."""
 RETRY_SAMPLES = 4
 """Units that a retry tries besides the most demanding: size may not be why they failed."""
 PRIVATE_NOTE = (
@@ -119,124 +94,6 @@ DELEGATE_NOTE = (
     "the job is private: while this node is offline, volunteers get keys from the key delegate, "
     "which can read every input and output"
 )
-
-
-class PreparedJob(msgspec.Struct, frozen=True):
-    """A manifest whose blobs are stored durably, and what the publisher knows beside it.
-
-    Attributes:
-        names: The name of each item.
-        warnings: Reasons why volunteers may not agree.
-        notes: Choices that the user may want to change.
-        ringers: Secret, like ``ringers_secret``, until the job ends.
-        fingerprint: Equal for equal requests; ``inputs`` is equal for equal inputs.
-        split: How the inputs were cut.
-        first: The trial's execution of the first item.
-        needs: What the job requires of volunteers.
-        max_wrong: The error bound that was asked for.
-        layout: Where the user's rows are.
-        sharing: For an estimate, what this machine's children for the job would hold once.
-        weighted: It has the rule ``trusted``.
-        most_threads: The threads that one of those children may have.
-        answer_bytes: In generation, the output of an answer that reaches its limit.
-        item_bytes: Otherwise, the output of an item of average size.
-        withheld: Its publisher computes it alone, and tells no peer of it.
-    """
-
-    manifest: Manifest
-    blobs: tuple[Cid, ...]
-    names: Sequence[str]
-    warnings: tuple[str, ...] = ()
-    notes: tuple[str, ...] = ()
-    ringers: tuple[Ringer, ...] = ()
-    ringers_secret: bytes = b""
-    table: UnitTable | None = None
-    fingerprint: str = ""
-    inputs: str = ""
-    split: str | None = None
-    first: Execution | None = None
-    needs: tuple[str, ...] = ()
-    max_wrong: float | None = None
-    layout: RowLayout = NO_ROWS
-    sharing: Sharing = UNSHARED
-    weighted: bool = False
-    most_threads: int = 1
-    answer_bytes: int = 0
-    item_bytes: int = 0
-    withheld: bool = False
-
-    @property
-    def options(self) -> RunOptions:
-        """How its units are executed."""
-        return PLAIN if self.table is None else options_of(self.table)
-
-    @property
-    def not_for_tabs(self) -> str:
-        """Why visitors' tabs would skip it, by its table and the trial's output."""
-        if why := "" if self.table is None else unfit_table(self.manifest, self.table):
-            return why
-        outputs = b"" if self.first is None else self.first.outputs
-        tensors = decode_bundle(outputs, len(outputs)) if outputs else ()
-        return unfit_outputs(self.manifest, (tensor.dtype for tensor in tensors))
-
-    def terms(self) -> TermsView:
-        """What the job asks for, in plain words and numbers."""
-        ringers = sum(len(self.options.items_of(one.unit)) for one in self.ringers)
-        terms = told(self.manifest, ringers, self.table, self.weighted)
-        return {**terms, "max_wrong": self.max_wrong, "sizes": self._sizes()}
-
-    @property
-    def unit_output_bytes(self) -> int:
-        """The expected size of a unit's output; in generation, the largest."""
-        longest = self.answer_bytes * (self.options.batch or 1)
-        return longest or self._sizes()["output_bytes"] // self.manifest.units
-
-    def _sizes(self) -> SizesView:
-        counts, first = self.layout.counts, 0 if self.first is None else len(self.first.outputs)
-        rows = sum(counts) or len(self.names)
-        first = first if counts else self.item_bytes or first  # the first may be a small one
-        return {
-            "model_bytes": self.manifest.model_bytes + self.options.weights_bytes,
-            "input_bytes": self.manifest.total_bytes,
-            "output_bytes": first * rows // max(1, sum(counts[:1])),
-            "rows": rows,
-        }
-
-
-class NodeServices(NamedTuple):
-    """The parts of a node that preparing a job uses."""
-
-    packs: Packs
-    sandbox: Sandbox
-    secret_of: SecretOf
-    """Derives the secret of an encrypted job, whose inputs are stored only encrypted."""
-    spare: SpareBench | None = None
-    """May hold a child that has already loaded the model."""
-    adopt: Callable[[Manifest, UnitTable, bytes, WarmChild], None] | None = None
-    """Takes over the trial's child, so that audits need not load the model again."""
-    warm: WarmTrials | None = None
-    """Only an offline node has it."""
-    trials: StoredTrials | None = None
-
-
-class PublisherContext(NamedTuple):
-    """Who publishes a job, when, and what that node knows about the network."""
-
-    network: NetworkId
-    peer: PeerId
-    wall_ms: int
-    crowd: Callable[[], int] = lambda: 1
-    """Estimates the number of volunteers. Called once the units are known."""
-    snapshot: bytes | None = None
-    """The hash of the publisher's trust snapshot for the request's model class."""
-    survey: Callable[[StopRule, Sequence[PeerId]], Awaitable[Audience]] | None = None
-    """Describes the connected volunteers, or only the chosen ones if the job has any."""
-    unit_limits: Limits = DEFAULT_NODE
-    upload_mbit: float = ASSUMED_MBIT
-    estimates: bool = False
-    """The job is only drafted, for an estimate of its cost."""
-    members: Callable[[], Sequence[PeerId]] | None = None
-    """In a closed project, returns the keys that get a job's secret."""
 
 
 async def prepare(
@@ -274,10 +131,10 @@ async def prepare(
     job = _Job.of(request, services, publisher, pin)
     warnings = _warning(request.checking, shortage(job.stop)) if publisher.snapshot is None else ()
     with ExitStack() as cleanup:
-        model = await _read_model(job, request, stored)
+        model = await read_model(services, request, stored, pin)
         notes = list(model.notes)
         audience = Audience() if survey is None else await survey(job.stop, job.chosen)
-        loaded = await _load(job, request, model, stored, cleanup)
+        loaded = await load_model(services, publisher, pin, request, model, stored, cleanup)
         bench, cid = loaded.bench, loaded.cid
         if measures(request.reading):
             found = await sized(request, bench, bench.signature)
@@ -290,8 +147,6 @@ async def prepare(
         source = files.read() if stored is None else stored.read(packs, services.secret_of)
         leading = 1 if stored is None else RETRY_SAMPLES
         packed = await _try_and_pack(job, request, loaded, source, audience, leading, cleanup)
-        if isinstance(packed.samples, generation.Prompts):
-            packed.samples.needs += needs_of(model.short_tokens, packed.samples.longest_text)
         trial, size, names = packed.trial, packed.size, packed.names
         short = too_little(job.effort, job.stop, len(names), audience.publisher_cores)
         warnings += _warning(request.checking, short)
@@ -301,15 +156,7 @@ async def prepare(
         layout = await _find_rows(job, packed, table, rows, known_rows)
         if request.reading.split or request.rows or files.were_cut:
             await trial.check_rows(loaded.quantised)
-        deadline_ms = job.effort.deadline_ms
-        left_ms = None if deadline_ms is None else deadline_ms - publisher.wall_ms
-        asked, request = (
-            request,
-            fitted(timed(request, size, trial.slowest_us), bench.usage, left_ms),
-        )
-        if services.warm is not None:
-            services.warm.record(bench, cid, asked, trial)
-            request = with_trial_time(request, bench) if asked.limits.cpu_s is None else request
+        request = _fit_limits(job, request, loaded, packed)
         notes += [*packed.notes, *_on_voting(*plan.notes), *files.notes]
         if size == 1 and request.decoding is None:
             notes += small_units(request.reading, len(names), packed.first.cpu_ms)
@@ -348,10 +195,21 @@ async def prepare(
     )
 
 
+def _fit_limits(job: _Job, asked: SubmitRequest, loaded: Loaded, packed: _Packed) -> SubmitRequest:
+    """Fit the limits to the trial, which an offline node keeps for its next job."""
+    bench, deadline_ms = loaded.bench, job.effort.deadline_ms
+    left_ms = None if deadline_ms is None else deadline_ms - job.publisher.wall_ms
+    request = fitted(timed(asked, packed.size, packed.trial.slowest_us), bench.usage, left_ms)
+    if job.node.warm is None:
+        return request
+    job.node.warm.record(bench, loaded.cid, asked, packed.trial)
+    return with_trial_time(request, bench) if asked.limits.cpu_s is None else request
+
+
 def _manifest(
     job: _Job,
     request: SubmitRequest,
-    loaded: _Loaded,
+    loaded: Loaded,
     packed: _Packed,
     plan: _Plan,
     layout: RowLayout,
@@ -405,7 +263,6 @@ class _Job(NamedTuple):
     salt: bytes
     lock: JobCipher | None
     node: NodeServices
-    pin: Pin
     keep: Keep
 
     @classmethod
@@ -424,18 +281,7 @@ class _Job(NamedTuple):
             lock = JobCipher(node.secret_of(salt, True), salt, True, request.decoding is None)
         stop, chosen = stop_of(request.checking), chosen_of(request)
         keep = partial(keep_blob, node.packs, pin=pin)
-        return cls(publisher, effort, stop, chosen, salt, lock, node, pin, keep)
-
-
-class _Loaded(NamedTuple):
-    bench: FittingBench
-    model: JobModel
-    cid: Cid
-    needs: tuple[str, ...]
-    quantised: bool
-    own_class: bytes
-    findings: Findings | None
-    short: bool
+        return cls(publisher, effort, stop, chosen, salt, lock, node, keep)
 
 
 class _Packed(NamedTuple):
@@ -476,77 +322,10 @@ def _warning(checking: Checking, problem: str) -> tuple[str, ...]:
     return (warning(problem, "", checking.strict),) if problem else ()
 
 
-async def _read_model(job: _Job, request: SubmitRequest, stored: StoredUnits | None) -> JobModel:
-    if stored is None:
-        separate = WEIGHTS in job.node.sandbox.report.accepts(None)
-        read = partial(read_job_model, drafts=generation.drafts(request), separate=separate)
-        model = await trio.to_thread.run_sync(read, request, job.node.packs, job.pin)
-    else:
-        data = await trio.to_thread.run_sync(job.node.packs.read, stored.retried.manifest.model)
-        model = JobModel(data, options_of(stored.tables[0]).weights)
-    _check_model_size(model, request.limits)
-    return model
-
-
-async def _load(
-    job: _Job,
-    request: SubmitRequest,
-    model: JobModel,
-    stored: StoredUnits | None,
-    cleanup: ExitStack,
-) -> _Loaded:
-    """Load the model as volunteers will, and store it meanwhile."""
-    full = request.full_optimization and not request.checking.exact
-    options = RunOptions(full_optimization=full, weights=model.weights)
-    if request.decoding is not None:  # the trial's child ignores end tokens
-        decoding = replace(request.decoding, max_tokens=TRIAL_TOKENS, end_tokens=())
-        options = RunOptions(decoding=decoding, weights=model.weights)
-    bench = FittingBench(model, request, job.node.sandbox, job.publisher.unit_limits, options)
-    if stored is not None:
-        bench.allow_time(max(RETRY_CPU_MS, stored.retried.manifest.limits.cpu_ms))
-    packs, warm = job.node.packs, job.node.warm
-    storing = cleanup.enter_context(ThreadPoolExecutor(1)).submit(model.store, packs, job.pin)
-    own_class = job.node.sandbox.report.capability.numeric_class
-    is_local = warm is not None or request.has_only_own_gpu
-    short = is_local and stored is None and not job.publisher.estimates
-    short = short and generation.may_be_short(request)
-    try:
-        earlier = None if warm is None else await warm.resume(bench, model, request, cleanup)
-        if earlier is None and not (short and await _defer(job, bench, model, own_class)):
-            await bench.start(job.node.spare)
-        cleanup.callback(bench.kill)
-        quantised = await trio.to_thread.run_sync(lambda: model.quantised)
-        floats = any(spec.dtype in FLOATS for spec in bench.signature.outputs)
-        # Full optimisation changes the last digits by processor: it needs a tolerance.
-        if bench.options.full_optimization and (quantised or not floats):
-            bench.options = replace(bench.options, full_optimization=False)
-            await bench.renew()
-    except ExecutionFault as fault:
-        raise cannot_load(request.model, fault, bench) from fault
-    finally:
-        with trio.CancelScope(shield=True):  # the caller releases the pins afterwards
-            await trio.to_thread.run_sync(storing.exception)
-    cid, findings = storing.result(), None if earlier is None else earlier.generation
-    cleanup.callback(model.free, packs)
-    return _Loaded(bench, model, cid, bench.signature.needs, quantised, own_class, findings, short)
-
-
-async def _defer(job: _Job, bench: FittingBench, model: JobModel, own_class: bytes) -> bool:
-    """Spare ``bench`` the loading of a model that has passed a short trial; return if it has."""
-
-    def find() -> ModelSignature | None:
-        key, trials = generation.trial_key(bench, model.cid, own_class), job.node.trials
-        return known.signature if trials and (known := trials.find_short(key)) else None
-
-    if (signature := await trio.to_thread.run_sync(find)) is not None:
-        bench.defer(signature)
-    return signature is not None
-
-
 async def _try_and_pack(
     job: _Job,
     request: SubmitRequest,
-    loaded: _Loaded,
+    loaded: Loaded,
     source: Generator[tuple[str, bytes]],
     audience: Audience,
     leading: int,
@@ -587,13 +366,15 @@ async def _try_and_pack(
         again = chain.from_iterable(map(read, range(len(table.units))))
         table = await trio.to_thread.run_sync(pack_items, again, better, job.keep, job.lock)
         size, note = better, remark
+    if isinstance(samples, generation.Prompts):
+        samples.needs += needs_of(loaded.model.short_tokens, samples.longest_text)
     return _Packed(
         trial, samples, table, size, items.names, (note,) if note else (), items.total_bytes
     )
 
 
 async def _plan(
-    job: _Job, request: SubmitRequest, loaded: _Loaded, packed: _Packed, audience: Audience
+    job: _Job, request: SubmitRequest, loaded: Loaded, packed: _Packed, audience: Audience
 ) -> _Plan:
     """Choose shards, lottery and lifetime, and complete the table with needs and run options."""
     crowd = min(max(1, job.publisher.crowd()), 1_000_000)
@@ -661,65 +442,3 @@ def _recut(request: SubmitRequest, size: int, better: int) -> bool:
     if (request.limits.budget, request.schedule.batch, request.decoding) != (None, None, None):
         return better != size
     return not size / 2 < better < size * 8
-
-
-async def read_signature(
-    model: str,
-    limits: Limits,
-    sandbox: Sandbox,
-    most: Limits = DEFAULT_NODE,
-    spare: SpareBench | None = None,
-    packs: Packs | None = None,
-) -> ModelSignature:
-    """Load the model in the file ``model`` as the trial would, and return its signature.
-
-    The lowest fitted limits count as not given. The child goes to ``spare``, if there is one.
-    Weights beside the model go to ``packs``, where the sandbox reads them.
-
-    Raises:
-        P2pfleetError: Volunteers would refuse the model, or it does not load within ``limits``.
-    """
-    holder = secrets.token_bytes(16)
-
-    def keep(blob: bytes) -> Cid:
-        assert packs is not None
-        return keep_blob(packs, blob, partial(packs.pin, holder))
-
-    def read() -> JobModel:
-        data, weights, notes = store_model(Path(model), keep)
-        return JobModel(as_written(data), weights, notes)
-
-    cpu_s = limits.cpu_ms / CPU.scale
-    request = SubmitRequest(model).changed(cpu_s=None if cpu_s == LEAST_LIMITS[CPU.term] else cpu_s)
-    for one in (MEMORY, OUTPUT):
-        if (value := one.of(limits) // one.scale) != LEAST_LIMITS[one.term]:
-            request = request.changed(**{one.term: value})
-    try:
-        found = await trio.to_thread.run_sync(read)
-        _check_model_size(found, request.limits)
-        options = RunOptions(full_optimization=True, weights=found.weights)
-        bench = FittingBench(found, request, sandbox, most, options)
-        try:
-            await bench.start()
-        except ExecutionFault as fault:
-            raise cannot_load(model, fault, bench) from fault
-        if spare is None:
-            bench.kill()
-        else:
-            spare.keep(bench)
-        return bench.signature
-    finally:
-        if packs is not None:
-            with trio.CancelScope(shield=True):
-                await trio.to_thread.run_sync(packs.unpin, holder)
-
-
-def _check_model_size(model: JobModel, limits: JobLimits) -> None:
-    size = model.size + sum(blob.length for blob in model.weights)
-    if limits.memory_mb is not None and size > limits.memory_mb * 2**20:
-        raise usage_error(
-            f"The model is {size / 2**20:.0f} MiB; the memory limit per unit is "
-            f"{limits.memory_mb} MiB.",
-            f"Raise {option('memory_mb')}, or leave it out to have it fitted; a running model "
-            "needs more memory than its file size.",
-        )

@@ -47,7 +47,7 @@ from p2pfleet.publishing.node.project_terms import (
 )
 from p2pfleet.publishing.node.submit.batch_size import Audience, first_replicas
 from p2pfleet.publishing.node.submit.fingerprint import SameJob
-from p2pfleet.publishing.node.submit.prepare import PreparedJob, PublisherContext
+from p2pfleet.publishing.node.submit.prepared import PreparedJob, PublisherContext
 from p2pfleet.publishing.node.submit.retry import Retried, Source, StoredUnits
 from p2pfleet.publishing.node.submit.rows.staging import StagedRows
 from p2pfleet.publishing.node.submit.sizing import measures
@@ -372,30 +372,33 @@ class Submitter:
                 else:
                     await self._driver.changed()
         # A volunteer that does not answer delays one job, not each.
-        silent = {one for one in connected() if one not in members.offers}
+        silent = connected() - members.offers.keys()
         stale = time.monotonic() > self._offers_until and len(connected()) >= NEIGHBOURS_MIN
         # Tabs come and go unseen, so their gateways are asked each time.
         silent |= gateways() - members.tab_offers.keys()
         if stale or silent - self._asked or gateways() - silent - answered:
             self._offers_until = time.monotonic() + OFFERS_S
             await refresh_offers(self._driver, self._clock)
-        self._asked = {
-            peer for peer in silent if peer not in {*members.offers, *members.tab_offers}
-        }
-        offers = [members.offers[peer][1] for peer in connected() if peer in members.offers]
-        able = sum(request.decoding is None or GENERATION in offer.accepts for offer in offers)
-        records = self._driver.node.reputations.listed(request.checking.trust_class)
-        checks = {record.peer: record.checks for record in records}
-        counts = tuple(checks.get(peer, 0) for peer in sorted(connected()))
-        classes = [need for offer in offers for need in offer.accepts if need.startswith(CLASS)]
-        ready = [p for p in connected() if p in members.offers and members.offers[p][1].available]
-        served = partial(
-            self._driver.node.reputations.served, model_class=request.checking.trust_class
-        )
+        self._asked = silent - members.offers.keys() - members.tab_offers.keys()
+        return self._audience(request, connected(), tabs(), own)
+
+    def _audience(
+        self, request: SubmitRequest, peers: set[PeerId], tabs: int, own: int
+    ) -> Audience:
+        """Describe ``peers`` by their offers and reputations. A tab has one slot and no checks."""
+        members, reputations = self._driver.node.membership, self._driver.node.reputations
+        trust_class = request.checking.trust_class
+        offers = {peer: members.offers[peer][1] for peer in peers if peer in members.offers}
+        accepted = [offer.accepts for offer in offers.values()]
+        able = sum(request.decoding is None or GENERATION in needs for needs in accepted)
+        checks = {record.peer: record.checks for record in reputations.listed(trust_class)}
+        counts = tuple(checks.get(peer, 0) for peer in sorted(peers))
+        classes = [need for needs in accepted for need in needs if need.startswith(CLASS)]
+        ready = [peer for peer, offer in offers.items() if offer.available]
+        served = partial(reputations.served, model_class=trust_class)
         slots = tuple(members.records[peer].slots for peer in ready if served(peer))
-        visitors = tabs()
-        counts, slots = (*counts, *[0] * visitors), (*slots, *[1] * visitors)
-        return Audience(able + visitors, counts, tuple(sorted(classes)), own, slots)
+        counts, slots = (*counts, *[0] * tabs), (*slots, *[1] * tabs)
+        return Audience(able + tabs, counts, tuple(sorted(classes)), own, slots)
 
     async def retry(
         self,

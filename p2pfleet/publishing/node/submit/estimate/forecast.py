@@ -139,6 +139,13 @@ def with_offers(
     return {**figures, **told, "offers": view}
 
 
+def _limited_by(job: _Job, found: Split | None) -> str | None:
+    if found is None:
+        return None
+    running_s = found.seconds - (0 if found.share else job.overlapped_s)
+    return "preparation" if job.prepared_s > running_s else found.limit
+
+
 def _replicas(manifest: Manifest, checks: int | None) -> int:
     stop = manifest.stop
     trusting = checks is not None and not isinstance(stop, FixedQuorum)
@@ -197,9 +204,7 @@ def estimate(
     if is_task:
         quorums.append({"quorum": TRUSTED, **course(_trusted_replicas(manifest, network), True)[0]})
     short = (manifest.effort.budget or math.inf) * job.batch < items * replicas
-    limit = None if found is None else found.limit
-    if found is not None and prepared_s > found.seconds - (0 if share else overlapped_s):
-        limit = "preparation"
+    limit = _limited_by(job, found)
     return {
         "units": items,
         "rows": sum(layout.counts) or None,

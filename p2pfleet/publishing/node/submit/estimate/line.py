@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from p2pfleet.core.model.ids import Cid
 from p2pfleet.ports.bulk import BlobReader
-from p2pfleet.publishing.node.submit.prepare import PreparedJob
+from p2pfleet.publishing.node.submit.prepared import PreparedJob
 from p2pfleet.runtime.uploads import ASSUMED_MBIT, LineRate
 
 DOWNLOAD_MBIT: Final = 100.0
