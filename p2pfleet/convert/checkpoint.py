@@ -108,11 +108,7 @@ class Checkpoint:
         self.has_towers = kinds == TOWERS
         self.kind = next((kind for kind in wanted or kinds if kind in kinds), "")
         if not self.kind:
-            what = f"a {kinds[0]}, not a {' or '.join(wanted)}"
-            other = f"Use it with {KINDS[kinds[0]].commands} instead. "
-            if "speech recogniser" in wanted and purpose(self.architecture, {}) == RECOGNISER:
-                what, other = f"{RECOGNISER}, but transcribe supports only Whisper", ""
-            raise usage_error(f"{repository.spec} is {what}.", other + self.example())
+            raise self._wrong_kind(repository.spec, kinds[0])
         if self.has_towers and tower:
             self.kind = tower()
         self.sees = self.kind == "language model" and tower is not None and self._sees(tower())
@@ -124,6 +120,13 @@ class Checkpoint:
             is_chat = self.kind == "language model"
             if PROCESSOR_TEMPLATE in files and is_chat and not self._has_template():
                 self.settings.append(PROCESSOR_TEMPLATE)
+
+    def _wrong_kind(self, spec: str, kind: str) -> P2pfleetError:
+        what = f"a {kind}, not a {' or '.join(self._wanted)}"
+        other = f"Use it with {KINDS[kind].commands} instead. "
+        if "speech recogniser" in self._wanted and purpose(self.architecture, {}) == RECOGNISER:
+            what, other = f"{RECOGNISER}, but transcribe supports only Whisper", ""
+        return usage_error(f"{spec} is {what}.", other + self.example())
 
     def example(self) -> str:
         """Return a sentence that names a model that works in its place."""

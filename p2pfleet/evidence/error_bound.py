@@ -113,10 +113,11 @@ def _bound(
     counted = by_row if has_rows else parts
     results = sum(part.settled + part.unsettled for part in counted)
     first = counted[0].basis if len(counted) == 1 else None
-    whole = first and not first["rows"] and results == counted[0].settled == first["settled"]
-    share = first["wrong_share_max"] if first and whole else _share(counted, results)
-    if first and whole and (has_rows or noun == "unit"):
-        template = first["template"]
+    covers_all = first and not first["rows"] and results == counted[0].settled == first["settled"]
+    whole = first if covers_all else None
+    share = whole["wrong_share_max"] if whole else _share(counted, results)
+    if whole and (has_rows or noun == "unit"):
+        template = whole["template"]
     else:
         template = _template(counted, results, share, ROW_WORD if has_rows else noun, jobs)
     if share is not None and share >= 1:

@@ -161,12 +161,7 @@ class Listing:
         paths = {folder / one: one for one in names if has_rows(one) and "/~$" not in f"/{one}"}
         parents = {one.parent for one in paths}
         saved = {one: _saved_shards(one) for one in parents}
-        inner = {above for one in parents for above in (one, *one.parents)} - {
-            folder,
-            *folder.parents,
-        }
-        # Spark leaves unfinished shards in "_temporary".
-        foreign = {one for one in inner if one.name == "_temporary" or is_result(one)}
+        foreign = _foreign_folders(folder, parents)
         tables = self.own.without(
             one for one in paths
             if foreign.isdisjoint(one.parents) and one.name in (saved[one.parent] or [one.name])
@@ -186,6 +181,13 @@ class Listing:
 def has_rows(name: str | Path) -> bool:
     """Whether one of several files is a table. A text file is then one row."""
     return is_table(name) and table_suffix(Path(name)) != ".txt"
+
+
+def _foreign_folders(top: Path, folders: set[Path]) -> set[Path]:
+    """Return those of ``folders`` and their parents below ``top`` that hold no input."""
+    inner = {above for one in folders for above in (one, *one.parents)} - {top, *top.parents}
+    # Spark leaves unfinished shards in "_temporary".
+    return {one for one in inner if one.name == "_temporary" or is_result(one)}
 
 
 def _saved_shards(folder: Path) -> set[str]:

@@ -253,6 +253,19 @@ class Switch:
         self._forget()
         for node in journal.nodes:
             saved_data.discard(node.folder)
+        old_runs = self._report_old_processes(journal)
+        ping = running.ask(folder := default_data_dir(), "ping")
+        if ping and ping["pid"] not in {one.pid for one in running.processes(self._ours)}:
+            self._note(
+                f"The node in {folder} is running p2pfleet {described(ping)} from another "
+                "installation, and was not restarted."
+            )
+        # Other machines may run the release that was just replaced from a shared folder.
+        if not old_runs and (journal.previous or not is_shared(self._ours.environment)):
+            delete_unnamed_version(self._ours)
+
+    def _report_old_processes(self, journal: Journal) -> bool:
+        """Name the commands that still run the old version; return whether any process does."""
         earlier = [one for one in running.processes(self._ours) if one.pid in journal.processes]
         # On Windows, this process is the child of the new version's python.exe.
         earlier = [one for one in earlier if one.pid not in running.callers()]
@@ -275,15 +288,7 @@ class Switch:
                     "Stop it, as with Ctrl-C, and start it again"
                     + (" with: p2pfleet run" if command == "join" else ".")
                 )
-        ping = running.ask(folder := default_data_dir(), "ping")
-        if ping and ping["pid"] not in {one.pid for one in running.processes(self._ours)}:
-            self._note(
-                f"The node in {folder} is running p2pfleet {described(ping)} from another "
-                "installation, and was not restarted."
-            )
-        # Other machines may run the release that was just replaced from a shared folder.
-        if not old and (journal.previous or not is_shared(self._ours.environment)):
-            delete_unnamed_version(self._ours)
+        return bool(old)
 
 
 def _parents(process: psutil.Process) -> list[psutil.Process]:

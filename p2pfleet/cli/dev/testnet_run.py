@@ -364,9 +364,10 @@ def _conditions(
         conditions.append(
             Condition("every unit settled", job["settled"] == units, f"{job['settled']} of {units}")
         )
+    honest = [node for node in nodes if not node["liar"]]
     if expect.everyone:
-        idle = [str(node["node"]) for node in nodes if not (node["liar"] or node["agreed"])]
-        least = min(int(node["agreed"]) for node in nodes if not node["liar"])
+        idle = [str(node["node"]) for node in honest if not node["agreed"]]
+        least = min(int(node["agreed"]) for node in honest)
         conditions.append(
             Condition(
                 "every honest node took part",
@@ -376,7 +377,7 @@ def _conditions(
         )
     if expect.liars_below and plan.liars:
         best = max(float(node["score"]) for node in nodes if node["liar"])
-        worst = min(float(node["score"]) for node in nodes if not node["liar"])
+        worst = min(float(node["score"]) for node in honest)
         conditions.append(
             Condition(
                 "the liars end below every honest node",

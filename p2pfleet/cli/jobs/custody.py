@@ -100,13 +100,7 @@ class CustodyWait:
         left = self._pace.update(custody["signed"], wanted, now)
         trouble = job.get("disk_trouble")
         self._show(custody, left, upload=trouble or lacking_text(job) or upload_summary(job))
-        if self._sleep.slept() or trouble:
-            self._better_at = now
-        # Volunteers store nothing before they have the whole model.
-        if (upload := job.get("upload")) and upload["sent_bytes"] != self._sent_bytes:
-            self._sent_bytes, self._better_at = upload["sent_bytes"], now
-        if custody["signed"] > self._best or custody["blobs"] != self._blobs:  # as parts change
-            self._best, self._blobs, self._better_at = custody["signed"], custody["blobs"], now
+        self._restart_on_progress(job, custody, now)
         if self._timeout_s is not None and now - self._better_at >= self._timeout_s:
             advice = f"The job needs its publisher online: {self._advice} (or submit with --wait)."
             if custody.get("hosts") and not kept:
@@ -121,6 +115,15 @@ class CustodyWait:
                 {"job": job},
             )
         return False
+
+    def _restart_on_progress(self, job: JobView, custody: CustodyView, now: float) -> None:
+        if self._sleep.slept() or job.get("disk_trouble"):
+            self._better_at = now
+        # Volunteers store nothing before they have the whole model.
+        if (upload := job.get("upload")) and upload["sent_bytes"] != self._sent_bytes:
+            self._sent_bytes, self._better_at = upload["sent_bytes"], now
+        if custody["signed"] > self._best or custody["blobs"] != self._blobs:  # as parts change
+            self._best, self._blobs, self._better_at = custody["signed"], custody["blobs"], now
 
     def _delegate_missing(self, delegate: DelegateView | None) -> str:
         peer = "" if delegate is None else f" {delegate['peer']}"

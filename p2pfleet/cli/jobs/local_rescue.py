@@ -64,15 +64,19 @@ def rescue_results(
 
     with suppress(P2pfleetError):  # the error that brought us here is the one to report
         for saved in with_job_node(output, asked.place, body):
-            job, summary = with_retries(saved.job), summary_of(saved.job)
-            done, total = job["settled"], counted(job["units"], "unit")
-            if asked.noun and job["rows"]:
-                done, total = summary["final"], size_text(summary, asked.noun)
-            if not job.get("prepared", True) and not (asked.noun and "unpublished" in job):
-                total = f"the first {total}"
-            output.note(f"saved the {done:,} of {total} that were computed")
-            for line in saved_lines(saved, None, asked.shows_checks):
-                output.note(line)
+            _report_saved(output, asked, saved)
+
+
+def _report_saved(output: Output, asked: Submission, saved: Saved) -> None:
+    job, summary = with_retries(saved.job), summary_of(saved.job)
+    done, total = job["settled"], counted(job["units"], "unit")
+    if asked.noun and job["rows"]:
+        done, total = summary["final"], size_text(summary, asked.noun)
+    if not job.get("prepared", True) and not (asked.noun and "unpublished" in job):
+        total = f"the first {total}"
+    output.note(f"saved the {done:,} of {total} that were computed")
+    for line in saved_lines(saved, None, asked.shows_checks):
+        output.note(line)
 
 
 def _remember(kept: KeptFolder, output: Path, saved: Saved) -> None:

@@ -42,8 +42,11 @@ def row_summary(
         lines[0] += f", {summary['total'] - done:,} without a result{why}"
     if job["state"] == "active" and saved and (waiting := rows["computed"] - rows["settled"]):
         lines.append(f"computed, but left out until their checks end: {counted(waiting, noun)}")
-    if brief:
-        return lines
+    return lines if brief else lines + _details(job, noun, checks)
+
+
+def _details(job: JobView, noun: str, checks: bool) -> list[str]:
+    lines = []
     if reused := job.get("reused"):
         lines.append(f"reused: {counted(reused, noun)} of earlier runs (--anew reuses none)")
     if checks and job["settled"] and job["basis"]:

@@ -373,14 +373,14 @@ def _report(
     web = url.port or (host_folder.HTTPS_PORT if url.scheme == "https" else HTTP_PORT)
     node = int(config.listen[0].rpartition("/")[2])
     ports = sorted({web, node, config.bulk_port, *([HTTP_PORT] if renewal else [])} - {0})
-    valid, trouble = (renewal.validity(), renewal.trouble()) if renewal else (None, None)
-    proxy = None if renewal else proxy_text(this.page, config.page.port or 0)
+    valid, trouble, proxy = None, None, None
     if renewal is None:
-        certificate = "your proxy's"
-    elif valid is not None:
-        certificate = f"valid until {moment(valid.end)}; the host renews it"
+        certificate, proxy = "your proxy's", proxy_text(this.page, config.page.port or 0)
     else:
+        valid, trouble = renewal.validity(), renewal.trouble()
         certificate = "none yet" if started else "the node gets one when it runs"
+    if valid is not None:
+        certificate = f"valid until {moment(valid.end)}; the host renews it"
     go_on = f"p2pfleet {'status' if started else 'run'}{where}"
     rows = {
         "host": peer_text(this.peer),

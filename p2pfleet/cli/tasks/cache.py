@@ -86,14 +86,8 @@ def remove(output: Output, names: tuple[str, ...], everything: bool, yes: bool) 
 
     A folder that is in use is not deleted, and the exit code is then 1.
     """
-    see = "'p2pfleet cache list' shows the names."
-    if bool(names) == everything:
-        raise usage_error("give either the names of folders or --all.", see)
-    with _folders() as folders:
-        if unknown := set(names) - {one.path.name for one in folders}:
-            raise usage_error(f"the cache has no folder named {min(unknown)[:80]!r}.", see)
-    chosen = [one for one in folders if everything or one.path.name in names]
-    idle = {one.path: one.record for one in chosen if not folders[one]}
+    chosen = _chosen(names, everything)
+    idle = {one.path: one.record for one, in_use in chosen.items() if not in_use}
     unsaved = ", ".join(one.path.name for one in chosen if one.path in idle and not one.is_saved)
     if unsaved and not yes:
         lost = f"Some results in {unsaved} have not been saved."
@@ -115,3 +109,14 @@ def remove(output: Output, names: tuple[str, ...], everything: bool, yes: bool) 
         [f"removed {counted(len(removed), 'folder')}: {size_text(freed)} freed"],
     )
     return ExitCode.FAILED if left else ExitCode.OK
+
+
+def _chosen(names: tuple[str, ...], everything: bool) -> dict[KeptFolder, bool]:
+    """Return the folders that the arguments name, and whether each is in use."""
+    see = "'p2pfleet cache list' shows the names."
+    if bool(names) == everything:
+        raise usage_error("give either the names of folders or --all.", see)
+    with _folders() as folders:
+        if unknown := set(names) - {one.path.name for one in folders}:
+            raise usage_error(f"the cache has no folder named {min(unknown)[:80]!r}.", see)
+    return {one: in_use for one, in_use in folders.items() if everything or one.path.name in names}

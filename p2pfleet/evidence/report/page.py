@@ -260,12 +260,26 @@ def _figure(title: str, drawn: str) -> str:
 # ---- what was asked, and what it rests on --------------------------------------------------------
 
 
+def _course_rows(facts: Facts, form: int) -> Iterator[tuple[str, str]]:
+    course, energy = facts.noted.course, facts.noted.energy
+    if course is not None and course.first_certified_ms is not None:
+        after = span((course.first_certified_ms - course.published_ms) / 1000)
+        yield "first certificate", f"{after} after it was published"
+    if course is not None and course.closed_ms is not None:
+        yield "closed", shown(moment(course.closed_ms))
+    if energy is not None and energy.volunteers:
+        told = (
+            f"about {joules(energy.joules)}, as {energy.volunteers:,} of "
+            f"{counted(energy.earned, 'volunteer')} say; {energy.measured:,} of them measured it"
+        )
+        yield "energy", f"{told}; GPUs are left out" if form >= WHOLE_FORMAT else told
+
+
 def _terms(facts: Facts, form: int) -> Iterator[str]:
     manifest, parts = facts.manifest, facts.jobs[: len(facts.group.parts)]
     each = (astuple(job.manifest.manifest.limits) for job in facts.jobs)
     limits = Limits(*map(max, zip(*each, strict=True)))
     inputs = size(sum(part.manifest.manifest.total_bytes for part in parts))
-    course, energy = facts.noted.course, facts.noted.energy
     batches = f" in batches of {batch}" if (batch := _batch(facts)) else ""
     models = dict.fromkeys(cid_sha256(job.manifest.manifest.model).hex() for job in facts.jobs)
     model = "SHA-256 " + ", ".join(f"<code>{one}</code>" for one in models)
@@ -296,17 +310,7 @@ def _terms(facts: Facts, form: int) -> Iterator[str]:
         rows.append(("licence", shown(labels.licence)))
     if labels.known_subject != "other":
         rows.append(("subject", shown(labels.known_subject)))
-    if course is not None and course.first_certified_ms is not None:
-        after = span((course.first_certified_ms - course.published_ms) / 1000)
-        rows.append(("first certificate", f"{after} after it was published"))
-    if course is not None and course.closed_ms is not None:
-        rows.append(("closed", shown(moment(course.closed_ms))))
-    if energy is not None and energy.volunteers:
-        told = (
-            f"about {joules(energy.joules)}, as {energy.volunteers:,} of "
-            f"{counted(energy.earned, 'volunteer')} say; {energy.measured:,} of them measured it"
-        )
-        rows.append(("energy", f"{told}; GPUs are left out" if form >= WHOLE_FORMAT else told))
+    rows += _course_rows(facts, form)
     yield "<h2>Job terms</h2>"
     yield '<table class="terms"><tbody>'
     yield from (f'<tr><th scope="row">{name}</th><td>{value}</td></tr>' for name, value in rows)

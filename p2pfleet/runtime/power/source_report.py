@@ -63,6 +63,10 @@ def source_report(
         if stretches:
             value = value_at(stretches, situation.clock.utc_ms, name)
             values.append(SourceValue(name, value, None, "unknown" if value is None else use(name)))
+    return msgspec.structs.replace(_with_advice(state, lacking), values=tuple(values))
+
+
+def _with_advice(state: SourceState, lacking: Sequence[Verdict]) -> SourceState:
     missing = {name for each in lacking if each.missing for name in each.reason.sensors}
     hints = {name: hint for name, hint in state.hints.items() if name in missing}
     if hints and not state.trouble:
@@ -72,4 +76,4 @@ def source_report(
             trouble=f"It has no current data on {names}.",
             advice=" ".join(dict.fromkeys(hints.values())),
         )
-    return msgspec.structs.replace(state, hints=hints, values=tuple(values))
+    return msgspec.structs.replace(state, hints=hints)

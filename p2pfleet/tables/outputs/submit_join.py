@@ -89,22 +89,19 @@ class SubmitJoin(Join):
         elif self._sources:
             self.by_input_row, self._attributed = False, bool(single)
             if not single:
-                reason = (
-                    f"{option('stack', True)} gives" if self.stack else "the model does not give"
-                )
-                amount = "one row per unit" if self.stack else "one output row per input row"
+                reason = "the model does not give one output row per input row"
+                if self.stack:
+                    reason = f"{option('stack', True)} gives one row per unit"
                 self.note(
-                    f"The input's columns are left out, because {reason} {amount}. A job that is "
+                    f"The input's columns are left out, because {reason}. A job that is "
                     f"submitted with {option('split', '0:1')} keeps them."
                 )
-        if lead is not None:
-            self._heights[self._finished] = lead
-        self.whole = {
-            name
-            for name, one in heights.items()
-            if self.stack or lead is None or (one != lead).any()
-        }
-        if lead is not None and not self.stack:
+        self.whole = set(heights)
+        if lead is None:
+            return
+        self._heights[self._finished] = lead
+        if not self.stack:
+            self.whole = {name for name, one in heights.items() if (one != lead).any()}
             for name in sorted(self.whole):
                 self.note(
                     f"The output {name!r} does not have one row per input row, so it is stored "

@@ -137,13 +137,13 @@ class RequestReader:
         if asked is None and not (table.find("prompt") or table.find("messages")):
             return None
         name = table.column(asked or ("prompt" if table.find("prompt") else "messages"))
-        for other in (one for word in ("image", "images") for one in table.find(word)):
-            if asked is None:
-                self.pictures.left_out(other)
         kind = table.schema.field(name).type
         self._as_json = name.lower() == "messages" or isinstance(kind, pa.JsonType)
-        if asked is None and len(table.schema) > 1:
-            self._note(f"using the column {name!r} of {table.name}")
+        if asked is None:
+            for other in (*table.find("image"), *table.find("images")):
+                self.pictures.left_out(other)
+            if len(table.schema) > 1:
+                self._note(f"using the column {name!r} of {table.name}")
         return name
 
     def read(self, chunk: Chunk) -> Iterator[Request]:

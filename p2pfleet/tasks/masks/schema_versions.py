@@ -105,14 +105,17 @@ class Normalized:
                 found[key] = value
             elif key not in _ANNOTATIONS and not key.startswith("x-"):
                 self.unknown.add(key)
-                meant = [] if key.startswith("_") else [*_CONSTRAINTS, "$ref"]  # "_" disables one
-                for near in difflib.get_close_matches(key, meant, 1, 0.8):
-                    remedy = f"Write {near!r}, or remove it."
-                    self._fault(path, f"the keyword {key!r} is unknown", remedy)
+                self._check_spelling(key, path)
         self._read_patterns(found, path)
         self._check_required(found, path)
         parts = [*_tag(given), *targets, *([found] if found or not targets else [])]
         return parts[0] if len(parts) == 1 else {"allOf": parts}
+
+    def _check_spelling(self, key: str, path: str) -> None:
+        meant = [] if key.startswith("_") else [*_CONSTRAINTS, "$ref"]  # "_" disables one
+        for near in difflib.get_close_matches(key, meant, 1, 0.8):
+            remedy = f"Write {near!r}, or remove it."
+            self._fault(path, f"the keyword {key!r} is unknown", remedy)
 
     def _check_required(self, found: Schema, path: str) -> None:
         match found:

@@ -116,9 +116,7 @@ class SegmentDecoder:
             and (last := passes[-1]).reached < last.end
             and within(heard, last.reached + SLACK, last.end)
         ):
-            texts = [one.text for one in found[-1] if one.start >= last.reached]
-            found[-1] = [one for one in found[-1] if one.start < last.reached]
-            found[-1].append(Segment(last.reached, last.end, None, " ".join(texts), UNFINISHED))
+            found[-1] = _with_unfinished_end(found[-1], last)
         return merged(found, heard, speech) or [Segment(0, length, flag=NO_SPEECH)]
 
     def _judged(self, one: Pass, heard: Spans, speech: Spans, is_retry: bool) -> Iterator[Segment]:
@@ -129,10 +127,7 @@ class SegmentDecoder:
             near = start - SLACK, end + SLACK
             is_speech = bool(within(speech, *near))
             echoes = vocabulary and is_echo(text, vocabulary, is_speech)
-            # After a vocabulary, the model is sure even of what it writes for silence.
-            is_invented = one.silent > SILENT and (
-                one.mean < UNSURE or (vocabulary and not is_speech)
-            )
+            is_invented = _is_invented(one, bool(vocabulary), is_speech)
             if is_invented or (echoes and not is_speech) or not within(heard, *near):
                 flag = SKIPPED if is_retry and is_speech else NO_SPEECH
             elif loops:
@@ -156,6 +151,17 @@ class SegmentDecoder:
                 text = letters(one.text)
                 self._text, self._times = text, self._times + 1 if text == self._text else 1
             yield one if one.flag or self._times < LOOP else one._replace(flag=REPETITION)
+
+
+def _is_invented(one: Pass, has_vocabulary: bool, is_speech: bool) -> bool:
+    # After a vocabulary, the model is sure even of what it writes for silence.
+    return bool(one.silent > SILENT and (one.mean < UNSURE or (has_vocabulary and not is_speech)))
+
+
+def _with_unfinished_end(segments: list[Segment], last: Pass) -> list[Segment]:
+    text = " ".join(one.text for one in segments if one.start >= last.reached)
+    finished = [one for one in segments if one.start < last.reached]
+    return [*finished, Segment(last.reached, last.end, None, text, UNFINISHED)]
 
 
 def _not_replaced(earlier: list[Segment], later: Pass, said: str) -> Iterator[Segment]:

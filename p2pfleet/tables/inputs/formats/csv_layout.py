@@ -67,14 +67,9 @@ def find_layout(head: Sequence[str], hints: Hints, name: str) -> Layout | None:
         return None
     header = find_header(records, hints, name, "line")
     top = header.top
-    rows = [record for record in records if record.first >= top.first]
     line = lines[top.first - 1].rstrip()
     padded = delimiter == " " or line.count(delimiter) == line.count(f"{delimiter} ") > 0
-    width = len(top.cells)
-    if not header.named:
-        width = max(width, Counter(len(row.cells) for row in rows).most_common(1)[0][0])
-    while not any("".join(row.cells[width - 1 : width]).strip() for row in rows):
-        width -= 1
+    width = _width(records, header)
     names = top.cells[:width] if header.named else [""] * width
     if header.named and line.startswith("# "):  # numpy.savetxt writes the header as a comment
         names[0] = names[0][2:]
@@ -82,6 +77,17 @@ def find_layout(head: Sequence[str], hints: Hints, name: str) -> Layout | None:
     if not header.named and top is records[0]:  # only rows without values can lie above it
         skip = next((at for at in range(skip) if '"' in lines[at]), skip)
     return Layout(delimiter, padded, names, max(skip, skipped), header)
+
+
+def _width(records: Sequence[Record], header: Header) -> int:
+    """Count the columns, without the empty ones at the right."""
+    rows = [record for record in records if record.first >= header.top.first]
+    width = len(header.top.cells)
+    if not header.named:
+        width = max(width, Counter(len(row.cells) for row in rows).most_common(1)[0][0])
+    while not any("".join(row.cells[width - 1 : width]).strip() for row in rows):
+        width -= 1
+    return width
 
 
 def is_total(cells: Sequence[str]) -> bool:

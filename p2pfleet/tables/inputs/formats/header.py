@@ -139,16 +139,20 @@ def find_header(records: Sequence[Record], hints: Hints, where: str, word: str) 
     ):  # a list of words may start with "city"
         header.notes.append(f"has the header {_quoted(top)} in {line}")
     if position:
-        above = records[position - 1]
-        clause = f"starts at {line}; the title above it was skipped ({_quoted(above)})"
-        like_a_row = above.filled > 1 or top.filled == 1 or not named
-        if not sure or (like_a_row and above.last + 1 == top.first):
-            header.warnings.append(
-                f"{clause}. Give the header's {word} with {option('header')}, or delete the title."
-            )
-        else:
-            header.notes.append(clause)
+        _report_title(header, records[position - 1], word, sure)
     return header
+
+
+def _report_title(header: Header, above: Record, word: str, sure: bool) -> None:
+    top = header.top
+    clause = f"starts at {word} {top.first}; the title above it was skipped ({_quoted(above)})"
+    like_a_row = above.filled > 1 or top.filled == 1 or not header.named
+    if not sure or (like_a_row and above.last + 1 == top.first):
+        header.warnings.append(
+            f"{clause}. Give the header's {word} with {option('header')}, or delete the title."
+        )
+    else:
+        header.notes.append(clause)
 
 
 def doubt_stored_names(records: Sequence[Record], asked: Sequence[str]) -> str:
