@@ -28,7 +28,7 @@ def meant(missing: int, short_ms: int, length: int) -> int:
 
 
 def jobs_key(publisher: str) -> str:
-    return "/p2pfleet/publishing/records/" + peer_text(bytes.fromhex(publisher))
+    return "/p2pfleet/jobs/" + peer_text(bytes.fromhex(publisher))
 
 
 def judge_record(record: dict[str, Any], network: str, bits: int, wall_ms: int) -> str:

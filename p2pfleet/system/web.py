@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import SplitResult, urlsplit
 
 from p2pfleet import __version__
+from p2pfleet.system.tls import client_context_for
 
 if TYPE_CHECKING:
     import httpx
@@ -36,12 +37,25 @@ def is_local(url: SplitResult) -> bool:
         return False
 
 
-def client_settings(url: str) -> dict[str, Any]:
-    """Return the arguments of an httpx client for ``url``. Blocks: it reads certificates."""
-    from p2pfleet.system.tls import client_context_for
+def client_for(url: str, timeout_s: float) -> httpx.Client:
+    """Return a client for one request. Blocks: it reads certificates."""
+    import httpx
 
+    trusted = client_context_for(url)
+    return httpx.Client(verify=trusted, timeout=timeout_s, **_settings(url))
+
+
+def async_client_for(url: str) -> httpx.AsyncClient:
+    """Like :func:`client_for`. The caller limits the time."""
+    import httpx
+
+    trusted = client_context_for(url)
+    return httpx.AsyncClient(verify=trusted, timeout=None, **_settings(url))  # noqa: S113
+
+
+def _settings(url: str) -> dict[str, Any]:
     uses_proxy = not is_local(urlsplit(url))  # a proxy must not answer for this machine
-    return {"verify": client_context_for(url), "headers": _HEADERS, "trust_env": uses_proxy}
+    return {"headers": _HEADERS, "trust_env": uses_proxy}
 
 
 def download(
@@ -61,8 +75,7 @@ def download(
     server = urlsplit(url)[:2]
     try:
         for _ in range(REDIRECTS_MAX + 1):
-            client = httpx.Client(timeout=timeout_s, **client_settings(url))
-            with client, client.stream("GET", url) as answer:
+            with client_for(url, timeout_s) as client, client.stream("GET", url) as answer:
                 if answer.next_request is None:
                     yield from _body(answer, announced)
                     return

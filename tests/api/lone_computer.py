@@ -30,14 +30,10 @@ from p2pfleet.ports.sandbox import ExecutionFault, Sandbox
 from p2pfleet.publishing.node.results.items import LETTERS
 from p2pfleet.publishing.node.results.outcomes import Answer, Changes
 from p2pfleet.publishing.node.submit.estimate import NetworkCapacity, estimate
+from p2pfleet.publishing.node.submit.model.loading import read_signature
 from p2pfleet.publishing.node.submit.packing import read_input
-from p2pfleet.publishing.node.submit.prepare import (
-    NodeServices,
-    PreparedJob,
-    PublisherContext,
-    prepare,
-    read_signature,
-)
+from p2pfleet.publishing.node.submit.prepare import prepare
+from p2pfleet.publishing.node.submit.prepared import NodeServices, PreparedJob, PublisherContext
 from p2pfleet.publishing.node.submit.submission import limits_of
 from p2pfleet.publishing.node.submit.submitter import answer, told_of
 from p2pfleet.publishing.records.request import SubmitRequest

@@ -347,7 +347,7 @@ def test_terms_that_mean_nothing_are_refused() -> None:
     of_a_job = {"model", "inputs", "name", "split", "unit_seconds", "units", "rows", "columns"}
     of_a_job |= {"decoding", "full_optimization", "sheet", "is_local", "series", "masks"}
     of_a_job |= {"header", "weighted", "kind", "gpu"}
-    words = set(SubmitRequest.__struct_fields__) - of_a_job
+    words = set(SubmitRequest().flat()) - of_a_job
     assert set(Terms.__annotations__) == words - {"tolerances"} | {"exact"}
 
 

@@ -33,11 +33,11 @@ if p2pfleet.__version__.startswith("0.5."):
     from p2pfleet.adapters.inputs.bundle_file import read_bundles
     from p2pfleet.adapters.sandbox import open_sandbox
     from p2pfleet.adapters.sandbox.config import SandboxConfig
+    from p2pfleet.jobs.submit.generation import trial
+    from p2pfleet.jobs.submit.generation.decoder import store_decoder
+    from p2pfleet.jobs.submit.generation.packing import with_masks
     from p2pfleet.jobs.tasks.builder import PreparedTask
     from p2pfleet.jobs.tasks.generate import Generate
-    from p2pfleet.publishing.records.submit.generation import trial
-    from p2pfleet.publishing.records.submit.generation.decoder import store_decoder
-    from p2pfleet.publishing.records.submit.generation.packing import with_masks
 
     from p2pfleet.jobs.tasks import prepare_task
 else:

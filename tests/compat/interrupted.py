@@ -24,7 +24,7 @@ from tests.generation.tiny_model import write_model
 try:
     from tests.tasks.tiny import WORDS, picture_model, text_model, write
 except ModuleNotFoundError:  # the tests of 0.5.0 or earlier are on the path
-    from tests.publishing.records.tasks.tiny import WORDS, picture_model, text_model, write
+    from tests.jobs.tasks.tiny import WORDS, picture_model, text_model, write
 
 COLOURS = [(row % 256, row // 2, row * 7 % 256) for row in range(400)]
 """The pictures. Release 0.4.0 cuts them into parts of 128, 256 and 16."""

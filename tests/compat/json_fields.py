@@ -310,7 +310,7 @@ def new_project(run: Session, name: str = "Birds") -> str:
     """Make the default data folder the owner of a project on loopback, and return its link."""
     run.names |= {"name": name, "port": str(free_port()), "page": str(free_port())}
     # A key would take a minute.
-    with patch("p2pfleet.node.project.owner.description.DEFAULT_BITS", 8):
+    with patch("p2pfleet.node.project.owner.new_network.DEFAULT_BITS", 8):
         made = run(
             "project new {name} --about about.md --contact birds@example.org --host 127.0.0.1 "
             "--port {port} --page-port {page} --no-upnp --agree"

@@ -141,7 +141,7 @@ def test_assumed_pooling_is_warned_of_at_every_use(model):
 def test_a_cached_conversion_whose_weights_were_not_rounded_is_warned_of(model):
     first, warnings = find_model(model, Embed(), Converter()), []
     record = json.loads(first.file(conversion.RECORD).read_bytes())
-    write(first.onnx.parent, {conversion.RECORD: record | {"precision": "int8"}})
+    write(first.onnx.parent, {conversion.RECORD: record | {"precision": "int8", "rounding": 2}})
     assert find_model(model, Embed(), Converter(warn=warnings.append)) == first
     assert "larger than int8 implies: 100%" in warnings[0]
 

@@ -26,7 +26,7 @@ from p2pfleet.local.embedded import supervise
 from p2pfleet.node.app import RunningNode, SubmitRequest, open_node
 from p2pfleet.ports.bulk import Packs
 from p2pfleet.publishing.node.submit.model.job_model import Pin
-from p2pfleet.publishing.node.submit.prepare import PreparedJob, PublisherContext
+from p2pfleet.publishing.node.submit.prepared import PreparedJob, PublisherContext
 from p2pfleet.publishing.node.submit.submission import lease_ms, limits_of, stop_of
 
 

@@ -47,9 +47,9 @@ wants_pebble = pytest.mark.skipif(
 _MOUNTS = 'mount --bind "$1" /etc/hosts; mount --bind "$2" /etc/resolv.conf; shift 2; exec "$@"'
 _PROGRAM = """#!/bin/sh
 [ "$1 $2" = "project new" ] && exec {python} -P -c '
-from p2pfleet.node.project.owner import description
+from p2pfleet.node.project.owner import new_network
 from p2pfleet.cli.main import main
-description.DEFAULT_BITS = {bits}
+new_network.DEFAULT_BITS = {bits}
 main()' "$@"
 exec {command} "$@"
 """

@@ -32,7 +32,8 @@ from p2pfleet.publishing.node.submit.generation.trial import SKETCH_TOLERANCE, G
 from p2pfleet.publishing.node.submit.limits import Usage, fitted
 from p2pfleet.publishing.node.submit.model.job_model import JobModel
 from p2pfleet.publishing.node.submit.model.warm_trials import WarmTrials
-from p2pfleet.publishing.node.submit.prepare import NodeServices, prepare
+from p2pfleet.publishing.node.submit.prepare import prepare
+from p2pfleet.publishing.node.submit.prepared import NodeServices
 from p2pfleet.sandbox.config import ENGINE_SINCE
 from p2pfleet.tables.inputs.bundle_file import SUFFIX, write_bundles
 from tests.generation.tiny import VOCABULARY, decoder, prompt_files

@@ -43,7 +43,7 @@ def _complaints(folder: Path, *command: str) -> str:
 # stand inside a function: a lazy import is an import.
 PLANTED = {
     "runtime/planted.py": ("import p2pfleet.adapters.store", "Package layers"),
-    "publisher/planted.py": ("import p2pfleet.publishing.command", "Package layers"),
+    "publishing/node/planted.py": ("import p2pfleet.publishing.command", "Package layers"),
     "node/assembly/planted.py": ("import p2pfleet.publishing.command", "Package layers"),
     "tables/planted.py": ("import p2pfleet.config", "Models, tables and the sandbox"),
     "ports_planted.py": ("", "Package layers"),

@@ -279,7 +279,7 @@ def test_the_installer_neither_downgrades_nor_follows_a_second_page_unasked(
 
 
 def new_project(tmp_path, monkeypatch, *more):
-    monkeypatch.setattr("p2pfleet.node.project.owner.description.DEFAULT_BITS", 0)
+    monkeypatch.setattr("p2pfleet.node.project.owner.new_network.DEFAULT_BITS", 0)
     (tmp_path / "about.md").write_text("We count birds.")
     texts = ("--about", "about.md", "--contact", "a@example.org")
     fleet("project", "new", "Birds", *texts, "--no-upnp", "--no-visitors", *more)

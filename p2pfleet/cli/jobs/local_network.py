@@ -18,7 +18,6 @@ from pathlib import Path
 
 import click
 from click.core import ParameterSource
-from msgspec.structs import replace
 
 from p2pfleet.cli.hints import command, without_commands
 from p2pfleet.cli.jobs.local_rescue import rescue_results
@@ -69,7 +68,7 @@ class LocalRun:
     def terms(self, request: SubmitRequest) -> SubmitRequest:
         """Adapt a request to this network."""
         hours = request.schedule.expires_h or (None if self.is_task else EXPIRES_H)
-        return replace(local_terms(request), expires_h=hours)
+        return local_terms(request).changed(expires_h=hours)
 
     def publish(
         self, output: Output, asked: Submission, made: Outcome, start: Start, resume: bool

@@ -22,8 +22,7 @@ from p2pfleet.cli.jobs.term_options import (
     EXIT_CODES,
     PublishingCommand,
     job_options,
-    parse_tolerances,
-    parse_volunteers,
+    request_of,
     table_options,
 )
 from p2pfleet.cli.options import located
@@ -38,10 +37,10 @@ from p2pfleet.ports.replies.jobs import SUBMIT
 from p2pfleet.publishing.command.destination import Destination, checked_destination, unused_path
 from p2pfleet.publishing.node.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S
 from p2pfleet.publishing.records.input_files import input_files, watched
-from p2pfleet.publishing.records.keywords import check_complete, request_from, with_files
+from p2pfleet.publishing.records.keywords import check_complete, with_files
 from p2pfleet.publishing.records.output_names import FORMAT_NAMES
 from p2pfleet.publishing.records.own_outputs import OwnOutputs
-from p2pfleet.publishing.records.request import TERMS, SubmitRequest, refused_by_strict
+from p2pfleet.publishing.records.request import SubmitRequest, refused_by_strict
 from p2pfleet.system.sleep import staying_awake
 from p2pfleet.tables.outputs.output_guard import claimed
 
@@ -181,7 +180,7 @@ def launch(
     if local:
         _check_local(place, options, detach)
     _note_estimate(output, dry_run, upload_mbit, gpu)
-    request = _request(source, options, anew, detach)
+    request = request_of(options, anew, detach, source.always_saves)
     _check_detach(request, detach, wait or to is not None)
     check_complete(request)
     target = _target(source, to, saves=(local or source.always_saves) and not detach)
@@ -245,17 +244,6 @@ def _note_estimate(output: Output, dry_run: bool, upload_mbit: float | None, gpu
         output.note("note: --upload-mbit only affects estimates, as of --dry-run; it sets no limit")
     if gpu and dry_run:
         output.note("the estimate leaves the GPU out; 'p2pfleet doctor --gpu' measures it")
-
-
-def _request(source: JobSource, options: dict[str, Any], anew: bool, detach: bool) -> SubmitRequest:
-    terms = {word: options.pop(word, None) for word in TERMS}
-    terms["resume"] = not anew
-    terms["tolerance"] = parse_tolerances(terms["tolerance"])
-    if terms["volunteers"] is not None:
-        terms["volunteers"] = parse_volunteers(terms["volunteers"])
-    if detach and terms["own_cores"] is None:
-        terms["own_cores"] = 0  # results computed here would be lost with this machine
-    return request_from(terms, **options, weighted=source.always_saves and not detach)
 
 
 def _target(source: JobSource, to: Path | None, saves: bool) -> Destination | None:

@@ -16,8 +16,8 @@ from p2pfleet.cli.options import stacked
 from p2pfleet.cli.output import exit_codes
 from p2pfleet.core.errors import ExitCode, option, suggest, usage_error
 from p2pfleet.publishing.records.input_files import check_file
-from p2pfleet.publishing.records.keywords import NUMBER
-from p2pfleet.publishing.records.request import TERMS
+from p2pfleet.publishing.records.keywords import NUMBER, request_from
+from p2pfleet.publishing.records.request import TERMS, SubmitRequest
 from p2pfleet.publishing.records.term_groups import (
     Checking,
     Description,
@@ -103,6 +103,18 @@ def parse_volunteers(text: str) -> list[str]:
             "--volunteers is empty.", "List at least as many volunteers as the quorum."
         )
     return named
+
+
+def request_of(options: dict[str, Any], anew: bool, detach: bool, is_task: bool) -> SubmitRequest:
+    """Turn the options of a command into a request without files."""
+    terms = {word: options.pop(word, None) for word in TERMS}
+    terms["resume"] = not anew
+    terms["tolerance"] = parse_tolerances(terms["tolerance"])
+    if terms["volunteers"] is not None:
+        terms["volunteers"] = parse_volunteers(terms["volunteers"])
+    if detach and terms["own_cores"] is None:
+        terms["own_cores"] = 0  # results computed here would be lost with this machine
+    return request_from(terms, **options, weighted=is_task and not detach)
 
 
 # These two have a text syntax of their own.

@@ -135,7 +135,8 @@ class SubmitRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def params(self) -> Flat:
         """Return the fields that differ from their defaults, as JSON values."""
-        given = {name: one for name, one in self.flat().items() if one != FIELDS[name].default}
+        flat = self.flat()
+        given = {name: flat[name] for name, field in FIELDS.items() if flat[name] != field.default}
         return dict(msgspec.to_builtins(given))
 
     @property

@@ -376,8 +376,8 @@ def test_the_terms_of_the_own_node_reach_the_document(
     )  # fmt: skip
     assert result.exit_code == 0, result.output
     assert document(result)["terms"] == TERMS
-    assert app.requests[0].confidence == 0.99
-    assert app.requests[0].tolerances == (OutputTolerance("y", 0, 1_000_000),)
+    assert app.requests[0].checking.confidence == 0.99
+    assert app.requests[0].checking.tolerances == (OutputTolerance("y", 0, 1_000_000),)
 
 
 def test_strict_is_asked_of_the_node(invoke: Invoke, files: Path, node: FakeNode) -> None:
@@ -553,7 +553,7 @@ def test_warnings_of_the_own_node_reach_the_person_as_well(
     assert result.exit_code == 0, result.output
     assert document(result)["warnings"] == ["it wavers"]
     assert "warning: it wavers\nnote: slow\n" in result.stderr
-    assert app.requests[0].strict
+    assert app.requests[0].checking.strict
 
 
 def test_without_a_node_the_command_publishes_itself_and_runs_nothing_for_others(

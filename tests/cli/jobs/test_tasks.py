@@ -42,10 +42,8 @@ def prepared(home: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, ...
         source: object,
         folder: Path,
         _: object,
-        unfinished: object,
         **__: object,
     ) -> PreparedTask:
-        assert unfinished == {home}
         calls.append((task, model.name, source))
         (folder / "units").mkdir()
         for name in ("task.onnx", "units/0.npz", "rows.arrow"):
@@ -259,7 +257,7 @@ def test_local_starts_volunteers_only_on_request_and_then_leaves_the_job_to_them
     monkeypatch.setattr("p2pfleet.local.nodes.usable_cores", lambda: 2)
     result = invoke("submit", "model.onnx", "in.npz", "--local", *options)
     assert result.exit_code == ExitCode.OK, result.output
-    assert (sum(started), local.requests[-1].own_cores) == (volunteers, own_cores)
+    assert (sum(started), local.requests[-1].schedule.own_cores) == (volunteers, own_cores)
     assert local.configs[0].offline == (not volunteers)
 
 

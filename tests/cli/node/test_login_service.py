@@ -55,7 +55,13 @@ def test_an_agent_is_installed_and_removed(
     result = invoke("service", "install", "--agree", "--json")
     assert (document(result)["running"], "has not started" in result.stderr) == (False, True)
     stored = plistlib.loads(agent.file.read_bytes())
-    assert stored["ProgramArguments"] == [sys.executable, "-P", "-m", supervisor.__name__, str(own)]
+    assert stored["ProgramArguments"] == [
+        sys.executable,
+        "-P",
+        "-m",
+        "p2pfleet.cli.node.supervisor",
+        str(own),
+    ]
     assert (stored["ProcessType"], stored["Nice"]) == ("Interactive", 10)
     assert supervisor.target(own) == home
     assert tool.with_suffix(".calls").read_text().splitlines() == [

@@ -23,7 +23,7 @@ KEY = SIGNER.peer
 @pytest.fixture
 def link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     """A project, seen from a system whose only sandbox is a browser's."""
-    joining = ("node.agreement.sandbox_check", "node.agreement.terms")
+    joining = ("node.agreement.sandbox_check", "node.agreement.agreement_text")
     for module in ("system", "cli.node.sandbox_warning", "config.node_file", *joining):
         monkeypatch.setattr(f"p2pfleet.{module}.HAS_NAMESPACES", False)
     monkeypatch.setattr("p2pfleet.node.tabs.own_browser.missing_browser", lambda: None)

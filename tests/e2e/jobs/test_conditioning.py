@@ -25,12 +25,8 @@ from p2pfleet.publishing.node.submit.conditioning import (
     examine,
     perturb,
 )
-from p2pfleet.publishing.node.submit.prepare import (
-    NodeServices,
-    PreparedJob,
-    PublisherContext,
-    prepare,
-)
+from p2pfleet.publishing.node.submit.prepare import prepare
+from p2pfleet.publishing.node.submit.prepared import NodeServices, PreparedJob, PublisherContext
 from p2pfleet.sandbox import SandboxConfig, open_sandbox
 from tests.e2e.local import document, p2pfleet, publisher
 from tests.sandbox import models

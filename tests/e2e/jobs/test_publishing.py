@@ -9,7 +9,6 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
-import msgspec
 import numpy as np
 import pytest
 import trio
@@ -37,12 +36,8 @@ from p2pfleet.ports.sandbox import Execution, ExecutionFault, ModelSignature, Sa
 from p2pfleet.publishing.node.submit import ringers as ringing
 from p2pfleet.publishing.node.submit.fingerprint import SameJob
 from p2pfleet.publishing.node.submit.packing import read_input
-from p2pfleet.publishing.node.submit.prepare import (
-    NodeServices,
-    PreparedJob,
-    PublisherContext,
-    prepare,
-)
+from p2pfleet.publishing.node.submit.prepare import prepare
+from p2pfleet.publishing.node.submit.prepared import NodeServices, PreparedJob, PublisherContext
 from p2pfleet.publishing.node.submit.ringers import Bench, Ringers, compute, how_many
 from p2pfleet.publishing.node.submit.submission import (
     audit_ppm,
@@ -192,7 +187,7 @@ def test_a_model_without_floating_outputs_is_exact_without_a_warning(tolerance: 
     ],
 )  # fmt: skip
 def test_python_terms_choose_the_comparison(terms: dict[str, Any], exact: bool) -> None:
-    assert msgspec.convert(request_from(terms).params(), SubmitRequest).exact is exact
+    assert SubmitRequest.from_flat(request_from(terms).params()).exact is exact
 
 
 def test_a_tolerance_is_suggested_by_the_first_result_and_settable_by_output() -> None:

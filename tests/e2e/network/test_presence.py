@@ -79,7 +79,7 @@ def status(node: NodeProcess) -> Any:
 def test_a_car_leaves_on_a_mobile_connection_and_returns_with_its_results(
     tmp_path: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pfleet.node.project.owner.description.DEFAULT_BITS", 4)
+    monkeypatch.setattr("p2pfleet.node.project.owner.new_network.DEFAULT_BITS", 4)
     internet = stack.enter_context(Internet())
     names = "lab", "car", "desk"
     lab, car, desk = (Machine(internet.host(name), tmp_path, stack) for name in names)

@@ -93,7 +93,7 @@ def notices(node: NodeProcess) -> list[str]:
 
 @pytest.fixture
 def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
-    monkeypatch.setattr("p2pfleet.node.project.owner.description.DEFAULT_BITS", 4)
+    monkeypatch.setattr("p2pfleet.node.project.owner.new_network.DEFAULT_BITS", 4)
     with Internet() as internet, ExitStack() as stack:
         yield World(tmp_path, internet, stack)
 

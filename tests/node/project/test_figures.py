@@ -57,7 +57,7 @@ def test_a_peer_caught_before_the_start_loses_its_shares_in_the_tasks_begun_unti
     store, tmp_path
 ):
     store.keep(PAULA, 0, [statement(1, task=1), statement(2, task=5, settled=7)])
-    node = Mock(me=PAULA, jobs={}, ended={}, standing=ReputationTable(caught={BOB: 3}))
+    node = Mock(me=PAULA, jobs={}, ended={}, reputations=ReputationTable(caught={BOB: 3}))
     parts = Mock(node=node), Mock(), store, Mock(), Mock(seal=seal), SystemClock()
     trio.run(WorkReporter(tmp_path, *parts).update)
     assert [store.shares(peer, [PAULA])[1] for peer in (ALICE, BOB)] == [

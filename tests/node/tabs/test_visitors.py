@@ -51,7 +51,8 @@ class FakeTab(SimpleNamespace):
 class Gateway:
     def __init__(self, bits):
         self.network = NetworkFile(NetworkParameters("birds", puzzle_bits=bits))
-        self.node, self.visitor_keys, self.tabs = SimpleNamespace(visits={}, jobs={}), {}, {}
+        self.node = SimpleNamespace(gateway=SimpleNamespace(visits={}), jobs={})
+        self.visitor_keys, self.tabs = {}, {}
         runs = SimpleNamespace(attach=self.tabs.__setitem__, detach=self.tabs.pop, judge_table=None)
         config = SimpleNamespace(network=self.network, visitors_max=5)
         self.visitors = visitors.Visitors(config, self, runs, None)

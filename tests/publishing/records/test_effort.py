@@ -51,7 +51,9 @@ def test_what_cannot_be_kept_is_refused(
 
 def test_a_budget_that_cannot_be_enough_is_noticed() -> None:
     assert "15 of 40 units" in too_little(Effort(budget=30), FixedQuorum(2, 7), 40)
-    assert "30 of 40 units" in too_little(Effort(budget=30), FixedQuorum(2, 7), 40, own_cores=1)
+    assert "30 of 40 units" in too_little(
+        Effort(budget=30), FixedQuorum(2, 7), 40, publisher_cores=1
+    )
     assert too_little(Effort(budget=80), FixedQuorum(2, 7), 40) == ""
     assert too_little(Effort(), FixedQuorum(2, 7), 40) == ""
     # Known volunteers may be believed alone.

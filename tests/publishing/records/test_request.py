@@ -42,8 +42,8 @@ def test_python_values_reach_the_node_as_they_are():
     tolerance = {"a=1,2": (1e-6, 1e-4)}
     request = request_from({"tolerance": tolerance}, columns=["width, cm", "height"])
     arrived = SubmitRequest.from_flat(msgspec.json.decode(msgspec.json.encode(request.params())))
-    assert arrived.columns == ("width, cm", "height")
-    assert arrived.tolerances == (OutputTolerance("a=1,2", 10**6, 10**5),)
+    assert arrived.reading.columns == ("width, cm", "height")
+    assert arrived.checking.tolerances == (OutputTolerance("a=1,2", 10**6, 10**5),)
 
 
 def test_both_spellings_of_a_request_have_one_fingerprint():
@@ -72,5 +72,5 @@ def test_a_message_names_options_as_the_caller_writes_them():
     assert spelled() == ("--window", "--split 0:50", "--private")
     with for_caller(keywords=True):
         assert spelled() == ("window_s", "split='0:50'", "private=True")
-        told = refusal(SubmitRequest, purpose="--quorum\n")
+        told = refusal(SubmitRequest().changed, purpose="--quorum\n")
     assert "'--quorum\\n'" in told, "the user's own text stays as it is"

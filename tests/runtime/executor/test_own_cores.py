@@ -125,7 +125,7 @@ async def opened(there, manifest):
 @pytest.mark.parametrize(("limits", "slots"), [(LIMITS, 4), (LARGE, 2)])
 @guarded()
 async def test_an_own_job_is_opened_with_the_slots_that_its_memory_allows(packs, limits, slots):
-    async with bench(packs, own_cores=4, own_memory_bytes=7 * MEMORY) as there:
+    async with bench(packs, own_slots=4, own_memory_bytes=7 * MEMORY) as there:
         assert await opened(there, job_of(packs, b"x", publisher=ME, limits=limits)) == slots
 
 
@@ -140,7 +140,7 @@ async def test_so_is_the_job_of_another_publisher(packs, limits, slots):
 @guarded()
 async def test_a_job_that_is_shorter_than_a_load_gets_one_child(packs, monkeypatch):
     monkeypatch.setattr("p2pfleet.runtime.executor.slots.LEAST_LOAD_S", 1e6)
-    async with bench(packs, own_cores=4, own_memory_bytes=8 * MEMORY) as there:
+    async with bench(packs, own_slots=4, own_memory_bytes=8 * MEMORY) as there:
         await opened(there, batched_job(packs))
         assert (await check(there, output(), tuple(range(8))))[0] == "same"
         assert len(there.own.started) == 1
@@ -160,7 +160,7 @@ async def test_units_and_the_items_of_a_batch_or_a_check_overlap(packs, monkeypa
         return Execution(inputs, 1, 1)
 
     monkeypatch.setattr(FakeChild, "execute", execute)
-    async with bench(packs, own_cores=4, own_memory_bytes=8 * MEMORY) as there:
+    async with bench(packs, own_slots=4, own_memory_bytes=8 * MEMORY) as there:
         job = job_of(packs, *ITEMS, publisher=ME) if work == "units" else batched_job(packs)
         await opened(there, job)
         if work == "check":

@@ -63,14 +63,14 @@ async def share(there, cores, left_ms=LONG_MS):
 async def test_it_starts_on_all_its_cores_if_there_is_enough_work(
     packs, gate, cores, left_ms, used
 ):
-    async with bench(packs, own_cores=4, own_memory_bytes=8 * MEMORY) as there:
+    async with bench(packs, own_slots=4, own_memory_bytes=8 * MEMORY) as there:
         await share(there, cores, left_ms)
         await gate.until(used)
 
 
 @guarded()
 async def test_an_audit_runs_on_a_core_that_the_share_does_not_have(packs, gate):
-    async with bench(packs, own_cores=4, own_memory_bytes=8 * MEMORY) as there:
+    async with bench(packs, own_slots=4, own_memory_bytes=8 * MEMORY) as there:
         await share(there, 2)
         await gate.until(2)
         there.act(Execute(JOB, 11, ()))
@@ -80,7 +80,7 @@ async def test_an_audit_runs_on_a_core_that_the_share_does_not_have(packs, gate)
 
 @guarded()
 async def test_an_audit_gets_the_next_free_core(packs, gate):
-    async with bench(packs, own_cores=2, own_memory_bytes=8 * MEMORY) as there:
+    async with bench(packs, own_slots=2, own_memory_bytes=8 * MEMORY) as there:
         await share(there, 2)
         await gate.until(2)
         there.act(Execute(JOB, 11, ()))

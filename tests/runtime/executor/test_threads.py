@@ -33,7 +33,7 @@ from tests.support.waiting import until
 
 OUTPUT = encode_batch([answer([7])] * 2)
 BRIEF_BYTES = workload.BRIEF_BYTES
-OWN = {"own_cores": 7, "own_memory_bytes": LIMITS.memory_bytes}
+OWN = {"own_slots": 7, "own_memory_bytes": LIMITS.memory_bytes}
 
 
 @pytest.fixture(autouse=True)
@@ -152,7 +152,7 @@ async def test_free_text_gets_one_child_with_the_memory_of_all_slots(
 
 @guarded()
 async def test_a_publisher_pools_its_cores_only_once_it_generates(packs, free_text):
-    async with bench(packs, own_cores=7, own_memory_bytes=7 * LIMITS.memory_bytes) as there:
+    async with bench(packs, own_slots=7, own_memory_bytes=7 * LIMITS.memory_bytes) as there:
         assert await opened(there, publisher=ME) == 7
         await executed(there, 0)
         await executed(there, 1, cores=7)

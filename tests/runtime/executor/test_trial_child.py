@@ -25,7 +25,7 @@ from tests.sandbox.guarded import guarded
 )
 @guarded()
 async def test_only_a_child_like_a_volunteers_is_kept(packs, limits, options, kept):
-    async with bench(packs, own_cores=2, own_memory_bytes=8 * LIMITS.memory_bytes) as there:
+    async with bench(packs, own_slots=2, own_memory_bytes=8 * LIMITS.memory_bytes) as there:
         manifest = job_of(packs, b"x", publisher=ME, limits=LIMITS)
         table = decode_table(packs.read(manifest.table))
         children = [await there.own.load(b"model", limits, options) for _ in range(2)]

@@ -45,7 +45,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> Started:
 
 
 def machine(monkeypatch: pytest.MonkeyPatch, cores: int, gib: int) -> None:
-    for module in ("config.machine_share", "node.agreement.terms", "cli.doctor.machine"):
+    for module in ("config.machine_share", "node.agreement.agreement_text", "doctor.machine"):
         monkeypatch.setattr(f"p2pfleet.{module}.usable_cores", lambda pid=0: cores)
         monkeypatch.setattr(f"p2pfleet.{module}.usable_memory", lambda pid=0: Memory(gib << 30, 0))
 

@@ -31,7 +31,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 @pytest.fixture
 def run(invoke: Invoke, monkeypatch: pytest.MonkeyPatch) -> Run:
-    monkeypatch.setattr("p2pfleet.node.project.owner.description.DEFAULT_BITS", 0)
+    monkeypatch.setattr("p2pfleet.node.project.owner.new_network.DEFAULT_BITS", 0)
     Path("about.md").write_text("Which birds sing?")
 
     def call(*words: object) -> Any:

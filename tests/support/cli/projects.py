@@ -24,7 +24,7 @@ NEW = ("project", "new", "Bird calls", *TEXTS, "--no-upnp", "--json")
 
 @pytest.fixture(autouse=True)
 def quick(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("p2pfleet.node.project.owner.description.DEFAULT_BITS", 8)
+    monkeypatch.setattr("p2pfleet.node.project.owner.new_network.DEFAULT_BITS", 8)
     Path("about.md").write_text(ABOUT, encoding="utf-8")
 
 

@@ -105,7 +105,7 @@ def follow(key: str, owner: NodeProcess, *members: Any) -> None:
 
 
 def open_lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Lab]:
-    monkeypatch.setattr("p2pfleet.node.project.owner.description.DEFAULT_BITS", 4)
+    monkeypatch.setattr("p2pfleet.node.project.owner.new_network.DEFAULT_BITS", 4)
     with ExitStack() as stack:
         yield Lab(tmp_path, stack)
 

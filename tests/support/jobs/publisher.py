@@ -25,7 +25,8 @@ from p2pfleet.core.wire.codec import encode
 from p2pfleet.core.wire.messages import Manifest, Offer
 from p2pfleet.ports.sandbox import Sandbox
 from p2pfleet.publishing.node.submit.fitting_bench import DEFAULT_NODE
-from p2pfleet.publishing.node.submit.prepare import NodeServices, PreparedJob, prepare
+from p2pfleet.publishing.node.submit.prepare import prepare
+from p2pfleet.publishing.node.submit.prepared import NodeServices, PreparedJob
 from p2pfleet.publishing.node.submit.submission import SubmitRequest
 from p2pfleet.publishing.node.submit.submitter import Submitter
 from p2pfleet.publishing.records.group import Member
@@ -60,7 +61,8 @@ class Publisher:
                 description=None, lists=lambda _: True, hosts=(), required=Required()
             ),
             reputations=ReputationTable(),
-            crowd=lambda: len(self.members.volunteers()), admits=bool, visits={},
+            crowd=lambda: len(self.members.volunteers()), admits=bool,
+            gateway=SimpleNamespace(visits={}),
             connected_hosts=tuple,
         )  # fmt: skip
         config = SimpleNamespace(

@@ -15,7 +15,7 @@ from p2pfleet.core.model.ids import JobId, cid_of, sha256
 from p2pfleet.core.wire.codec import encode
 from p2pfleet.publishing.node.submit.fingerprint import SameJob
 from p2pfleet.publishing.node.submit.fitting_bench import DEFAULT_NODE
-from p2pfleet.publishing.node.submit.prepare import PreparedJob
+from p2pfleet.publishing.node.submit.prepared import PreparedJob
 from p2pfleet.publishing.node.submit.sizing import measures
 from p2pfleet.publishing.node.submit.submission import SubmitRequest
 from p2pfleet.publishing.node.submit.submitter import Submitter
@@ -88,7 +88,7 @@ class Desk:
         return PreparedJob(manifest, (), names, fingerprint=mark, inputs=self.inputs, split=split)
 
     def submit(self, **changes: Any) -> JobId:
-        return trio.run(self.submitter.submit, msgspec.structs.replace(self.asked, **changes))
+        return trio.run(self.submitter.submit, self.asked.changed(**changes))
 
     def retry(self, job: JobId, *units: int, **changes: Any) -> JobId:
         manifest = msgspec.structs.replace(Folder().manifest, model=self.model)

@@ -20,7 +20,7 @@ from p2pfleet.node.project.description.document import (
     Project,
     parse_project,
 )
-from p2pfleet.system.web import REDIRECTS_MAX, client_settings, is_local
+from p2pfleet.system.web import REDIRECTS_MAX, async_client_for, is_local
 
 if TYPE_CHECKING:
     import httpx
@@ -76,8 +76,6 @@ async def fetch(url: str, allowed: Allowed | None = None) -> tuple[bytes, bool]:
         Malformed: The answer is too large or redirects badly, or a URL is not ``allowed``.
         P2pfleetError: The status is not 200. The errors of httpx and trio pass through.
     """
-    import httpx
-
     protected = True
     with trio.fail_after(FETCH_S):
         for _ in range(REDIRECTS_MAX + 1):
@@ -85,8 +83,7 @@ async def fetch(url: str, allowed: Allowed | None = None) -> tuple[bytes, bool]:
                 raise Malformed(f"{url[:120]} may not be requested")
             parts = urlsplit(url)
             protected &= parts.scheme == "https" or is_local(parts)
-            settings = await trio.to_thread.run_sync(client_settings, url)
-            client = httpx.AsyncClient(timeout=None, **settings)  # noqa: S113
+            client = await trio.to_thread.run_sync(async_client_for, url)
             async with client, client.stream("GET", url) as answer:
                 if answer.next_request is None:
                     return await _body(answer), protected

@@ -21,7 +21,7 @@ from p2pfleet.ports.network import PageRoute
 from p2pfleet.system.proxy import configured_proxy
 from p2pfleet.system.routes import LOOPBACK, main_host
 from p2pfleet.system.sockets import causes
-from p2pfleet.system.web import client_settings, is_local
+from p2pfleet.system.web import async_client_for, is_local
 
 ANSWER_S: Final = 10.0
 _BODY_BYTES: Final = 4096
@@ -58,10 +58,7 @@ async def probe(route: PageRoute) -> Probe:
 
 
 async def _get(url: str) -> tuple[int, bytes]:
-    import httpx
-
-    settings, body = await trio.to_thread.run_sync(client_settings, url), b""
-    client = httpx.AsyncClient(timeout=None, **settings)  # noqa: S113
+    client, body = await trio.to_thread.run_sync(async_client_for, url), b""
     with trio.fail_after(ANSWER_S):
         async with client, client.stream("GET", url) as answer:
             if "json" not in answer.headers.get("Content-Type", ""):  # a proxy's error page

@@ -36,7 +36,6 @@ from p2pfleet.models.generation.long_texts import needs_of
 from p2pfleet.ports.sandbox import Execution
 from p2pfleet.publishing.node.submit.batch_size import Audience, batch_size, timed
 from p2pfleet.publishing.node.submit.fingerprint import SameJob
-from p2pfleet.publishing.node.submit.fitting_bench import DEFAULT_NODE
 from p2pfleet.publishing.node.submit.generation import trial as generation
 from p2pfleet.publishing.node.submit.items import (
     InputFiles,
@@ -51,7 +50,6 @@ from p2pfleet.publishing.node.submit.model.loading import (
     Loaded,
     load_model,
     read_model,
-    read_signature,
 )
 from p2pfleet.publishing.node.submit.model.warm_trials import with_trial_time
 from p2pfleet.publishing.node.submit.packing import Keep, parted
@@ -81,8 +79,6 @@ from p2pfleet.publishing.records.keywords import check_complete
 from p2pfleet.publishing.records.request import SubmitRequest
 from p2pfleet.publishing.records.term_groups import TRUSTED, Checking
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
-
-__all__ = ["DEFAULT_NODE", "PreparedJob", "PublisherContext", "prepare", "read_signature"]
 
 MAX_WORK = 2**53 - 1
 RETRY_SAMPLES = 4

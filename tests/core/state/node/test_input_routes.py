@@ -73,7 +73,7 @@ def test_a_node_downloads_only_its_own_units_for_a_later_rank_or_as_a_proxy() ->
         is_first = unit in job.volunteer.held and order.index(ALICE) < order.index(BOB)
         assert bench.node.downloads_for(job.id, BOB, unit, PACK, False) == is_first
     assert bench.node.downloads_for(job.id, BOB, 0, PACK, True)
-    for field, value in (("custody_bytes", 0), ("hindered", "the disk is full")):
+    for field, value in (("custody_bytes", 0), ("disk_trouble", "the disk is full")):
         before = getattr(bench.node, field)
         setattr(bench.node, field, value)
         assert not bench.node.downloads_for(job.id, BOB, 0, PACK, True)

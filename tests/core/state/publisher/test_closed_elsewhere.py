@@ -20,9 +20,9 @@ def test_a_job_that_another_copy_completed_is_closed_also_after_a_restart(settle
 
     def resumable():
         driver = SimpleNamespace(node=paula.node, durable=trio.lowlevel.checkpoint)
-        request = SimpleNamespace(resume=True, is_local=True)
+        request = SimpleNamespace(resume=True, is_local=True, rows=None)
         submitter = SimpleNamespace(_driver=driver, _unfetched=list)
-        return trio.run(Submitter.resumable, submitter, request)
+        return trio.run(Submitter._resumable, submitter, request)
 
     def restart():
         cluster.kill("paula")

@@ -48,7 +48,7 @@ def test_the_estimate_says_that_answers_count_at_their_limit() -> None:
 def test_each_host_adds_a_copy_of_the_model_and_inputs() -> None:
     hosted = msgspec.structs.replace(FOUR, hosts=2)
     assert estimate(MANIFEST, FIRST, hosted)["transfer_bytes"] == 33_000_000 + 2 * 6_000_000
-    alone = msgspec.structs.replace(FOUR, slots=(), own_cores=1, hosts=1)
+    alone = msgspec.structs.replace(FOUR, slots=(), publisher_cores=1, hosts=1)
     assert estimate(MANIFEST, FIRST, alone)["transfer_bytes"] == 6_000_000
 
 
@@ -223,7 +223,7 @@ def test_the_slowest_resource_sets_the_time_and_is_named(job, network, outputs, 
     ],
 )
 def test_with_its_own_cores_a_job_is_never_slower_than_alone(job, slots, seconds, own_share, limit):
-    network = msgspec.structs.replace(LAPTOP, slots=slots, own_cores=8)
+    network = msgspec.structs.replace(LAPTOP, slots=slots, publisher_cores=8)
     found = estimate(msgspec.structs.replace(MANIFEST, **job), FIRST, network)
     assert (found["seconds"], found["limited_by"]) == (seconds, limit)
     assert found["own_share"] == own_share
@@ -236,7 +236,7 @@ def test_preparation_counts_and_can_be_the_limit() -> None:
     assert (found["seconds"], found["seconds_alone"]) == (530, 720)
     assert found["limited_by"] == "preparation"
     assert estimate(MANIFEST, FIRST, LAPTOP, prepared_s=500, overlapped_s=490)["seconds"] == 500
-    alone = msgspec.structs.replace(LAPTOP, slots=(), own_cores=8)
+    alone = msgspec.structs.replace(LAPTOP, slots=(), publisher_cores=8)
     assert estimate(MANIFEST, FIRST, alone, prepared_s=500, overlapped_s=490)["seconds"] == 720
 
 

@@ -10,7 +10,7 @@ import pytest
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.decoding import Decoding
 from p2pfleet.ports.sandbox import ExecutionFault
-from p2pfleet.publishing.node.submit.fitting_bench import FittingBench
+from p2pfleet.publishing.node.submit.fitting_bench import DEFAULT_NODE, FittingBench
 from p2pfleet.publishing.node.submit.items import Items, Sample, Samples
 from p2pfleet.publishing.node.submit.limits import (
     CPU,
@@ -23,7 +23,6 @@ from p2pfleet.publishing.node.submit.limits import (
     fitted,
     shortfall,
 )
-from p2pfleet.publishing.node.submit.prepare import DEFAULT_NODE
 from p2pfleet.publishing.node.submit.submission import SubmitRequest
 from p2pfleet.publishing.node.submit.trial import explained
 from tests.sandbox.models import bundle

@@ -35,7 +35,7 @@ def asking(share):
      ("0.07%", 0.0007), (0.5, 0.5)],
 )  # fmt: skip
 def test_a_percentage_or_a_fraction_is_read(given, share):
-    assert request_from({"max_wrong": given}).max_wrong == share
+    assert request_from({"max_wrong": given}).checking.max_wrong == share
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any, cast
 
-import msgspec
 import numpy as np
 import pytest
 import trio
@@ -88,13 +87,13 @@ def test_a_model_that_takes_one_size_gets_it(request_: SubmitRequest) -> None:
 
 def test_a_size_that_is_known_is_not_looked_for(request_: SubmitRequest) -> None:
     assert measures(request_.reading)
-    assert measures(msgspec.structs.replace(request_, split="1").reading)
-    assert not measures(msgspec.structs.replace(request_, split="0:500").reading)
-    assert not measures(msgspec.structs.replace(request_, unit_seconds=None).reading)
+    assert measures(request_.changed(split="1").reading)
+    assert not measures(request_.changed(split="0:500").reading)
+    assert not measures(request_.changed(unit_seconds=None).reading)
 
 
 def test_who_cuts_inputs_into_crumbs_hears_of_it(request_: SubmitRequest) -> None:
-    by_row = msgspec.structs.replace(request_, split="0", unit_seconds=None)
+    by_row = request_.changed(split="0", unit_seconds=None)
     (note,) = small_units(by_row.reading, 5_000, 2)
     assert "a unit takes 2 ms here" in note
     assert small_units(by_row.reading, 5_000, 200) == small_units(by_row.reading, 50, 2) == ()

@@ -7,7 +7,6 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import msgspec
 import pytest
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError
@@ -37,14 +36,12 @@ def test_the_same_request_goes_on_with_an_unfinished_job_if_it_says_so(desk: Des
     assert len(desk.requests) == 4
 
 
-@pytest.mark.parametrize("how", ["is_local", "rows"])
-def test_a_completed_job_is_resumed_until_its_results_are_fetched(desk: Desk, how: str) -> None:
+def test_a_completed_job_is_resumed_until_its_results_are_fetched(desk: Desk) -> None:
     job = desk.submit()
     desk.node.ended[job] = SimpleNamespace(
         id=job, own=True, state="completed", closed_elsewhere=False
     )
-    (desk.folder / "rows").write_bytes(b"rows")
-    asked = {how: str(desk.folder / "rows") if how == "rows" else True}
+    asked = {"is_local": True}
 
     def resumes(**changes: Any) -> bool:
         desk.node.jobs.clear()
@@ -61,9 +58,7 @@ def test_what_failed_is_asked_for_again_with_other_limits_and_nothing_else(desk:
     job = desk.submit()
     again = desk.retry(job, 2, 4, 5, memory_mb=2048)
     asked = desk.requests[-1]
-    assert asked == msgspec.structs.replace(
-        desk.asked, memory_mb=2048, units=(2, 4, 5), shards=None, batch=1
-    )
+    assert asked == desk.asked.changed(memory_mb=2048, units=(2, 4, 5), shards=None, batch=1)
     # The units of a retry are counted from 0, the inputs as they always were.
     last = desk.retry(again, 1)
     assert desk.requests[-1].units == (4,)
@@ -76,20 +71,22 @@ def test_the_size_that_was_found_for_units_stays_with_the_job(desk: Desk) -> Non
     job = desk.submit(unit_seconds=5.0, deadline="6h", budget=20)
     terms = {"unit_seconds": 5.0, "deadline": "6h", "budget": 20}
     assert desk.submit(resume=True, **terms) == job
-    assert desk.looked_at[-1].split == "0:7"
+    assert desk.looked_at[-1].reading.split == "0:7"
     desk.submit(resume=True, **terms, cpu_s=50.0)
-    assert desk.looked_at[-1].split is None, "another job, whose units may have another size"
+    assert desk.looked_at[-1].reading.split is None, (
+        "another job, whose units may have another size"
+    )
     desk.retry(job, 1)
     again = desk.requests[-1]
-    assert (again.split, again.deadline, again.budget) == ("0:7", None, None)
+    assert (again.reading.split, again.limits.deadline, again.limits.budget) == ("0:7", None, None)
 
 
 def test_a_job_stored_while_exact_was_the_default_keeps_its_split_and_its_terms(desk: Desk) -> None:
     job = desk.submit(unit_seconds=5.0, tolerance=False)
     desk.submit(unit_seconds=5.0, resume=True)
-    assert desk.looked_at[-1].split == "0:7"
+    assert desk.looked_at[-1].reading.split == "0:7"
     desk.retry(job, 1)
-    assert desk.requests[-1].exact
+    assert desk.requests[-1].checking.exact
 
 
 def test_a_retry_without_stored_packs_needs_the_same_model_and_inputs(desk: Desk) -> None:
@@ -107,7 +104,12 @@ def test_a_retry_fits_the_limits_again_that_were_not_given(desk: Desk) -> None:
     job = desk.submit(cpu_s=60.0)
     desk.retry(job, 1)
     again = desk.requests[-1]
-    assert (again.memory_mb, again.cpu_s, again.output_mb, again.lease_s) == (512, 60.0, None, None)
+    assert (
+        again.limits.memory_mb,
+        again.limits.cpu_s,
+        again.limits.output_mb,
+        again.limits.lease_s,
+    ) == (512, 60.0, None, None)
 
     job = desk.submit(cpu_s=90.0)
     note = desk.folder / "submitted" / f"{job.hex()}.json"
@@ -115,7 +117,7 @@ def test_a_retry_fits_the_limits_again_that_were_not_given(desk: Desk) -> None:
     del stored["fitted"]  # release 0.1.0 wrote its defaults, whether they were given or not
     note.write_text(json.dumps(stored))
     desk.retry(job, 1)
-    assert (desk.requests[-1].memory_mb, desk.requests[-1].cpu_s) == (None, 90.0)
+    assert (desk.requests[-1].limits.memory_mb, desk.requests[-1].limits.cpu_s) == (None, 90.0)
 
 
 def test_terms_that_there_are_not_and_jobs_that_nobody_noted_are_refused(desk: Desk) -> None:

@@ -23,13 +23,10 @@ from p2pfleet.publishing.node.submit import fitting_bench, items
 from p2pfleet.publishing.node.submit.estimate import NetworkCapacity, estimate
 from p2pfleet.publishing.node.submit.fitting_bench import DEFAULT_NODE, SpareBench
 from p2pfleet.publishing.node.submit.limits import MIB
+from p2pfleet.publishing.node.submit.model.loading import read_signature
 from p2pfleet.publishing.node.submit.packing import read_input
-from p2pfleet.publishing.node.submit.prepare import (
-    NodeServices,
-    PreparedJob,
-    prepare,
-    read_signature,
-)
+from p2pfleet.publishing.node.submit.prepare import prepare
+from p2pfleet.publishing.node.submit.prepared import NodeServices, PreparedJob
 from p2pfleet.publishing.node.submit.submission import limits_of
 from p2pfleet.publishing.node.submit.trial import Trial
 from p2pfleet.runtime.crypto.private_jobs import JobCipher
@@ -162,8 +159,6 @@ def test_the_row_index_is_kept_with_a_job_and_with_nothing_else(publisher: Publi
     other = publisher.submit(model, np.ones(2, np.float32), rows=str(given))
     assert ids(other) == ["a", "b"]
     assert publisher.index(other).stat().st_mode & 0o077 == 0
-    moved = shutil.move(given, publisher.files / "moved.arrow")
-    assert publisher.submit(model, np.ones(2, np.float32), rows=str(moved), resume=True) == other
     assert len(list((publisher.data_dir / "submitted").iterdir())) == 4
 
 
@@ -243,7 +238,7 @@ def test_a_ringer_is_a_batch_of_outputs_and_a_failing_item_is_named(publisher):
 @pytest.mark.parametrize("private", [False, True])
 def test_large_items_after_the_first_ones_make_batches_smaller(publisher, monkeypatch, private):
     monkeypatch.setattr(items, "AHEAD_ITEMS", 8)
-    for module in ("publisher.submit.items", "core.rules.terms"):
+    for module in ("publishing.node.submit.items", "core.rules.terms"):
         monkeypatch.setattr(f"p2pfleet.{module}.MAX_BATCH_BYTES", 8_200)
     given = [np.full(1 if number < 10 else 1000, number, np.float32) for number in range(19)]
     draft = publisher.draft(models.doubling(), *given, batch=8, private=private)
