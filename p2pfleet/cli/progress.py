@@ -105,7 +105,7 @@ class JobProgress:
         left, volunteers = summary["left_s"], summary["volunteers"]
         is_checking = summary["activity"] == "checking"
         explained = upload_summary(job) or _here(job) or job.get("disk_trouble")
-        nobody = "" if explained else "waiting for volunteers"
+        nobody = "" if explained or job.get("republishing") else "waiting for volunteers"
         present = counted(volunteers, "volunteer") if volunteers else nobody
         if job.get("preparing") and all(part["state"] != "active" for part in job["parts"]):
             present = "reading the input"

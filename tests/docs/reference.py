@@ -8,12 +8,15 @@ formatter, which depends on the terminal's width.
 from __future__ import annotations
 
 import ast
+import dataclasses
 import inspect
 import re
+import subprocess
+import sys
 import textwrap
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import click
 
@@ -21,6 +24,8 @@ from p2pfleet import api, export, resources, training
 from p2pfleet.api.task_methods import TaskMethods
 from p2pfleet.cli.main import _GROUPS, cli
 from p2pfleet.publishing.records.request import TERMS
+from p2pfleet.tasks.options import TaskOptions
+from p2pfleet.tasks.task import task_class
 from tests.docs.privacy import privacy_page
 from tests.docs.reference_models import models_page
 
@@ -323,6 +328,33 @@ def terms_module() -> str:
     return "\n".join([TERMS_HEAD, *entries, '    """', "", *fields, ""])
 
 
+def with_options(source: str, kind: str, options: type[TaskOptions]) -> str:
+    """Give the method ``kind`` the keyword and the description of each option that it lacks."""
+    start = source.index(f"    def {kind}(")
+    end = source.index("        return self._run_task(", start)
+    method, declared = source[start:end], options.declared()
+    for field in dataclasses.fields(options):
+        if field.name in COMMAND_ONLY or not field.init or f"\n        {field.name}: " in method:
+            continue
+        kind_text = re.sub(r"<class '(\w+)'>|\w+\.", r"\1", repr(get_args(field.type)[0]))
+        default = repr(field.default).replace("'", '"')
+        text = f"{field.name}: {declared[field.name].help}"
+        lines = textwrap.fill(text, WIDTH, initial_indent=" " * 12, subsequent_indent=" " * 16)
+        keyword = f"        {field.name}: {kind_text} = {default},"
+        method = method.replace("\n        sheet: ", f"\n{keyword}\n        sheet: ")
+        method = method.replace("\n            sheet: ", f"\n{lines}\n            sheet: ")
+    return source[:start] + method + source[end:]
+
+
+def methods_module() -> str:
+    """Return ``p2pfleet/api/task_methods.py`` with every option. Its existing lines stay."""
+    source = Path(inspect.getfile(TaskMethods)).read_text("utf-8")
+    for kind in (name for name in vars(TaskMethods) if not name.startswith("_")):
+        source = with_options(source, kind, task_class(kind))
+    return source
+
+
+COMMAND_ONLY = {"prompt_file", "choices_file"}  # in Python, ``prompt`` takes a Path
 TERMS_HEAD = '''\
 """Generated from ``SubmitRequest`` by ``python -m tests.docs.reference``. Do not edit."""
 
@@ -338,6 +370,7 @@ class Terms(TypedDict, total=False):
     Attributes:'''
 PAGES = {
     "../p2pfleet/api/terms.py": terms_module,
+    "../p2pfleet/api/task_methods.py": methods_module,
     "api.md": api_page,
     "cli.md": cli_page,
     "tested-models.md": models_page,
@@ -346,4 +379,7 @@ PAGES = {
 
 if __name__ == "__main__":
     for file, page in PAGES.items():
-        (DOCS / file).write_text(page(), encoding="utf-8")
+        if (text := page()) != (DOCS / file).read_text("utf-8"):
+            (DOCS / file).write_text(text, encoding="utf-8")
+            if file.endswith(".py"):  # the pages are made from the imported modules
+                sys.exit(subprocess.call([sys.executable, "-m", __spec__.name]))

@@ -1,11 +1,11 @@
 """The documentation is current and refers only to what exists."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import re
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Annotated
 
 import click
 import pytest
@@ -13,7 +13,8 @@ import pytest
 from p2pfleet import api
 from p2pfleet.cli.main import cli
 from p2pfleet.core.wire.names import PROTOCOL_MINOR, PROTOCOL_VERSION
-from tests.docs.reference import DOCS, PAGES, contexts, markdown
+from p2pfleet.tasks.options import EmbedOptions, Option
+from tests.docs.reference import DOCS, PAGES, contexts, markdown, with_options
 
 ROOT = DOCS.parent
 PROTOCOL = ROOT / "protocol"
@@ -96,6 +97,19 @@ def installs_by_name(page: Path) -> list[str]:
 @pytest.mark.parametrize("file", PAGES)
 def test_the_reference_is_current(file: str) -> None:
     assert (DOCS / file).read_text("utf-8") == PAGES[file](), "python -m tests.docs.reference"
+
+
+def test_a_new_option_of_a_task_reaches_its_method() -> None:
+    @dataclass(frozen=True, kw_only=True)
+    class Options(EmbedOptions):
+        case: Annotated[str | None, Option("Text", "Change the case.")] = "lower"
+
+    made = {}
+    exec(with_options(PAGES["../p2pfleet/api/task_methods.py"](), "embed", Options), made)
+    method = made["TaskMethods"].embed
+    keyword = inspect.signature(method).parameters["case"]
+    assert (keyword.annotation, keyword.default) == ("str | None", "lower")
+    assert "case: Change the case." in method.__doc__
 
 
 def test_docstring_sections_become_lists() -> None:

@@ -14,13 +14,13 @@ from p2pfleet.cli.main import cli
 from p2pfleet.core.errors import for_caller
 from p2pfleet.tasks.medium import PICTURES, SOUNDS, TEXTS
 from p2pfleet.tasks.task import task_class
+from tests.docs.reference import COMMAND_ONLY
 from tests.support.jobs.task_inputs import tasks_of_the_package
 
 KINDS = sorted(tasks_of_the_package())
 OF_EVERY_METHOD = {"sheet", "header", "limit", "install_converter", "progress", "on_bound"}
 OF_EVERY_METHOD |= {"output", "as_frame"}
 NO_FIELD = {"generate": {"precision", "gpu"}, "transcribe": {"subtitles_dir"}}
-NO_KEYWORD = {"prompt_file", "choices_file"}  # in Python, ``prompt`` takes a Path
 
 
 def defaults(kind):
@@ -52,7 +52,7 @@ def test_a_method_takes_and_documents_exactly_the_options_of_its_task(client, ki
     keywords = {one.name: one.default for one in arguments if one.kind is one.KEYWORD_ONLY}
     for name in OF_EVERY_METHOD | NO_FIELD.get(kind, set()):
         del keywords[name]
-    assert keywords == {name: x for name, x in defaults(kind).items() if name not in NO_KEYWORD}
+    assert keywords == {name: x for name, x in defaults(kind).items() if name not in COMMAND_ONLY}
     documented = re.findall(r"(?m)^    \**([a-z_]+):", inspect.getdoc(method))
     assert documented == [one.name for one in arguments]
     assert inspect.iscoroutinefunction(method) == (client is TrioClient)

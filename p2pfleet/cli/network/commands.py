@@ -19,8 +19,13 @@ from p2pfleet.cli.options import (
     with_output,
 )
 from p2pfleet.cli.output import Output, exit_codes
-from p2pfleet.config.addresses import check_bootstrap
-from p2pfleet.config.network_file import MAX_BOOTSTRAP, load_network, save_network
+from p2pfleet.config.addresses import check_bootstrap, require_bootstrap
+from p2pfleet.config.network_file import (
+    MAX_BOOTSTRAP,
+    check_network_name,
+    load_network,
+    save_network,
+)
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.network import (
@@ -93,6 +98,8 @@ def create(
     """Create a network and write it to FILE; give that file to every participant."""
     if file.exists():
         raise usage_error(f"{file} already exists.", "Choose another name, or remove it.")
+    check_network_name(name)
+    require_bootstrap(bootstrap)
     if swarm_key_file is not None and not closed:
         raise usage_error("Only a closed network has a swarm key.", "Add --closed.")
     swarm_key = None if swarm_key_file is None else _swarm_key(swarm_key_file)

@@ -107,11 +107,16 @@ def new(
     """
     check_network_name(name)
     begun = _unfinished_network(folder, name)
-    if begun is None and any(os.path.lexists(folder / one) for one in (NETWORK_FILE, NODE_FILE)):
+    if begun is None and os.path.lexists(folder / NETWORK_FILE):
         raise usage_error(
             f"{folder} is already set up.",
             "For another network, choose another --data-dir. For another invitation, run: "
             f"p2pfleet network invite{folder_option(folder)}",
+        )
+    if begun is None and os.path.lexists(folder / NODE_FILE):
+        raise usage_error(
+            f"{folder} is already set up, although it has no network.",
+            f"Choose another --data-dir, or move its {NODE_FILE} away.",
         )
     configured = (folder / NODE_FILE).exists()
     if configured and port is None:  # an invitation may name it already

@@ -173,7 +173,9 @@ def offer_agreement(output: Output, folder: Path, agree: bool) -> SandboxField:
         settle_agreement(output, load_config(None, data_dir=folder), agree)
         config = load_config(None, data_dir=folder)
     except P2pfleetError as error:
-        output.note(f"not yet ready to run: {error}")
+        for line in f"not yet ready to run: {error.message}".splitlines():
+            output.note(line)
+        output.note(error.suggestion)
         return None
     needed = config.slots and not config.network.parameters.testnet
     return check_sandbox(config).view() if needed else None

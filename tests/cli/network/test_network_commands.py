@@ -268,3 +268,25 @@ def test_a_folder_takes_a_newer_requirement_of_its_network(
     (home / "node.toml").unlink()
     assert invoke("init", "--network", owned).exit_code == 0
     assert load_network(home / "network.toml") == load_network(owned)
+
+
+@pytest.mark.parametrize("words", [("--name", "Bad Name"), ("--name", "lab", "--bootstrap", "x")])
+def test_create_blames_the_option_and_not_a_file_that_it_never_wrote(invoke, tmp_path, words):
+    result = invoke("network", "create", tmp_path / "z.toml", *words)
+    assert (result.exit_code, "z.toml" in result.stderr) == (2, False)
+
+
+def test_new_does_not_send_a_folder_without_a_network_to_invite(invoke, tmp_path):
+    (tmp_path / "node.toml").write_text("mdns = false\n")
+    result = invoke("network", "new", "lab", "--agree", "--data-dir", tmp_path)
+    assert (result.exit_code, "invite" in result.stderr.replace(str(tmp_path), "")) == (2, False)
+
+
+def test_join_lists_the_mistakes_of_a_configuration_on_lines_of_their_own(invoke, tmp_path):
+    paper, member = tmp_path / "invitation.txt", tmp_path / "member"
+    invoke("network", "new", "lab", "--agree", "--output", paper, "--data-dir", tmp_path / "owner")
+    member.mkdir(0o700)
+    (member / "node.toml").write_text("slots = -1\n")
+    said = invoke("network", "join", paper, "--agree", "--data-dir", member).stderr
+    assert "\n  - line 1, slots" in said
+    assert f"config check --data-dir {member}" in said
