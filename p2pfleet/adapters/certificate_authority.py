@@ -22,8 +22,8 @@ from josepy.jwk import JWK, JWKEC
 from requests.adapters import HTTPAdapter
 
 from p2pfleet import __version__
+from p2pfleet.system.internet.tls import client_context
 from p2pfleet.system.sockets import causes
-from p2pfleet.system.tls import client_context
 
 REQUEST_S, ORDER_S = 30, 120
 _NONCE_TRIES: Final = 4

@@ -22,8 +22,8 @@ from p2pfleet.node.project.description import PROJECT_FILE
 from p2pfleet.node.project.folders import home_of
 from p2pfleet.node.project.transitions import starting_node
 from p2pfleet.ports.network import PageRoute
+from p2pfleet.system.internet.proxy import configured_proxy
 from p2pfleet.system.lock_holder import live_holder
-from p2pfleet.system.proxy import configured_proxy
 
 MOST_DIALLED = 8
 DIAL_S, PAGE_S = 3.0, 10.0
@@ -149,7 +149,7 @@ async def dial_pages(context: CheckContext, encrypted: bool) -> dict[str, str]:
     """Why no node answers through each of the project's pages; empty if one does."""
     from p2pfleet.adapters.network.websocket import open_websocket
     from p2pfleet.node.project.description.page_routes import stored_page_routes
-    from p2pfleet.system.tls import client_context
+    from p2pfleet.system.internet.tls import client_context
 
     if used := _pages_in_use(context):
         return dict.fromkeys(used, "")

@@ -13,7 +13,7 @@ from urllib.request import proxy_bypass
 import trio
 
 from p2pfleet.doctor.finding import Finding
-from p2pfleet.system.proxy import HOST, Proxy, authority, configured_proxy, request_tunnel
+from p2pfleet.system.internet.proxy import HOST, Proxy, authority, configured_proxy, request_tunnel
 
 ASK_S = 5.0
 ADVICE = (

@@ -15,7 +15,7 @@ from typing import Any
 from huggingface_hub import constants, hf_hub_download, utils
 from huggingface_hub.utils.tqdm import tqdm
 
-from p2pfleet.system.tls import client_context
+from p2pfleet.system.internet.tls import client_context
 
 _DOWNLOAD_BARS = ("huggingface_hub.http_get", "huggingface_hub.xet_get")
 

@@ -12,8 +12,8 @@ from huggingface_hub import constants, errors
 
 from p2pfleet.core.errors import P2pfleetError, usage_error
 from p2pfleet.system.console import quote
+from p2pfleet.system.internet.tls import distrust
 from p2pfleet.system.sockets import causes
-from p2pfleet.system.tls import distrust
 
 _DISK = (errno.ENOSPC, errno.EDQUOT, errno.EACCES, errno.EPERM, errno.EROFS)
 _BAD_TOKEN = re.compile(r"invalid credentials|\btoken\b", re.IGNORECASE)

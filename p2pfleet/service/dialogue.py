@@ -1,4 +1,4 @@
-"""What installing a service needs of its user."""
+"""Let the installation of a service ask and tell its user."""
 
 from collections.abc import Callable
 from typing import NamedTuple

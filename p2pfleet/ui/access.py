@@ -197,8 +197,7 @@ class Guard:
         # Scripts hold no data. Behind a proxy that is set up wrongly, they show the refusals.
         if request.method == "GET" and _SCRIPT.fullmatch(request.scope["path"]):
             return None
-        # A page on another port is the same site, so its requests carry the old cookie. A proxy
-        # may add the token to any request.
+        # A proxy may add the token to any request.
         as_json = request.headers.get("content-type", "").startswith("application/json")
         if origin not in (None, self._access.origin(request)) or (
             request.method == "POST" and not as_json

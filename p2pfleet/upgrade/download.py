@@ -22,7 +22,7 @@ from p2pfleet.installation.build import (
 from p2pfleet.installation.installer import origin_of_copy
 from p2pfleet.node.project.description.source import Source, is_protected, parse_source
 from p2pfleet.system import files
-from p2pfleet.system.web import DownloadFailed, download
+from p2pfleet.system.internet.web import DownloadFailed, download
 from p2pfleet.ui.public.archive import ARCHIVE_FILE
 
 ARCHIVE_MAX_BYTES: Final = 200 * 2**20

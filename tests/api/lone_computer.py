@@ -30,7 +30,7 @@ from p2pfleet.ports.sandbox import ExecutionFault, Sandbox
 from p2pfleet.publishing.node.results.items import LETTERS
 from p2pfleet.publishing.node.results.outcomes import Answer, Changes
 from p2pfleet.publishing.node.submit.estimate import NetworkCapacity, estimate
-from p2pfleet.publishing.node.submit.model.loading import read_signature
+from p2pfleet.publishing.node.submit.model_loading import read_signature
 from p2pfleet.publishing.node.submit.packing import read_input
 from p2pfleet.publishing.node.submit.prepare import prepare
 from p2pfleet.publishing.node.submit.prepared import NodeServices, PreparedJob, PublisherContext

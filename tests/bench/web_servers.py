@@ -1,4 +1,4 @@
-"""What one address can make the server of tabs spend, beside the same server on Hypercorn.
+"""Measure what one address can make the server of tabs spend, beside Hypercorn.
 
     python -m tests.bench.web_servers
 

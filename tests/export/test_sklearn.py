@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 from sklearn.cluster import KMeans
 from sklearn.datasets import load_digits
-from sklearn.ensemble import RandomForestClassifier, VotingClassifier
+from sklearn.ensemble import RandomForestClassifier
 from sklearn.linear_model import LinearRegression, LogisticRegression
 from sklearn.pipeline import make_pipeline
 from sklearn.preprocessing import OneHotEncoder, StandardScaler
@@ -90,8 +90,8 @@ def test_what_cannot_be_exported_is_refused_in_a_sentence() -> None:
     assert "not fitted" in refusal(LogisticRegression())
     assert "3 is not an estimator" in refusal(3)
     assert "np.unique" in refusal(LogisticRegression().fit(IMAGES, LABELS.astype(str)))
-    voting = VotingClassifier([("one", LogisticRegression())]).fit(IMAGES, LABELS)
-    assert "skl2onnx cannot convert this VotingClassifier" in refusal(voting)
+    unknown = type("OwnClassifier", (LogisticRegression,), {})().fit(IMAGES, LABELS)
+    assert "skl2onnx cannot convert this OwnClassifier" in refusal(unknown)
     scaler = StandardScaler().fit(IMAGES)
     assert "not a numeric table" in refusal(scaler, [["a"]])
     assert "shape [64]" in refusal(scaler, IMAGES[0])

@@ -112,7 +112,8 @@ def test_a_large_models_steps_slow_down_later_and_its_groups_are_smaller():
 
 
 def test_seven_slots_of_a_16_gb_machine_fit_beside_the_weights():
-    limit_mb = fitted(flat_request("m"), Usage(WEIGHTS + 520 * MIB, 0, 0, WEIGHTS)).memory_mb
+    usage = Usage(WEIGHTS + 520 * MIB, 0, 0, WEIGHTS)
+    limit_mb = fitted(flat_request("m"), usage).limits.memory_mb
     assert limit_mb == 2432 + 704
 
 

@@ -281,7 +281,7 @@ def test_a_model_that_fails_a_short_trial_gets_a_whole_one_every_time(draft, off
 
 def test_separate_weights_do_not_push_a_limit_past_default_volunteers():
     usage = Usage(1900 * 2**20, weights_bytes=900 * 2**20)
-    assert fitted(flat_request("model.onnx"), usage).memory_mb == 2048
+    assert fitted(flat_request("model.onnx"), usage).limits.memory_mb == 2048
 
 
 def test_without_audits_every_class_may_regenerate(draft):

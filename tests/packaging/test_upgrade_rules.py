@@ -162,7 +162,7 @@ def test_only_what_was_shown_and_agreed_to_is_installed(ours, tmp_path, monkeypa
 
 
 def test_plain_http_needs_the_digest(ours, tmp_path, monkeypatch):
-    monkeypatch.setattr("p2pfleet.system.web.is_local", lambda _: False)
+    monkeypatch.setattr("p2pfleet.system.internet.web.is_local", lambda _: False)
     monkeypatch.setattr(upgrade, "can_ask", lambda _: True)
     digest = hashlib.sha256((file := archive(tmp_path / "www", "1.0.0")).read_bytes()).hexdigest()
     with hosted(file.parent) as url:

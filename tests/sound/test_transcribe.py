@@ -252,7 +252,7 @@ def test_the_time_limit_allows_for_windows_that_take_many_passes(model):
     for name in ("vad.onnx", "model.onnx"):
         bench = FittingBench(JobModel((model / name).read_bytes()), request, None, DEFAULT_NODE)
         limits += (
-            fitted(request, bench.usage | Usage(cpu_ms=ms)).cpu_s for ms in (15_000, 600_000)
+            fitted(request, bench.usage | Usage(cpu_ms=ms)).limits.cpu_s for ms in (15_000, 600_000)
         )
     assert limits == [60, 3600, 600, 3600]
 

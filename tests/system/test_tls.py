@@ -23,7 +23,7 @@ import p2pfleet
 from p2pfleet.adapters.browser import engine
 from p2pfleet.adapters.telemetry import http_client
 from p2pfleet.core.errors import P2pfleetError
-from p2pfleet.system import tls
+from p2pfleet.system.internet import tls
 from tests.adapters.telemetry import certificates
 
 HOST = "127.0.0.1"
@@ -250,7 +250,7 @@ _CONNECTS = re.compile(
     r"|http\.client\.HTTPSConnection|trio\.open_ssl_over_tcp_stream"
 )
 _OWN_CONTEXTS = {
-    "system/tls.py",
+    "system/internet/tls.py",
     "adapters/browser/http.py",  # a server
     "node/project/web/tls_certificate.py",  # checks that a server can load its certificate
     "adapters/network/bulk/tls_identity.py",  # nodes know each other by key
@@ -314,4 +314,4 @@ def test_no_module_makes_a_tls_client_in_another_way() -> None:
         for name, text in texts.items()
         if name not in _OWN_CONTEXTS and hint.search(text) and (calls := other_clients(text))
     }
-    assert not found, "Pass p2pfleet.system.tls.client_context() to these."
+    assert not found, "Pass p2pfleet.system.internet.tls.client_context() to these."

@@ -22,8 +22,8 @@ ROUTE = "/api/actions/upkeep"
 
 
 def logged_in(served):
-    cookies = {f"p2pfleet-{served.port}": served.token}  # as a page of 0.6.0 has it
-    return httpx.Client(base_url=served.listening, cookies=cookies, trust_env=False, timeout=60)
+    headers = {PAGE_HEADER: served.token}
+    return httpx.Client(base_url=served.listening, headers=headers, trust_env=False, timeout=60)
 
 
 @pytest.fixture
@@ -86,14 +86,15 @@ def test_a_failed_or_crashed_command_is_no_success(owner, tmp_path):
     assert owner.ask(action="leave", network="--data-dir=other") == 400
 
 
-def test_another_page_begins_nothing_even_with_the_cookie(owner):
+def test_another_page_begins_nothing_even_with_the_token(owner):
     foreign = [{"Origin": one} for one in ("https://other.invalid", "http://127.0.0.1:1", "null")]
     foreign += [{"Host": "other.invalid"}, {"Content-Type": "text/plain"}]
     for route, params in [("/api/launch", {}), *((ROUTE, one) for one in REQUESTS)]:
         for headers in foreign:
             assert owner.post(route, json={"params": params}, headers=headers).status_code == 403
         assert owner.get(route, params={"params": json.dumps(params)}).status_code == 404
-        assert owner.post(route, json={"params": params}, headers={"Cookie": ""}).status_code == 401
+        without = owner.post(route, json={"params": params}, headers={PAGE_HEADER: ""})
+        assert without.status_code == 401
     assert owner.upkeep.operation is None
 
 

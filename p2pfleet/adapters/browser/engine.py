@@ -20,8 +20,8 @@ from typing import Final
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.durable_file import make_folder, replace_file
 from p2pfleet.system.files import cache_folder
-from p2pfleet.system.tls import distrust
-from p2pfleet.system.web import DownloadFailed, download
+from p2pfleet.system.internet.tls import distrust
+from p2pfleet.system.internet.web import DownloadFailed, download
 
 log = logging.getLogger(__name__)
 

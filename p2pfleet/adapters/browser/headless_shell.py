@@ -21,8 +21,8 @@ from p2pfleet.durable_file import make_folder, os_errors_explained, replace_file
 from p2pfleet.ports.traffic import UNLIMITED, OverBudget, TrafficLimit
 from p2pfleet.system.browsers import INSTALL_ADVICE
 from p2pfleet.system.files import cache_folder, locked, sync_file
-from p2pfleet.system.tls import distrust
-from p2pfleet.system.web import DownloadFailed, download
+from p2pfleet.system.internet.tls import distrust
+from p2pfleet.system.internet.web import DownloadFailed, download
 
 log = logging.getLogger(__name__)
 

@@ -38,7 +38,7 @@ from p2pfleet.core.rules.subnets import parse_host
 from p2pfleet.ports.network import PageRoute
 from p2pfleet.ports.traffic import TrafficLimit
 from p2pfleet.system import channel
-from p2pfleet.system.tls import client_context
+from p2pfleet.system.internet.tls import client_context
 
 logger = logging.getLogger(__name__)
 

@@ -18,7 +18,7 @@ from p2pfleet import __version__
 from p2pfleet.core.rules.rates.token_bucket import TokenBucket
 from p2pfleet.core.rules.subnets import parse_host
 from p2pfleet.ports.network import PAGE_PATH, PEER_ADDRESS_HEADER, PageRoute
-from p2pfleet.system.proxy import configured_proxy, request_tunnel
+from p2pfleet.system.internet.proxy import configured_proxy, request_tunnel
 
 READ_BYTES: Final = 64 * 1024
 MESSAGE_BYTES: Final = 256 * 1024

@@ -23,7 +23,7 @@ from msgspec import Meta
 from p2pfleet.adapters.telemetry.secret_files import Secret, read_secret
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.system import local_network
-from p2pfleet.system.tls import client_context, distrust
+from p2pfleet.system.internet.tls import client_context, distrust
 
 if TYPE_CHECKING:
     from paho.mqtt.client import Client

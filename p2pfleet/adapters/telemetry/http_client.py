@@ -14,7 +14,7 @@ import trio
 from msgspec import Meta
 
 from p2pfleet.system import local_network
-from p2pfleet.system.tls import client_context, distrust
+from p2pfleet.system.internet.tls import client_context, distrust
 
 if TYPE_CHECKING:
     import httpx

@@ -30,8 +30,8 @@ from p2pfleet.node.tabs.visitors import Visitors
 from p2pfleet.ports.replies.sandbox import UnitRun
 from p2pfleet.publishing.node.submit.fitting_bench import SpareBench
 from p2pfleet.publishing.node.submit.generation.findings import StoredTrials
-from p2pfleet.publishing.node.submit.model.loading import read_signature
 from p2pfleet.publishing.node.submit.model.warm_trials import WarmTrials
+from p2pfleet.publishing.node.submit.model_loading import read_signature
 from p2pfleet.publishing.node.submit.prepare import prepare
 from p2pfleet.publishing.node.submit.prepared import NodeServices
 from p2pfleet.publishing.node.submit.submitter import Submitter

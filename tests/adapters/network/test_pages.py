@@ -25,7 +25,7 @@ from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.rules.subnets import subnet
 from p2pfleet.ports.network import PAGE_CHANNEL, Origin, PageRoute, Received
 from p2pfleet.ports.traffic import UNLIMITED
-from p2pfleet.system.tls import client_context
+from p2pfleet.system.internet.tls import client_context
 from tests.adapters.browser.scripted_tab import Socket
 from tests.adapters.network.harness import (
     Book,

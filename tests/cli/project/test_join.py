@@ -49,7 +49,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
 def remote(monkeypatch: pytest.MonkeyPatch) -> None:
     """Loopback counts as somebody else's machine."""
     monkeypatch.setattr(page_fetch, "is_local", lambda _: False)
-    monkeypatch.setattr("p2pfleet.system.web.is_local", lambda _: False)
+    monkeypatch.setattr("p2pfleet.system.internet.web.is_local", lambda _: False)
     monkeypatch.setenv("no_proxy", "*")
 
 

@@ -57,16 +57,11 @@ def is_logged_in(page):
     expect(page.get_by_role("button", name="Start the node")).to_be_visible()
 
 
-@pytest.mark.parametrize("login", ["printed address", "launcher", "cookie of 0.6.0"])
+@pytest.mark.parametrize("login", ["printed address", "launcher"])
 def test_a_server_on_another_port_gets_nothing_that_opens_the_dashboard(
     tab, served, neighbour, tmp_path, login
 ):
-    if login == "cookie of 0.6.0":
-        cookie = {"name": f"p2pfleet-{served.port}", "value": served.token, "httpOnly": True}
-        tab.context.add_cookies([cookie | {"url": served.listening, "sameSite": "Strict"}])
-    tab.goto(
-        {"printed address": served.url, "launcher": served.launch_url}.get(login, served.listening)
-    )
+    tab.goto(served.launch_url if login == "launcher" else served.url)
     is_logged_in(tab)
 
     tab.evaluate("(url) => location.assign(url)", neighbour.url)

@@ -45,7 +45,7 @@ class Link:
     @property
     def is_local(self) -> bool:
         """Whether the page is on this machine."""
-        from p2pfleet.system.web import is_local
+        from p2pfleet.system.internet.web import is_local
 
         return is_local(urlsplit(self.page))
 
@@ -154,7 +154,7 @@ def _fetch_document(page: str) -> tuple[bytes, bool]:
 
     from p2pfleet.node.project.description.page_fetch import FETCH_S, fetch
     from p2pfleet.system import local_network
-    from p2pfleet.system.tls import distrust
+    from p2pfleet.system.internet.tls import distrust
 
     url = f"{page}/{PROJECT_FILE}"
     later = "Check the link, or try again later."

@@ -20,7 +20,7 @@ from p2pfleet.node.project.description.document import (
     Project,
     parse_project,
 )
-from p2pfleet.system.web import REDIRECTS_MAX, async_client_for, is_local
+from p2pfleet.system.internet.web import REDIRECTS_MAX, async_client_for, is_local
 
 if TYPE_CHECKING:
     import httpx

@@ -18,10 +18,10 @@ import trio
 from p2pfleet.node.project.description.page_fetch import is_public
 from p2pfleet.node.project.web.health import HEALTH_PATH, Summary
 from p2pfleet.ports.network import PageRoute
-from p2pfleet.system.proxy import configured_proxy
+from p2pfleet.system.internet.proxy import configured_proxy
+from p2pfleet.system.internet.web import async_client_for, is_local
 from p2pfleet.system.routes import LOOPBACK, main_host
 from p2pfleet.system.sockets import causes
-from p2pfleet.system.web import async_client_for, is_local
 
 ANSWER_S: Final = 10.0
 _BODY_BYTES: Final = 4096

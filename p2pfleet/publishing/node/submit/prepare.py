@@ -46,12 +46,12 @@ from p2pfleet.publishing.node.submit.items import (
 )
 from p2pfleet.publishing.node.submit.limits import fitted
 from p2pfleet.publishing.node.submit.model.job_model import Pin, keep_blob
-from p2pfleet.publishing.node.submit.model.loading import (
+from p2pfleet.publishing.node.submit.model.warm_trials import with_trial_time
+from p2pfleet.publishing.node.submit.model_loading import (
     Loaded,
     load_model,
     read_model,
 )
-from p2pfleet.publishing.node.submit.model.warm_trials import with_trial_time
 from p2pfleet.publishing.node.submit.packing import Keep, parted
 from p2pfleet.publishing.node.submit.pinning import pin_class
 from p2pfleet.publishing.node.submit.prepared import NodeServices, PreparedJob, PublisherContext

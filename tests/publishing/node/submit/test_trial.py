@@ -23,7 +23,7 @@ from p2pfleet.publishing.node.submit import fitting_bench, items
 from p2pfleet.publishing.node.submit.estimate import NetworkCapacity, estimate
 from p2pfleet.publishing.node.submit.fitting_bench import DEFAULT_NODE, SpareBench
 from p2pfleet.publishing.node.submit.limits import MIB
-from p2pfleet.publishing.node.submit.model.loading import read_signature
+from p2pfleet.publishing.node.submit.model_loading import read_signature
 from p2pfleet.publishing.node.submit.packing import read_input
 from p2pfleet.publishing.node.submit.prepare import prepare
 from p2pfleet.publishing.node.submit.prepared import NodeServices, PreparedJob

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import SplitResult, urlsplit
 
 from p2pfleet import __version__
-from p2pfleet.system.tls import client_context_for
+from p2pfleet.system.internet.tls import client_context_for
 
 if TYPE_CHECKING:
     import httpx
