@@ -30,7 +30,7 @@ def test_a_job_request_is_not_sent_to_another_release(
 ) -> None:
     with serving(tmp_path) as node:
         node.answers["ping"] = lambda _: ping
-        with pytest.raises(P2pfleetError, match=ping.get("version", "0.2.0 or earlier")) as refused:
+        with pytest.raises(P2pfleetError, match=ping.get("version", "unknown version")) as refused:
             ControlClient(tmp_path).call(method, job=JOB)
     assert "Restart the node" in refused.value.advice
     assert refused.value.code == ExitCode.USAGE

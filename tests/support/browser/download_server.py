@@ -68,7 +68,6 @@ def google(monkeypatch: pytest.MonkeyPatch) -> Iterator[Google]:
             monkeypatch.setattr(headless_shell, name, url)
         monkeypatch.setattr(headless_shell, "cache_folder", lambda: Path(folder))
         monkeypatch.setattr(browsers, "SHELL_PLATFORM", "mac-arm64")
-        monkeypatch.setattr(headless_shell, "client_context", bool)  # loading roots takes long
         monkeypatch.delenv("CHROMIUM", raising=False)
         threading.Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
         yield found
