@@ -15,8 +15,8 @@ from p2pfleet.evidence.row_text import missed_bound
 from p2pfleet.publishing.node.reuse.usable import cause_text
 from p2pfleet.publishing.node.reuse.weaker_terms import votes_needed, weaker_term
 from p2pfleet.publishing.node.submit.submission import stop_of
-from p2pfleet.publishing.records.request import TERMS, rule_terms
-from p2pfleet.publishing.records.stored_terms import noted, terms_hash
+from p2pfleet.publishing.records.request import TERMS
+from p2pfleet.publishing.records.stored_terms import noted, rule_terms, terms_hash
 from p2pfleet.publishing.records.usage import KEY_ENTRY, WHOLE_UNIT, Usage, most_rows, packed
 from p2pfleet.tasks import row_keys
 from p2pfleet.tasks.classify import Classify

@@ -304,8 +304,9 @@ class JobService(JobViews):
             await trio.sleep(DISCOVERY_POLL_S)
 
     @rpc
-    async def signature(self, request: SubmitRequest, /) -> ModelSignature:
+    async def signature(self, flat: Flat, /) -> ModelSignature:
         """Read a model's inputs and outputs. Only the request's model and limits matter."""
+        request = SubmitRequest.from_flat(flat)
         return await self.read_signature(request.model, limits_of(request.limits))
 
     # ---- looking jobs up ---------------------------------------------------------------------

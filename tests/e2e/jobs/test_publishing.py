@@ -187,7 +187,7 @@ def test_a_model_without_floating_outputs_is_exact_without_a_warning(tolerance: 
     ],
 )  # fmt: skip
 def test_python_terms_choose_the_comparison(terms: dict[str, Any], exact: bool) -> None:
-    assert SubmitRequest.from_flat(request_from(terms).params()).exact is exact
+    assert SubmitRequest.from_flat(request_from(terms).params()).checking.exact is exact
 
 
 def test_a_tolerance_is_suggested_by_the_first_result_and_settable_by_output() -> None:
