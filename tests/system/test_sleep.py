@@ -110,12 +110,15 @@ def test_each_system_gets_its_own_command(held: Path, monkeypatch):
 
 if sys.platform == "win32":
 
-    def test_windows_is_asked_for_the_system_but_not_the_display():
-        def state() -> int:
-            change = ctypes.WinDLL("kernel32").SetThreadExecutionState
-            change(found := change(ctypes.c_uint(0x80000000)))
-            return found & 0xFFFFFFFF
+    def test_windows_is_asked_for_the_system_but_not_the_display(monkeypatch):
+        kernel, asked = ctypes.windll.kernel32, []
+        change = kernel.SetThreadExecutionState
 
+        def record(flags):
+            asked.append(flags)
+            return change(ctypes.c_uint(flags))
+
+        monkeypatch.setattr(kernel, "SetThreadExecutionState", record)
         with sleep._held():
-            assert state() == 0x80000001
-        assert state() == 0x80000000
+            assert asked == [0x80000001]
+        assert asked == [0x80000001, 0x80000000]
