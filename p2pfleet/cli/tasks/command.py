@@ -85,7 +85,7 @@ def task_command(kind: str, default: str, text: str, options: type[TaskOptions])
     @click.option(
         "--output", "to", metavar="FILE|DIR", type=click.Path(path_type=Path),
         help=f"A {FORMAT_NAMES} file, or a results folder with certificates (default: "
-        f"INPUT-{default}).",
+        f"INPUT-{default}, with a number if that is taken).",
     )  # fmt: skip
     @click.option(
         "--verbose", is_flag=True,

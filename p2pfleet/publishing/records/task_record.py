@@ -252,7 +252,10 @@ def _with_terms_of_first_job(record: Record, notes: Path) -> Record:
     note = JobNote.read(notes, record.own_jobs[0].hex())
     if not note.request:
         return record
-    request = SubmitRequest.from_flat(note.given | {"name": record.name})
+    try:
+        request = SubmitRequest.from_flat(note.given | {"name": record.name})
+    except P2pfleetError:  # its rows must still open; a new run then replaces the task
+        return record
     return replace(record, asked=kept_terms(request), terms=terms_hash(request))
 
 
