@@ -397,6 +397,8 @@ class TaskMethods:
         pages: str | int | None = None,
         precision: Precision | None = None,
         gpu: bool = False,
+        source_language: str | None = None,
+        target_language: str | None = None,
         sheet: str | None = None,
         header: int | str | None = None,
         limit: int | None = None,
@@ -444,6 +446,9 @@ class TaskMethods:
             precision: Store the weights in fewer bits; the loss is reported.
             gpu: Also compute on this machine's GPU, through PyTorch and without a sandbox. This
                 is experimental. Without a usable GPU, a :class:`JobWarning` says what is missing.
+            source_language: The language of the texts for a multilingual translator, such as
+                eng_Latn.
+            target_language: The language into which it translates, such as deu_Latn.
             sheet: The sheet of an Excel workbook.
             header: A table's header line from 1, ``"1-2"`` or ``"none"``.
             limit: Compute only so many rows or files from the start, to try the task.

@@ -25,6 +25,7 @@ KINDS = {
     "picture classifier": Kind("classify or embed", "microsoft/resnet-50"),
     "picture encoder": Kind("embed", "google/siglip2-base-patch16-224"),
     "language model": Kind("generate", "HuggingFaceTB/SmolLM2-135M-Instruct"),
+    "encoder-decoder model": Kind("generate", "google-t5/t5-small"),
     "sound classifier": Kind("classify or embed", "MIT/ast-finetuned-audioset-10-10-0.4593"),
     "sound encoder": Kind("embed", "facebook/wav2vec2-base-960h"),
     "speech recogniser": Kind("transcribe", "openai/whisper-small"),
@@ -33,6 +34,8 @@ TOWERS = ["picture encoder", "text encoder"]
 """The kinds of a model like CLIP."""
 SEEING_TYPES = ("idefics3", "smolvlm", "qwen3_5")
 """The language models whose encoder of pictures is converted."""
+SEQ2SEQ = "encoder-decoder model"
+_SEQ2SEQ_TYPES = ("t5", "mt5", "bart", "marian", "m2m_100")
 RECOGNISER = "a speech recogniser"
 
 _EXTRACTORS = (None, "Wav2Vec2FeatureExtractor", "ASTFeatureExtractor")
@@ -56,6 +59,11 @@ _PURPOSES = {
     "^VisionEncoderDecoder": "an encoder-decoder model that writes text for a picture",
 }
 _EXPORT = "Export it to ONNX yourself and run it with submit, or choose another model."
+
+
+def with_article(kind: str) -> str:
+    """Return one of ``KINDS`` after "a" or "an"."""
+    return f"{'an' if kind[0] in 'aeiou' else 'a'} {kind}"
 
 
 def architecture(config: Any) -> str:
@@ -105,6 +113,8 @@ def kinds_of(
         return TOWERS
     if _has_language_model(name, config) and not modules and not purpose(name, config):
         return ["language model"]
+    if is_seq2seq(name, config) and not modules:
+        return [SEQ2SEQ]
     kinds = next((kinds for end, kinds in _BY_NAME.items() if name.endswith(end)), [])
     if modules and kinds != ["text classifier"] and not steps:
         kinds = ["reranker" if "LogitScore" in modules else "text encoder"]
@@ -143,7 +153,12 @@ def purpose(name: str, config: Any) -> str:
         if re.search(pattern, name):
             return what
     writes = re.search("(?<!Whisper)ForConditionalGeneration$|MTModel$", name)
-    return "an encoder-decoder model" if writes and config.get("is_encoder_decoder") else ""
+    return f"an {SEQ2SEQ}" if writes and config.get("is_encoder_decoder") else ""
+
+
+def is_seq2seq(name: str, config: Any) -> bool:
+    """Whether it is an encoder-decoder model of a family that ``generate`` takes."""
+    return purpose(name, config) == f"an {SEQ2SEQ}" and config.get("model_type") in _SEQ2SEQ_TYPES
 
 
 def no_task(name: str, config: Any) -> Unsupported:
@@ -151,6 +166,11 @@ def no_task(name: str, config: Any) -> Unsupported:
     what = purpose(name, config)
     if what == RECOGNISER:
         return Unsupported(f"it is {what} ({name:.80}), but transcribe supports only Whisper")
+    if what == f"an {SEQ2SEQ}":
+        return Unsupported(
+            f"it is {what} ({name:.80}). Only generate takes those: T5, BART, Marian and NLLB, "
+            "with their safetensors weights"
+        )
     start = f"it is {what}, and " if what else ""
     return Unsupported(f"{start}no task supports its architecture {name:.80}", _EXPORT)
 

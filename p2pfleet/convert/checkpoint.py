@@ -17,16 +17,19 @@ from p2pfleet.convert.architectures import (
     KINDS,
     RECOGNISER,
     SEEING_TYPES,
+    SEQ2SEQ,
     TOWERS,
     adapted_architecture,
     architecture,
     check_not_quantised,
+    is_seq2seq,
     kinds_of,
     no_task,
     purpose,
+    with_article,
 )
 from p2pfleet.core.errors import P2pfleetError, usage_error
-from p2pfleet.models import Repository
+from p2pfleet.models import NotOnnx, Repository
 from p2pfleet.models.layout import (
     DEFAULT_FILES,
     RESTORE,
@@ -122,7 +125,7 @@ class Checkpoint:
                 self.settings.append(PROCESSOR_TEMPLATE)
 
     def _wrong_kind(self, spec: str, kind: str) -> P2pfleetError:
-        what = f"a {kind}, not a {' or '.join(self._wanted)}"
+        what = f"{with_article(kind)}, not a {' or '.join(self._wanted)}"
         other = f"Use it with {KINDS[kind].commands} instead. "
         if "speech recogniser" in self._wanted and purpose(self.architecture, {}) == RECOGNISER:
             what, other = f"{RECOGNISER}, but transcribe supports only Whisper", ""
@@ -300,8 +303,11 @@ def can_see(repository: Repository) -> bool:
 
 
 def check_published(repository: Repository, file: str, wanted: Sequence[str]) -> None:
-    """Raise :class:`P2pfleetError` if the repository's ONNX ``file`` is of no ``wanted`` kind."""
-    files, reason = repository.files, ""
+    """Raise :class:`P2pfleetError` if the repository's ONNX ``file`` is of no ``wanted`` kind.
+
+    Raises :class:`NotOnnx` if its weights must be converted instead.
+    """
+    files, reason, is_foreign = repository.files, "", False
     is_original = has_safetensors(repository) and file in DEFAULT_FILES
     is_converted = any(one.endswith("whisper.json") for one in files)
     if "speech recogniser" in wanted and not (is_converted or has_safetensors(repository)):
@@ -309,13 +315,20 @@ def check_published(repository: Repository, file: str, wanted: Sequence[str]) ->
     # Whatever cannot be converted may still have a usable export.
     with suppress(P2pfleetError, Unsupported, LookupError, TypeError):
         config = read_settings(repository, "config.json")
-        if what := purpose(architecture(config), config):
+        if SEQ2SEQ in wanted and is_seq2seq(architecture(config), config):
+            is_foreign = has_safetensors(repository)
+            reason = (
+                "" if "conversion.json" in files else no_task(architecture(config), config).reason
+            )
+        elif what := purpose(architecture(config), config):
             # An export of a model's encoder alone keeps the whole model's configuration.
             may_encode = not is_original or "modules.json" in files or what == RECOGNISER
             if not (may_encode and "text encoder" in wanted):
                 reason = no_task(architecture(config), config).reason
         elif is_original and not wanted[1:] and (kind := Checkpoint(repository).kind) != wanted[0]:
             reason = f"it is a {kind}, not a {wanted[0]}"
+    if is_foreign:  # no other export has the form that volunteers run
+        raise NotOnnx(repository)
     if reason:
         message = f"{repository.spec} cannot be used: {reason}."
         raise usage_error(message, _example(repository, wanted))

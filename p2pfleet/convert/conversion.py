@@ -13,7 +13,7 @@ from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from p2pfleet.convert.architectures import tower_config
+from p2pfleet.convert.architectures import tower_config, with_article
 from p2pfleet.convert.checked_export import LANGUAGE_MODEL, ROUNDING, export_checked, run_exporter
 from p2pfleet.convert.checkpoint import Checkpoint, can_see, check_published
 from p2pfleet.convert.environment import Converter
@@ -102,7 +102,7 @@ def _find(
             require(module, task.kind)
     has_pictures = LANGUAGE_MODEL in kinds and tower is not None and tower() != TEXT_ENCODER
     original = _original(spec, converter) if precision in _ROUNDED or has_pictures else None
-    # No published ONNX file has an encoder of pictures in the form that volunteers run.
+    # No published ONNX file has an encoder in the form that volunteers run.
     if original and (precision in _ROUNDED or can_see(original)):
         return convert(original, kinds, converter, precision, tower)
 
@@ -181,7 +181,8 @@ def _converted(checkpoint: Checkpoint, converter: Converter, precision: str | No
     kind, stored = checkpoint.kind, precision or "float32"
     if kind != LANGUAGE_MODEL and stored != "float32":
         raise usage_error(
-            f"{option('precision', stored)} is for language models; {repository.spec} is a {kind}.",
+            f"{option('precision', stored)} is for language models; {repository.spec} is "
+            f"{with_article(kind)}.",
             "Leave the option out.",
         )
     revision = _revision(checkpoint)

@@ -20,6 +20,7 @@ from p2pfleet.convert.loss import PASSAGE, logits_of, measure_loss
 from p2pfleet.convert.whisper_graph import CLEAR
 from p2pfleet.core.rules.comparison import TIE_MARGIN, TIE_MARGINS, TIED_CHOICES
 from p2pfleet.models import ModelSource
+from p2pfleet.sandbox.inside.generation.loop import common_length
 from p2pfleet.sandbox.inside.generation.sampling import SKETCH_MAX
 from p2pfleet.sandbox.inside.units import ModelError
 from p2pfleet.tables.inputs import Array, arrays_from_bundle
@@ -129,6 +130,8 @@ def prove(
                     distances[name] = 0.0
                 elif isinstance(found, str):
                     raise Mismatch(f"{name} is refused: {found}")
+                elif "answers" in check and "source" in inputs:
+                    distances[name] = _same_answer(check["answers"][at], name, inputs, found)
                 elif "answers" in check:
                     distances[name] = _follow(check, at, name, about, inputs, found, lossy)
                 elif "tokens" in check:
@@ -225,6 +228,24 @@ def _follow(
         if not apart <= LOGIT_TOLERANCE:
             raise Mismatch(f"for {name}, the logits differ by {apart:.2g}")
     return distance
+
+
+def _same_answer(
+    theirs: Mapping[str, Any], name: str, inputs: _Arrays, run: Callable[[_Arrays], _Arrays]
+) -> float:
+    """Compare an encoder-decoder model's answer, as a draft and generated token by token."""
+    if any(inputs[part].tolist() != theirs[part] for part in ("source", "prompt")):
+        raise Mismatch(f"{name} gets other tokens than in transformers")
+    draft = np.array(theirs["tokens"], np.int32)
+    checked = run({**inputs, "draft": draft, "gap": np.array(_GAP)})
+    if checked["tokens"].tolist() != theirs["tokens"]:
+        raise Mismatch(f"{name} is answered with other tokens than in transformers")
+    sketch, own = np.clip(theirs["sketch"], -SKETCH_MAX, SKETCH_MAX), run(inputs)
+    equal = common_length(own["tokens"].tolist(), theirs["tokens"])  # up to any near tie
+    differences = checked["sketch"] - sketch, own["sketch"][:equal] - sketch[:equal]
+    if not (apart := float(np.abs(np.concatenate(differences)).max())) <= LOGIT_TOLERANCE:
+        raise Mismatch(f"for {name}, the logits differ by {apart:.2g}")
+    return apart
 
 
 def _same_tokens(

@@ -204,6 +204,12 @@ class GenerateOptions(TaskOptions):
         PROMPTS, "A system message for prompts that have none.", "TEXT", _string)] = ""
     raw: Annotated[bool, Option(
         PROMPTS, "Continue each text as it is, without the chat template.")] = False
+    source_language: Annotated[str | None, Option(
+        PROMPTS, "The language of the texts for a multilingual translator, such as eng_Latn.",
+        "CODE", _string)] = None
+    target_language: Annotated[str | None, Option(
+        PROMPTS, "The language into which it translates, such as deu_Latn.", "CODE",
+        _string)] = None
     schema: Annotated[str | object, Option(RESULTS, "Answers fit this JSON schema.", "FILE")] = None
     choices: Annotated[str | object, Option(
         RESULTS, "Answers are one of these, each with its probability.", "A,B,C")] = None
@@ -216,7 +222,8 @@ class GenerateOptions(TaskOptions):
         "as its chat template has it).")] = None
     max_tokens: Annotated[int | None, Option(
         RESULTS, "The longest answer (default: a batch request's own limit, 4096 for a picture, "
-        "2048 with --think, or 256; more for a schema with many fields).", "N")] = None
+        "2048 with --think, an encoder-decoder model's own limit, or 256; more for a schema with "
+        "many fields or a long text to translate).", "N")] = None
     stop: Annotated[str | Sequence[str], Option(
         RESULTS, "End an answer before this text. May be repeated.", "TEXT")] = ()
     temperature: Annotated[float | None, Option(

@@ -47,6 +47,8 @@ UNFUSED = "unfused"
 """The model asks that its DequantizeLinear operators are not fused with others."""
 PICTURES = "pictures"
 """Some prompts have pictures, for an encoder within the model."""
+SOURCES = "sources"
+"""The prompts have source texts, for the encoder of an encoder-decoder model."""
 CLASS = "class "
 """The start of a need that only volunteers of one numeric class accept."""
 
@@ -55,7 +57,7 @@ EVERY_NEED = frozenset(
     {ALL_CONTRIB_OPS, CLASS, CONTRIB_OPS, MANY_TENSORS}
     | {BATCHES, DRAFTS, FULL_OPTIMIZATION, GENERATION, PROMPT_BATCHES, UNIT_DECODING, WEIGHTS}
     | {FEW_LOGITS, LONG_ROPE, MASKS, MASKS_2}
-    | {FLOAT_PRODUCTS, IN_PLACE, PICTURES, STATE_OPS, STATES, UNFUSED}
+    | {FLOAT_PRODUCTS, IN_PLACE, PICTURES, SOURCES, STATE_OPS, STATES, UNFUSED}
 )
 """The needs that this version knows. ``CLASS`` stands for the need of a node's own class."""
 ENGINE_NEEDS = frozenset({STATE_OPS, WEIGHTS})

@@ -21,6 +21,7 @@ from p2pfleet.core.model.needs import (
     GENERATION,
     MANY_TENSORS,
     PICTURES,
+    SOURCES,
     STATE_OPS,
     STATES,
     UNFUSED,
@@ -34,7 +35,7 @@ ACCEPTS: Final = frozenset(
 )
 OWN_ACCEPTS: Final = ACCEPTS | {WEIGHTS}
 """The needs that a node's own browser meets."""
-GPU_ACCEPTS: Final = EVERY_NEED - {ALL_CONTRIB_OPS, CLASS, PICTURES, STATE_OPS, STATES}
+GPU_ACCEPTS: Final = EVERY_NEED - {ALL_CONTRIB_OPS, CLASS, PICTURES, SOURCES, STATE_OPS, STATES}
 """Those that it meets with a GPU that has passed the probe."""
 MODEL_MAX_BYTES: Final = 2**30
 """The engine holds a model twice while it loads, in an address space of 4 GiB."""

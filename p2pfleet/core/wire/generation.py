@@ -13,8 +13,12 @@ from p2pfleet.core.wire.tensors import Tensor, decode_bundle, encode_bundle
 
 TOKEN_BYTES = 4
 """A sequence of tokens, and so a draft, is little-endian int32 without a header."""
-_OPTIONAL_INPUTS = ((), ("mask",), ("sampling", "stops"), ("sampling", "stops", "mask"))
-_OPTIONAL_INPUTS_WITH_PICTURES = [("tiles", "pixels", *rest) for rest in _OPTIONAL_INPUTS]
+_OPTIONAL_INPUTS = [
+    (*encoded, *own, *mask)
+    for encoded in ((), ("tiles", "pixels"), ("source", "rules"))
+    for own in ((), ("sampling", "stops"))
+    for mask in ((), ("mask",))
+]
 
 
 class UnitDecoding(NamedTuple):
@@ -41,6 +45,13 @@ class PackedTile(NamedTuple):
     data: bytes
 
 
+class SourceText(NamedTuple):
+    """The input of an encoder-decoder model's encoder, and the rules for its answer."""
+
+    tokens: Sequence[int]
+    rules: Sequence[int] = (0, 0)
+
+
 def prompt_bundle(
     tokens: Sequence[int],
     max_tokens: int = TOKENS_MAX,
@@ -48,6 +59,7 @@ def prompt_bundle(
     own: UnitDecoding | None = None,
     mask: int | None = None,
     tiles: Sequence[PackedTile] = (),
+    source: SourceText | None = None,
 ) -> bytes:
     """Return the input of a unit.
 
@@ -58,6 +70,7 @@ def prompt_bundle(
         own: A job with such a unit has the need ``unit_decoding``.
         mask: The number of one of the job's masks. Such a job has the need ``masks``.
         tiles: Its pictures. Such a job has the need ``pictures``.
+        source: With it, ``tokens`` only start the decoder. Such a job has the need ``sources``.
     """
     tensors = [
         _integers("prompt", tokens),
@@ -69,6 +82,8 @@ def prompt_bundle(
         pixels = b"".join(one.data for one in tiles)
         tensors.append(Tensor("tiles", "int32", (len(tiles), 7), table))
         tensors.append(Tensor("pixels", "uint8", (len(pixels),), pixels))
+    if source is not None:
+        tensors += _integers("source", source.tokens), _integers("rules", source.rules)
     if own is not None:
         stops = [token for sequence in own.stops for token in (*sequence, -1)]
         tensors += _integers("sampling", own[:2]), _integers("stops", stops)
@@ -92,7 +107,7 @@ def with_draft(inputs: bytes, draft: bytes, gap_ppm: int, skippable: float = 0) 
     except Malformed:
         return inputs
     names = tuple(one.name for one in tensors[3:])
-    is_unit = len(tensors) >= 3 and names in (*_OPTIONAL_INPUTS, *_OPTIONAL_INPUTS_WITH_PICTURES)
+    is_unit = len(tensors) >= 3 and names in _OPTIONAL_INPUTS
     added: list[Tensor] = []
     if is_unit and skippable and tensors[-1].name == "mask":
         added.append(Tensor("skippable", "float64", (), struct.pack("<d", skippable)))

@@ -2,8 +2,8 @@
 
 ``requests`` reads prompts and OpenAI batch files, with ``prompt_template`` and ``formats``.
 ``tokenizer`` applies the model's chat template, whose switch ``thinking`` sets, and ``pictures``
-adds those. ``units`` writes the job. ``answers`` decodes the results, for ``fields`` and
-``responses``.
+adds those. ``seq2seq`` is for encoder-decoder models. ``units`` writes the job. ``answers`` decodes
+the results, for ``fields`` and ``responses``.
 """
 
 from __future__ import annotations
@@ -51,6 +51,7 @@ from p2pfleet.tasks.generate.requests import (
     checked_stops,
 )
 from p2pfleet.tasks.generate.responses import response_body
+from p2pfleet.tasks.generate.seq2seq import Languages
 from p2pfleet.tasks.generate.settings import ModelSettings
 from p2pfleet.tasks.generate.thinking import TAGS, Thinking
 from p2pfleet.tasks.generate.tokenizer import PromptEncoder
@@ -99,7 +100,7 @@ class Generate(GenerateOptions, Task):
 
     kind = "generate"
     packages = ("pyarrow",)
-    models = ("language model",)
+    models = ("language model", "encoder-decoder model")
 
     _format: AnswerFormat | None = field(init=False, repr=False, compare=False)
     _prompt: str | None = field(init=False, repr=False, compare=False)
@@ -287,7 +288,8 @@ class Generate(GenerateOptions, Task):
         if (batch := reader.batch) is not None:
             job.about["endpoint"] = batch.endpoint = batch.endpoint or CHAT
             raw |= batch.endpoint == COMPLETIONS
-        encoder = PromptEncoder(job.model, raw, job.notes)
+        languages = Languages(self.source_language, self.target_language)
+        encoder = PromptEncoder(job.model, raw, job.notes, languages)
         if self.system and encoder.template is None:
             raise usage_error(
                 f"{option('system')} needs a chat template, and these prompts get none.",

@@ -8,6 +8,7 @@ from typing import Any
 from p2pfleet.core.errors import option
 from p2pfleet.models import ModelSource
 from p2pfleet.tasks.generate.requests import checked_stops
+from p2pfleet.tasks.generate.seq2seq import APPLIED, is_seq2seq
 from p2pfleet.tasks.model_config import interpreting, read_json
 
 # The fields of transformers' GenerationConfig, each with the value that turns it off.
@@ -63,6 +64,10 @@ class ModelSettings:
                 self._file, known = "config.json", {*_ALWAYS, *_IN_SAMPLING, *_BY_OPTION, *_USED}
                 fields = {k: v for k, v in read_json(model, self._file).items() if k in known}
             self._fields = {k: v for k, v in fields.items() if v is not None and k[:1] != "_"}
+            if is_seq2seq(model):
+                words = [one for one in self._fields.get("bad_words_ids", ()) if len(one) != 1]
+                self._fields = {k: v for k, v in self._fields.items() if k not in APPLIED}
+                self._fields["bad_words_ids"] = words
         subject = f"stop_strings in {self._file} of {model.name}"
         self.stop = checked_stops(self._fields.get("stop_strings", ()), subject)
 

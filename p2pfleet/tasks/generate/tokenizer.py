@@ -18,6 +18,13 @@ from p2pfleet.models.cache import cached
 from p2pfleet.models.generation.long_texts import usable_context
 from p2pfleet.tasks.generate.answers import names_pattern
 from p2pfleet.tasks.generate.pictures.cells import Illustrated, pictures_in
+from p2pfleet.tasks.generate.seq2seq import (
+    NO_LANGUAGES,
+    Languages,
+    Seq2Seq,
+    is_seq2seq,
+    refuse_languages,
+)
 from p2pfleet.tasks.generate.stops import StopSpeller
 from p2pfleet.tasks.masks import Masks
 from p2pfleet.tasks.model_config import (
@@ -60,11 +67,14 @@ class PromptEncoder:
         vocabulary: Its number of tokens.
         template: ``None`` if texts are continued as they are.
         escaped: The number of prompts in which a special token was read as plain text.
+        seq2seq: The settings of an encoder-decoder model, whose source a prompt then is.
         speller: Spells stop strings in the model's tokens.
         masks: Compiles schemas and choices for them.
     """
 
-    def __init__(self, model: ModelSource, raw: bool, notes: list[str]) -> None:
+    def __init__(
+        self, model: ModelSource, raw: bool, notes: list[str], languages: Languages = NO_LANGUAGES
+    ) -> None:
         require("tokenizers", "reading prompts")
         config, generation, genai, settings = (
             read_json(model, f"{name}config.json")
@@ -85,6 +95,7 @@ class PromptEncoder:
         self._tokenizer = cached("prompt tokenizer", self.packed, partial(self._load, pads))
         self._mark = secrets.token_hex(16)
         self._end_mark = f"{secrets.token_hex(16)} "
+        raw |= (encodes := is_seq2seq(model))
         self.template = None if raw else read_template(model, settings)
         if self.template is None and not raw:
             notes.append(f"{model.name} has no chat template, so it continues each text as it is")
@@ -107,10 +118,20 @@ class PromptEncoder:
         if not self.end_tokens:
             notes.append("the model states no end token, so every answer runs to its limit")
         self.context = usable_context(model, context or DEFAULT_CONTEXT, notes)
+        self.seq2seq = None
+        if encodes:
+            self.seq2seq = Seq2Seq(model, self._tokenizer, self.context, languages, notes)
+        else:
+            refuse_languages(model.name, languages)
         self.escaped = 0
         self.speller = StopSpeller(self._tokenizer)
         self.masks = Masks(self._tokenizer, self.end_tokens)
         self._literal: tuple[Any, dict[int, int]] | None = None
+
+    @property
+    def continues(self) -> bool:
+        """Whether an answer continues the text of its prompt."""
+        return self.template is None and self.seq2seq is None
 
     def _load(self, pads: bool) -> Any:
         """Share the tokenizer that decodes the answers, if it reads prompts as they are."""
@@ -151,7 +172,7 @@ class PromptEncoder:
         """
         if self.template is None:
             return [
-                _tokens(self._tokenizer, one[0]["content"], add_special_tokens=True)
+                self._plain(one[0]["content"])
                 if [message["role"] for message in one] == ["user"] and not pictures_in(one)
                 else BadItem("without a chat template, a prompt is one text of the user")
                 for one, _ in conversations
@@ -172,6 +193,12 @@ class PromptEncoder:
             else _tokens(self._tokenizer, text)
             for text in texts
         ]  # fmt: skip
+
+    def _plain(self, text: str) -> list[int] | BadItem:
+        tokens = _tokens(self._tokenizer, text, add_special_tokens=True)
+        if self.seq2seq is None or isinstance(tokens, BadItem):
+            return tokens
+        return self.seq2seq.tokens(text, tokens)
 
     def ending(self, tokens: Sequence[int]) -> str:
         """Return the text of the last tokens of a prompt, with special tokens."""

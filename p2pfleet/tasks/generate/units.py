@@ -98,7 +98,7 @@ class UnitWriter:
         job.about.update(end_tokens=encoder.end_tokens, tokenizer=encoder.packed, masks=2)
         job.about["vocabulary"] = encoder.vocabulary
         job.about["amounts"] = PROMPTS
-        job.about["continues"] = encoder.template is None
+        job.about["continues"] = encoder.continues
 
     def write(self, chunk: Chunk, requests: Sequence[Request]) -> None:
         """Add the units and rows of ``chunk``, which has one row for each request.
@@ -267,7 +267,7 @@ class UnitWriter:
             shown = self._sight.show(tokens, pictures, encoder.tokens_of, may_skip)
         if shown is None:
             return Shown([0]), USUAL | {"n": request.n, "blank": True}
-        if len(shown.tokens) >= encoder.context:
+        if len(shown.tokens) >= encoder.context and not encoder.seq2seq:
             raise BadItem(
                 f"the prompt has {len(shown.tokens):,} tokens, which leaves no room for an answer "
                 f"in the model's context of {encoder.context:,}"
@@ -279,7 +279,7 @@ class UnitWriter:
             "sees": bool(pictures),
             "letters": self._sight.own_length(pictures) if self._sight and is_reading else 0,
             "stop": request.stop,
-            "continues": begun or encoder.template is None,
+            "continues": begun or encoder.continues,
             "n": request.n,
             "format": form and (form.schema_text, form.choices),
             "thinking": thinking,
@@ -292,11 +292,10 @@ class UnitWriter:
         encoder, tokens, thinks = self._encoder, shown.tokens, bool(reading["thinking"])
         mask = self._mask(request, thinks)
         most = None if mask is None else encoder.masks.most_tokens(mask)
-        default = DEFAULT_THINKING_TOKENS if thinks else DEFAULT_ANSWER_TOKENS
-        default = DEFAULT_PICTURE_TOKENS if shown.tiles else default
-        default = max(default, request.format.plan.key_tokens if request.format else 0)
-        limits = filter(None, (request.max_tokens, self._max_tokens))
-        asked = int(min(limits, default=default))
+        limits, source = filter(None, (request.max_tokens, self._max_tokens)), None
+        asked = int(min(limits, default=self._default_limit(request, shown, thinks)))
+        if model := encoder.seq2seq:
+            tokens, source = model.start, model.source(tokens, mask is not None)
         # Each prompt reserves memory and time for its limit, so it is no higher than needed.
         if most and request.format and (most < asked or request.format.choices):
             asked = most
@@ -319,15 +318,22 @@ class UnitWriter:
         # The bundle is no key: it depends on other rows, and has a stream that may not matter.
         allowed = b"" if mask is None else encoder.masks.digests[mask]
         settings = [shared, encoder.end_tokens, stops, allowed.hex()]
-        settings += [shown.digest] if shown.tiles else []
-        units, length = [], 0 if reading["blank"] else len(tokens) + limit
+        settings += filter(None, (shown.tiles and shown.digest, source))
+        units, length = [], 0 if reading["blank"] else len(shown.tokens) + limit
         for stream in islice(streams, request.n // shared):
             noise = [*sampling, int(self._seed), stream] if sampling[0] else []
             key = partial(_key, tokens, settings, noise)
-            bundle = prompt_bundle(tokens, limit, stream, own, mask, shown.tiles)
+            bundle = prompt_bundle(tokens, limit, stream, own, mask, shown.tiles, source)
             unlimited = Unlimited(key(None), limit, key)
             units.append((_Unit(bundle, key(limit), unlimited, length), shared))
         return units
+
+    def _default_limit(self, request: Request, shown: Shown, thinks: bool) -> int:
+        limit = DEFAULT_THINKING_TOKENS if thinks else DEFAULT_ANSWER_TOKENS
+        limit = DEFAULT_PICTURE_TOKENS if shown.tiles else limit
+        if model := self._encoder.seq2seq:
+            limit = model.default_limit(shown.tokens, limit)
+        return max(limit, request.format.plan.key_tokens if request.format else 0)
 
     def _mask(self, request: Request, thinks: bool) -> int | None:
         """Return the number of the mask that gives answers the request's format."""

@@ -33,6 +33,8 @@ def load(
     layout, described = describe(model, terms)
     if layout.grouping != SHARED or described.quantised:
         raise unsupported("a graph that is not from the converter's builder")
+    if layout.encodes:
+        raise unsupported("an encoder-decoder model")
     if any(one.empty.dtype != np.float32 for one in layout.caches):
         raise unsupported("a cache that is not in float32")
     graph = read_graph(model, weights)

@@ -13,6 +13,7 @@ from .masks import Mask
 from .pictures import loop_period
 from .queries import Draw, Query, Row, ask, whole
 from .sampling import SKETCH_COLUMNS, Array, Sampling, sketch
+from .sources import Rules
 from .whole_choices import ChoiceScores
 
 _NO_SKETCH = np.zeros(SKETCH_COLUMNS, np.float32)
@@ -28,7 +29,8 @@ class Answer:
         mask: Restricts the tokens.
         has_probabilities: The job has masks, so there is a third output: empty without choices.
         skippable: As in :class:`ChoiceScores`.
-        shift: For a prompt with pictures, ``shift_after`` it; otherwise ``None``.
+        shift: For a prompt with pictures or a source, ``shift_after`` it; otherwise ``None``.
+        rules: Those of a prompt with a source.
         tokens: The tokens so far, with the end token if there was one.
         sketch: One row for each token.
         unforced: How many tokens have followed the last forced one.
@@ -45,6 +47,7 @@ class Answer:
     has_probabilities: bool = False
     skippable: float = 0
     shift: int | None = None
+    rules: Rules | None = None
     tokens: list[int] = field(default_factory=list, init=False)
     sketch: list[Array] = field(default_factory=list, init=False)
     unforced: int = field(default=0, init=False)
@@ -61,13 +64,18 @@ class Answer:
         return self._tree is not None or self.ended
 
     @property
+    def sees(self) -> bool:
+        """Whether its prompt has pictures."""
+        return self.shift is not None and self.rules is None
+
+    @property
     def ended(self) -> bool:
         """Whether it has reached its limit, an end token or a stop, or with pictures a loop."""
         if not (tokens := self.tokens):
             return False
         if len(tokens) >= self.limit or (last := tokens[-1]) in self.ends:
             return True
-        if self.shift is not None and loop_period(tokens):
+        if self.sees and loop_period(tokens):
             return True
         return any(one[-1] == last and tuple(tokens[-len(one) :]) == one for one in self.stops)
 
@@ -88,7 +96,10 @@ class Answer:
 
     def _draw(self, path: Tokens = ()) -> Draw:
         state = self._state if self.mask is None else reduce(self.mask.after, path, self._state)
-        return Draw(self.sampling, len(self.tokens) + len(path), self.mask, state)
+        banned: Tokens = ()
+        if self.rules and self.shift:
+            banned = self.rules.banned(self.prompt[-self.shift :] + self.tokens, self.ends)
+        return Draw(self.sampling, len(self.tokens) + len(path), self.mask, state, banned)
 
     def extend(self, logits: Row, proposed: int | None = None) -> bool:
         """Append ``proposed`` if the gap rule accepts it, else the chosen token; then forced ones.

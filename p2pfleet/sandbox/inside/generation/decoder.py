@@ -15,10 +15,11 @@ from .group import Group
 from .loop import Reader
 from .mask_format import MASKS_KEY, VERSION_2
 from .masks import read_masks, sequences
-from .names import FEW_LOGITS, PIXELS
+from .names import FEW_LOGITS, PIXELS, SOURCE
 from .packer import Packer
 from .pictures import PICTURE_INPUTS, shift_after, with_pictures
 from .sampling import SKETCH_COLUMNS, Sampling
+from .sources import SOURCE_INPUTS, with_source
 
 INPUTS = (
     Spec("prompt", "int32", (None,)),
@@ -82,10 +83,10 @@ class Decoder(UnitModel):
         return self._engine.clock_ns()
 
     def call_shapes(self, unit: list[Any]) -> list[Any]:
-        """Return the shapes of one pass over the whole prompt, and of any tile in ``unit``."""
+        """Return the shapes of one pass over the whole prompt, and of any tile or source."""
         (length,) = dict(unit).get("prompt", (1,))
         shapes = [(name, one.shape) for name, one in self._layout.first_feeds(length).items()]
-        return shapes + [(name, shape) for name, shape in unit if name == PIXELS]
+        return shapes + [(name, shape) for name, shape in unit if name in (PIXELS, SOURCE)]
 
     def join(self, number: int, bundle: memoryview) -> None:
         """Add the unit with the input ``bundle`` to the group."""
@@ -99,6 +100,7 @@ class Decoder(UnitModel):
         unit = (
             INPUTS
             + (PICTURE_INPUTS if "tiles" in names and self._layout.sees else ())
+            + (SOURCE_INPUTS if self._layout.encodes else ())
             + (OWN_INPUTS if "sampling" in names else ())
             + ((MASK_INPUT,) if "mask" in names else ())
             + ((SKIPPABLE_INPUT,) if "skippable" in names else ())
@@ -112,10 +114,12 @@ class Decoder(UnitModel):
             raise ModelError(
                 "input", "a prompt needs at least one token, none negative, and max_tokens >= 1"
             )
-        shift = None
+        rules = None
         if "tiles" in feeds:
             prompt = with_pictures(prompt, feeds["tiles"], feeds["pixels"], self._layout.has_planes)
-            shift = shift_after(prompt)
+        if "source" in feeds:
+            prompt, rules = with_source(prompt, feeds["source"], feeds["rules"])
+        shift = shift_after(prompt) if rules or "tiles" in feeds else None
         temperature, top_p, stops = self._temperature, self._top_p, frozenset[tuple[int, ...]]()
         if "sampling" in feeds:
             temperature, top_p = (one / 10**6 for one in feeds["sampling"].tolist())
@@ -133,7 +137,8 @@ class Decoder(UnitModel):
         draft = feeds["draft"].tolist() if "draft" in feeds else []
         gap, skippable = (float(feeds.get(name, 0)) for name in ("gap", "skippable"))
         masking = mask, bool(self._masks), skippable
-        return Answer(prompt, limit, sampling, self._ends, draft, gap, stops, *masking, shift)
+        checking = self._ends, draft, gap, stops
+        return Answer(prompt, limit, sampling, *checking, *masking, shift, rules)
 
     def _call(self, feeds: dict[str, Any]) -> list[Any]:
         answer = self._answer(feeds)

@@ -175,6 +175,11 @@ class Group:
         )
 
     def _admit(self, number: int, answer: Answer) -> None:
+        try:
+            self._reader.read_source(answer.prompt)
+        except Exception:
+            self.finished[number] = None
+            return
         known = self._reader.shares(answer.prompt[:-1])
         if self._joins_unread(answer, len(answer.prompt) - known):
             self._join(number, answer, known)
@@ -195,7 +200,7 @@ class Group:
         # An unknown token would fail the call of all rows.
         return (
             new <= UNREAD_SHARE * rows
-            and answer.shift is None
+            and not answer.sees
             and self._reader.lends_prefix
             and not self._reader.is_long(answer)
             and max(answer.prompt) < self._reader.vocabulary

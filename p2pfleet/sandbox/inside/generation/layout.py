@@ -38,6 +38,7 @@ from .names import (
     SEEN,
     SHARED,
     SHORT_TOKENS,
+    SOURCE,
     STARTS,
     STATES,
     TREE_TOKENS,
@@ -82,6 +83,7 @@ class Layout:
         needs_states: Whether only volunteers that accept ``states`` know this layout.
         has_planes: A position has three parts: time, height and width.
         sees: The model has an encoder of pictures.
+        encodes: It is an encoder-decoder model.
         short_tokens: A longer text is computed with other rotary factors, from its first token.
         tree_tokens: The most slots of a cache with tree attention; 0 if the model has none.
     """
@@ -126,6 +128,7 @@ class Layout:
         self.sees = {PIXELS, ROWS, IS_PICTURE} <= {*optional} and any(
             one.name == SEEN for one in outputs
         )
+        self.encodes = SOURCE in optional and self.grouping == SHARED and not self.needs_states
         self._skips_logits = LOGITS_FROM in optional
         stated = metadata.get(SHORT_TOKENS, "")
         self._switches = LONG in optional and re.fullmatch("[0-9]{1,9}", stated) is not None
@@ -181,7 +184,9 @@ class Layout:
             values[LENGTHS] = np.full((rows, 1, 1), new)
         feeds = self._declared(values)
         feeds.update(zip((one.name for one in self.caches), past, strict=False))
-        if shifts:
+        if shifts and self.encodes:
+            feeds["position_ids"] += np.array(shifts)[:, None]
+        elif shifts:
             self._place_pictures(feeds, given, shifts)
         if logits and self._skips_logits:
             feeds[LOGITS_FROM] = np.array([new - logits], np.int64)

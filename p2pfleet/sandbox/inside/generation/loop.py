@@ -11,10 +11,11 @@ import numpy as np
 from ..units import ModelError
 from .answer import Answer
 from .caches import Run, extend, resize, width_for
-from .engine import Engine
-from .names import PIXELS, SEEN, SHARED
+from .engine import Engine, Place
+from .names import PIXELS, SEEN, SHARED, SOURCE
 from .pictures import Seen, shift_after
 from .sampling import SKETCH_COLUMNS
+from .sources import Encoded
 
 Array = np.ndarray[Any, Any]
 
@@ -108,6 +109,7 @@ class Reader:
         keeps = (fast or reuse) and long == self.long
         common = self.shares(text[:-1]) if keeps else 0
         self._go_back(common)
+        self.read_source(text)
         self.long = long
         if self._layout.state_bytes:
             saved, _ = self._saved.get(_PREFIX, (0, ()))
@@ -131,6 +133,19 @@ class Reader:
             right = self._text[: self.shares([*answer.prompt, *answer.tokens[:-1]])]
             self._go_back(len(right))
             self._catch_up(right)
+
+    def read_source(self, text: list[int]) -> None:
+        """Let the encoder fill the cache, if ``text`` begins with another source than it holds."""
+        if not isinstance(first := text[0], Encoded) or self._text[:1] == [first]:
+            return
+        self.clear()
+        feeds = self._layout.first_feeds(1) | {SOURCE: first.source}
+        _, *found = self._engine.run(self._layout.outputs, feeds)
+        past, count = [one.empty for one in self._layout.caches], len(first.source)
+        resize(self._engine, past, 1, width_for(count + 1), ())
+        for buffer, one in zip(past, found, strict=True):
+            self._engine.copy(Place(buffer, 0), Place(one, 0), one.shape[2], 2)
+        self.past, self._text = past, text[:count]
 
     def finish(self, answer: Answer) -> None:
         """Generate the rest of the answer that was just read, with a call for each decision."""
@@ -202,8 +217,8 @@ class Reader:
             chunk, count = tokens[start:end], end - max(start, first)
             mask = np.ones((1, len(self._text) + len(chunk)), np.int64)
             last = max(1, count) if fast or self._few_logits else 0
-            shifts = [shift_after(self._text)] if self._layout.sees else []
-            self._encode(chunk if shifts else ())
+            shifts = [shift_after(self._text)] if self._layout.sees or self._layout.encodes else []
+            self._encode(chunk if self._layout.sees else ())
             with self._changing():
                 if self.in_place and self.past[0].shape[2] != width:
                     resize(self._engine, self.past, 1, width, [self.length] if self._text else ())

@@ -28,7 +28,9 @@ PIXELS, SEEN = "p2pfleet.pixels", "p2pfleet.seen"
 """In a model that sees, the encoder's input, which has a default, and its output."""
 ROWS, IS_PICTURE = "p2pfleet.rows", "p2pfleet.is_picture"
 """Its inputs, with defaults, that put the encoder's rows in place of some tokens' embeddings."""
-OPTIONAL = (LOGITS_FROM, LONG, PIXELS, ROWS, IS_PICTURE)
+SOURCE = "p2pfleet.source"
+"""In an encoder-decoder model, the encoder's input. With its default, the decoder runs instead."""
+OPTIONAL = (LOGITS_FROM, LONG, PIXELS, ROWS, IS_PICTURE, SOURCE)
 """All inputs that have a default."""
 
 

@@ -20,12 +20,16 @@ Row = Any
 
 
 class Draw(NamedTuple):
-    """Asks for the token at ``position`` of an answer whose ``mask`` is in ``state``."""
+    """Asks for the token at ``position`` of an answer whose ``mask`` is in ``state``.
+
+    Only an encoder-decoder model has ``banned`` tokens, and no device runs one.
+    """
 
     sampling: Sampling
     position: int
     mask: Mask | None
     state: int
+    banned: tuple[int, ...] = ()
 
     def run(self, logits: Array) -> tuple[int, Array]:
         """Return the token and its sketch. That of masked logits could be guessed."""
@@ -35,6 +39,9 @@ class Draw(NamedTuple):
 
     def allowed(self, logits: Array) -> Array:
         """Return the logits among which the token is chosen."""
+        if self.banned:
+            logits = logits.copy()
+            logits[[one for one in self.banned if one < len(logits)]] = -np.inf
         return logits if self.mask is None else self.mask.apply(self.state, logits)
 
 

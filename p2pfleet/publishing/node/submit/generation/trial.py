@@ -21,11 +21,17 @@ from p2pfleet.core.model.decoding import DRAFT_TOKENS_MAX, Decoding
 from p2pfleet.core.model.ids import Cid, sha256
 from p2pfleet.core.model.job import Exact, RunOptions
 from p2pfleet.core.model.memory import CacheSize
-from p2pfleet.core.model.needs import IN_PLACE, MASKS, PICTURES, UNIT_DECODING
+from p2pfleet.core.model.needs import IN_PLACE, MASKS, PICTURES, SOURCES, UNIT_DECODING
 from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.core.rules.terms import LEASE_BATCHES, Load
-from p2pfleet.core.wire.generation import TOKEN_BYTES, draft_of, prompt_bundle, with_draft
-from p2pfleet.core.wire.tensors import decode_bundle, encode_bundle
+from p2pfleet.core.wire.generation import (
+    TOKEN_BYTES,
+    SourceText,
+    draft_of,
+    prompt_bundle,
+    with_draft,
+)
+from p2pfleet.core.wire.tensors import Tensor, decode_bundle, encode_bundle
 from p2pfleet.installation.build import build_id
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
 from p2pfleet.publishing.node.submit.batch_size import Audience
@@ -43,6 +49,7 @@ from p2pfleet.publishing.node.submit.submission import audit_ppm, check_bounds, 
 from p2pfleet.publishing.node.submit.trial import Trial, explained
 from p2pfleet.publishing.records.request import Series, SubmitRequest
 from p2pfleet.sandbox.inside.generation.mask_format import CHOICES_MAX
+from p2pfleet.sandbox.inside.generation.names import SOURCE
 from p2pfleet.sandbox.inside.generation.sampling import SKETCH_COLUMNS
 from p2pfleet.tables.inputs import arrays_from_bundle
 
@@ -77,6 +84,7 @@ class Prompts(Samples):
     Attributes:
         needs: What the units require of volunteers, beyond the job's options.
         common: The tokens with which all prompts begin.
+        source: That of the kept prompt, for an encoder-decoder model. It counts as part of a text.
     """
 
     def __init__(self, decoding: Decoding) -> None:
@@ -86,6 +94,8 @@ class Prompts(Samples):
         self.name = ""
         self.needs: tuple[str, ...] = ()
         self.tokens: list[int] = []
+        self.source: list[int] = []
+        self.total_sources = 0
         self.common, self.pictures = np.empty(0), Pictures()
 
     def add(self, sample: Sample) -> None:
@@ -101,7 +111,7 @@ class Prompts(Samples):
                 f"The prompt {sample.name} is empty, has a negative token id, or allows no answer.",
                 "Give each prompt at least one token, and a max_tokens of at least 1.",
             )
-        needs = {"sampling": UNIT_DECODING, "tiles": PICTURES}
+        needs = {"sampling": UNIT_DECODING, "tiles": PICTURES, "source": SOURCES}
         self.needs = tuple(
             one for name, one in needs.items() if name in arrays or one in self.needs
         )
@@ -109,14 +119,32 @@ class Prompts(Samples):
         if "tiles" in arrays:  # the placeholders are equal, but the pictures are not
             self.pictures.add(arrays["tiles"])
             common = common[: arrays["tiles"][0, 0]]
+        if len(source := arrays.get("source", prompt[:0]).ravel()):
+            common = common[:0]
         self.common = common[np.logical_and.accumulate(common == prompt[: len(common)])]
         self.count += 1
-        self.total += len(prompt) + limit
+        self.total += (text := len(source) + len(prompt) + limit)
+        self.total_sources += len(source)
         self.total_answers += limit
         self.longest_answer = max(self.longest_answer, limit)
-        if len(prompt) + limit > self.longest_text:
-            self.longest_text = len(prompt) + limit
-            self.name, self.tokens = sample.name, prompt.tolist()
+        if text > self.longest_text:
+            self.longest_text = text
+            self.name, self.tokens, self.source = sample.name, prompt.tolist(), source.tolist()
+
+    def unit(self, length: int, steps: int) -> bytes:
+        """Return a unit that generates ``steps`` tokens after ``length`` of the kept prompt."""
+        source = self.source[: max(1, length - len(self.tokens))]
+        tokens = np.resize(self.tokens, max(1, length - len(source))).tolist()
+        return prompt_bundle(tokens, steps, source=SourceText(source) if source else None)
+
+    async def work(self, bench: FittingBench) -> int:
+        """Count the operations for a mean prompt. Raises :class:`ExecutionFault`."""
+        source = self.total_sources // self.count
+        work = await bench.count(prompt_bundle([0] * (self.total // self.count - source)))
+        if source:
+            tensor = Tensor(SOURCE, "uint8", (source,), bytes(source))
+            work += await bench.count(encode_bundle((tensor,)))
+        return work + (await self.pictures.work(bench) // self.count if self.pictures.tokens else 0)
 
 
 def checked(request: SubmitRequest) -> SubmitRequest:
@@ -235,11 +263,9 @@ class GenerationTrial(Trial):
         self.work = shared_work = 0  # unknown: only volunteers earn credit by it
         try:
             if not self._short:
-                self.work = await bench.count(prompt_bundle([0] * (prompts.total // prompts.count)))
+                self.work = await prompts.work(bench)
                 shared = len(prompts.common) if prompts.count > 1 else 0
                 shared_work = shared and await bench.count(prompt_bundle([0] * shared))
-                if prompts.pictures.tokens:
-                    self.work += await prompts.pictures.work(bench) // prompts.count
             encoder_bytes = await self._try_pictures()
             self.findings = found = await self._short_trial() or await self._recall_or_run()
             bench.usage |= Usage(encoder_bytes, 0, 0)
@@ -329,7 +355,7 @@ class GenerationTrial(Trial):
         count = min(trial_tokens(bench.options.weights_bytes), max(1, text // 2))
         steps = min(GROUP_TOKENS, count)
         if earlier is not None:
-            whole = await bench.measure(self._text(text, steps))
+            whole = await bench.measure(prompts.unit(text - steps, steps))
             pace = earlier.pace._replace(token_us=whole.cpu_us / text)
             return earlier._replace(pace=pace, longest_text=text)
         found, read_bytes = await self._check(text, count, steps)
@@ -340,22 +366,19 @@ class GenerationTrial(Trial):
             prompts.needs += (IN_PLACE,) if is_short else needs
         return found
 
-    def _text(self, length: int, steps: int) -> bytes:
-        """Return a unit that reaches a text of this ``length`` by generating ``steps`` tokens."""
-        return prompt_bundle(np.resize(self.prompts.tokens, length - steps).tolist(), steps)
-
     async def _check(self, text: int, count: int, steps: int) -> tuple[Findings, int]:
         """Read a text, generate ``count`` tokens alone and ``steps`` in a group, and compare them.
 
         Returns:
             The findings, and the peak memory after the text alone.
         """
-        bench, beginning = self._bench, self.prompts.tokens[:count]
-        short, long = prompt_bundle(beginning, count), self._text(text, steps)
+        bench, prompts = self._bench, self.prompts
+        beginning = min(count, len(prompts.source) + len(prompts.tokens))
+        short, long = prompts.unit(beginning, count), prompts.unit(text - steps, steps)
         whole = await bench.measure(long)
         read_bytes = bench.usage.memory_bytes
         # Run the group while the child still has the long prompt's cache.
-        group = [long, prompt_bundle(beginning, steps)]
+        group = [long, prompts.unit(beginning, steps)]
         grouped = await self._together(group) if drafts(self._request) else {}
         generated = await bench.measure(short)
         pace = Pace(whole.cpu_us / text, generated.cpu_us / count, bench.options.weights_bytes)
@@ -423,8 +446,8 @@ class GenerationTrial(Trial):
     def _error(self, problem: str, remedy: str) -> P2pfleetError:
         prompts = self.prompts
         return P2pfleetError(
-            f"The prompt {prompts.name} ({len(prompts.tokens):,} tokens, {prompts.longest_text:,} "
-            f"with its answer) cannot be run: {problem}.",
+            f"The prompt {prompts.name} ({len(prompts.source + prompts.tokens):,} tokens, "
+            f"{prompts.longest_text:,} with its answer) cannot be run: {problem}.",
             remedy,
         )
 
