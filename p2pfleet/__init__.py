@@ -16,7 +16,7 @@ _API = (
     "SGD", "Adam", "Classification", "Client", "Fitted", "Job", "JobWarning", "P2pfleetError",
     "Progress", "PublishedJob", "Round", "Terms", "TrioClient", "TrioJob", "UnitFailed",
     "UnitResult", "Completion", "ErrorBound", "MapFutures", "as_completed", "fit_here",
-    "open_client", "Segment", "Transcript", "Recording",
+    "open_client", "Segment", "Transcript", "Recording", "Entity", "Entities",
 )  # fmt: skip
 
 

@@ -14,6 +14,12 @@ from p2pfleet.api import (
     Completion as Completion,
 )
 from p2pfleet.api import (
+    Entities as Entities,
+)
+from p2pfleet.api import (
+    Entity as Entity,
+)
+from p2pfleet.api import (
     ErrorBound as ErrorBound,
 )
 from p2pfleet.api import (

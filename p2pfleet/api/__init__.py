@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from p2pfleet.api.fit import fit_here
     from p2pfleet.api.job import JobWarning, Progress, TrioJob, UnitResult
     from p2pfleet.api.pending import MapFutures
-    from p2pfleet.api.tasks import Classification, Segment, Transcript
+    from p2pfleet.api.tasks import Classification, Entities, Entity, Segment, Transcript
     from p2pfleet.api.terms import Terms
     from p2pfleet.api.trio_client import Job, TrioClient, open_client
     from p2pfleet.core.errors import P2pfleetError
@@ -30,6 +30,8 @@ __all__ = [
     "Classification",
     "Client",
     "Completion",
+    "Entities",
+    "Entity",
     "ErrorBound",
     "Fitted",
     "Job",
@@ -57,7 +59,7 @@ _MODULES = {
     ".fit": ("fit_here",),
     ".job": ("JobWarning", "Progress", "TrioJob", "UnitResult"),
     ".pending": ("MapFutures",),
-    ".tasks": ("Classification", "Recording", "Segment", "Transcript"),
+    ".tasks": ("Classification", "Entities", "Entity", "Recording", "Segment", "Transcript"),
     ".completions": ("Completion",),
     ".terms": ("Terms",),
     ".errors": ("UnitFailed",),

@@ -26,9 +26,11 @@ from p2pfleet.api.status import Status
 from p2pfleet.api.tasks import (
     Batches,
     Classification,
+    Entities,
     Transcript,
     classifications,
     embeddings,
+    entities_by_text,
     numbers,
     segments,
 )
@@ -44,6 +46,7 @@ from p2pfleet.publishing.records.keywords import merged, request_from
 from p2pfleet.tables.inputs import Array
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
+from p2pfleet.tasks.entities import FindEntities
 from p2pfleet.tasks.generate import Generate
 from p2pfleet.tasks.rerank import Rerank
 from p2pfleet.tasks.task import Task
@@ -246,6 +249,63 @@ class TaskMethods:
                 be read, or no volunteer joined in time.
         """
         return self._run_task(Classify, items, locals(), lambda rows: classifications(rows, chunk))
+
+    @_task_method
+    def entities(
+        self,
+        model: str | os.PathLike[str],
+        texts: Items,
+        *,
+        column: str | None = None,
+        aggregation: str = "first",
+        max_tokens: int | None = None,
+        chunk_overlap: int | None = None,
+        pages: str | int | None = None,
+        sheet: str | None = None,
+        header: int | str | None = None,
+        limit: int | None = None,
+        output: str | os.PathLike[str] | None = None,
+        as_frame: bool = False,
+        install_converter: bool = False,
+        progress: bool | None = None,
+        on_bound: Callable[[ErrorBound], object] | None = None,
+        **terms: Unpack[Terms],
+    ) -> list[Entities]:
+        """Find the named entities in each text with a token classifier.
+
+        After an interruption, the same call computes only the missing rows.
+
+        Args:
+            model: An ONNX file, a model folder, or ``"hf:org/name"``.
+            texts: Strings, a DataFrame or Arrow table, or the path of a table or of a folder of
+                ``.txt`` or PDF files, whose pages each count as a text.
+            column: A table's column of texts. The default is the only plausible one.
+            aggregation: ``"first"`` labels whole words by their first token, and ``"simple"``
+                labels each token.
+            max_tokens: Read long texts in windows of this many tokens instead of the model's limit.
+            chunk_overlap: The tokens that each window repeats of the one before. The default is a
+                quarter of a window, at most 128.
+            pages: The pages to read of each PDF file, as in ``"3-10"``.
+            sheet: The sheet of an Excel workbook.
+            header: A table's header line from 1, ``"1-2"`` or ``"none"``.
+            limit: Compute only so many rows or files from the start, to try the task.
+            output: Also write the command's table to this file, with its evidence.
+            as_frame: Return that table as a pandas DataFrame with the input's index.
+            install_converter: Agree to install the converter, to convert or check the model.
+            progress: Show progress on standard error. The default does in terminals and notebooks.
+            on_bound: Called once with the results' :class:`ErrorBound`, before they are returned.
+            **terms: :class:`Terms` that override the client's defaults.
+
+        Returns:
+            One :class:`Entities` per text, in input order. That of a text that is empty or whose
+            unit failed has an ``error``, and a :class:`JobWarning` is issued.
+
+        Raises:
+            UnitFailed: Volunteers could compute none of the texts.
+            P2pfleetError: The model is no token classifier, the input cannot be read, or no
+                volunteer joined in time.
+        """
+        return self._run_task(FindEntities, texts, locals(), entities_by_text)
 
     @_task_method
     def transcribe(

@@ -37,6 +37,7 @@ from p2pfleet.system.nurseries import background
 from p2pfleet.tables.inputs.row_index import taken
 from p2pfleet.tables.outputs.result_rows import FILE, NONE, Rows
 from p2pfleet.tasks.openai_batch import CHOICE, CUSTOM_ID, PROMPT_TOKENS
+from p2pfleet.tasks.pages.split import PAGE
 from p2pfleet.tasks.sound.recordings import SECONDS
 from p2pfleet.tasks.text.chunking import DOCUMENT, END, START
 
@@ -228,7 +229,7 @@ def _read(results: JobResults) -> list[Rows]:
         wanted.add(CUSTOM_ID)
     for rows in results.batches():
         trio.from_thread.check_cancelled()
-        files = {FILE} if rows.files[0] is None else set()  # not a table's column
+        files = {FILE, PAGE} if rows.files[0] is None else set()  # not a table's column
         names = rows.inputs.keys() & (wanted | files)
         # A copy, because the columns of a batch share one buffer.
         inputs = {name: taken(rows.inputs[name], np.arange(len(rows.items))) for name in names}

@@ -13,11 +13,13 @@ import numpy as np
 
 from p2pfleet.api.job import warn_caller
 from p2pfleet.tables.inputs import Array
-from p2pfleet.tables.inputs.row_index import ROW_ERROR, ROW_VALUE
+from p2pfleet.tables.inputs.row_index import ROW_ERROR, ROW_SOURCE, ROW_VALUE
 from p2pfleet.tables.outputs.coverage import ANSWERED, FAULTY, MISSING, Coverage
 from p2pfleet.tables.outputs.output_guard import OutputGuard
 from p2pfleet.tables.outputs.result_rows import FILE, NONE, Rows
+from p2pfleet.tasks.entities.spans import COLUMNS
 from p2pfleet.tasks.openai_batch import CHOICE, CUSTOM_ID
+from p2pfleet.tasks.pages.split import PAGE
 from p2pfleet.tasks.sound import windows
 from p2pfleet.tasks.sound.recordings import Recording, listen_warnings, recordings
 from p2pfleet.tasks.text.chunking import DOCUMENT, END, START
@@ -60,6 +62,39 @@ class Classification:
     def score(self) -> float | None:
         """The probability of the best label, or ``None`` if the row has no result."""
         return self.scores[0] if self.scores else None
+
+
+@dataclass(frozen=True, slots=True)
+class Entity:
+    """A name, or another labelled part of a text.
+
+    Attributes:
+        text: Its characters, which are ``original[start:end]``.
+        label: Its type, such as ``"PER"``, without a prefix like ``B-``.
+        score: The mean probability of its words' labels.
+        start: The offset of its first character.
+        end: The offset after its last one.
+    """
+
+    text: str
+    label: str
+    score: float
+    start: int
+    end: int
+
+
+class Entities(list[Entity]):
+    """The entities of one text, in the order of their offsets.
+
+    Attributes:
+        error: Why the text has no result; otherwise ``None``.
+        file: The file's name, if the input was a folder or a list of ``Path`` objects.
+        page: The page of a PDF file, from 1.
+    """
+
+    error: str | None = None
+    file: str | None = None
+    page: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,7 +164,7 @@ def documents(batches: Batches, task: object) -> list[int] | None:
     """Return the input row of each result, if an input row can have several."""
     if _is_sound(batches):
         return [one for (one,) in cells(batches, windows.RECORDING)]
-    if getattr(task, "chunk", False):
+    if getattr(task, "chunk", False) or ROW_SOURCE in batches[0].values:
         return list(input_cells(batches, DOCUMENT))
     if ROW_VALUE in batches[0].values:  # of generate
         rows = prompt_rows(batches, getattr(task, "n", 1))
@@ -192,6 +227,19 @@ def embeddings(batches: Batches, chunk: bool = False) -> Array:
     for (field, _), column in zip(fields, _SPAN, strict=True):
         found[field] = [value or 0 for value in input_cells(batches, column)]
     return found
+
+
+def entities_by_text(batches: Batches) -> list[Entities]:
+    """Return the entities of each input row."""
+    places = zip(*(input_cells(batches, name) for name in (DOCUMENT, FILE, PAGE)), strict=True)
+    rows = zip(places, cells(batches, ROW_ERROR, *COLUMNS), strict=True)
+    texts: dict[int, Entities] = {}
+    for (document, file, page), (error, *entity) in rows:
+        found = texts.setdefault(document, Entities())
+        found.error, found.file, found.page = error, file, page
+        if entity[0] is not None:
+            found.append(Entity(*entity))
+    return list(texts.values())
 
 
 def classifications(batches: Batches, chunk: bool = False) -> list[Classification]:

@@ -278,6 +278,7 @@ class TrioClient:
     embed = asynchronous(TaskMethods.embed)
     classify = asynchronous(TaskMethods.classify)
     transcribe = asynchronous(TaskMethods.transcribe)
+    entities = asynchronous(TaskMethods.entities)
     rerank = asynchronous(TaskMethods.rerank)
     generate = asynchronous(TaskMethods.generate)
 

@@ -16,11 +16,13 @@ class Kind(NamedTuple):
     example: str
 
 
+TOKEN_CLASSIFIER = "token classifier"  # noqa: S105
 KINDS = {
     "text encoder": Kind("embed", "sentence-transformers/all-MiniLM-L6-v2"),
     "text classifier": Kind(
         "classify or rerank", "distilbert/distilbert-base-uncased-finetuned-sst-2-english"
     ),
+    TOKEN_CLASSIFIER: Kind("entities", "dslim/bert-base-NER"),
     "reranker": Kind("rerank", "cross-encoder/ms-marco-MiniLM-L6-v2"),
     "picture classifier": Kind("classify or embed", "microsoft/resnet-50"),
     "picture encoder": Kind("embed", "google/siglip2-base-patch16-224"),
@@ -42,6 +44,7 @@ _EXTRACTORS = (None, "Wav2Vec2FeatureExtractor", "ASTFeatureExtractor")
 _OF_SOUND = ["sound classifier", "sound encoder"]
 _BY_NAME = {
     "ForSequenceClassification": ["text classifier"],
+    "ForTokenClassification": [TOKEN_CLASSIFIER],
     "ForImageClassification": ["picture classifier", "picture encoder"],
     "ForAudioClassification": _OF_SOUND,
     "WhisperForConditionalGeneration": ["speech recogniser"],
@@ -52,7 +55,7 @@ _WITHOUT_HEAD = ("Model", "ForMaskedLM", "ForPreTraining")
 _PURPOSES = {
     "For(CTC|TDT|RNNT)$|ASR|Asr|Transcribe|Speech(2|To)Text|SpeechEncoderDecoder|GraniteSpeech"
     "|^(Moonshine|Canary)": RECOGNISER,
-    "ForTokenClassification$": "a model that labels each token, as for named entities",
+    "ForTokenClassification$": f"a {TOKEN_CLASSIFIER}",
     "ForQuestionAnswering$": "a model for question answering",
     "ObjectDetection$": "an object detector",
     "Segmentation$": "a model that segments pictures",
@@ -148,7 +151,7 @@ def tower_config(config: Any, kind: str) -> dict[str, Any]:
 
 
 def purpose(name: str, config: Any) -> str:
-    """Say what a model is, if it is made for something that no task does with it."""
+    """Say what a model is, if its name shows that most tasks cannot use it."""
     for pattern, what in _PURPOSES.items():
         if re.search(pattern, name):
             return what
@@ -166,6 +169,10 @@ def no_task(name: str, config: Any) -> Unsupported:
     what = purpose(name, config)
     if what == RECOGNISER:
         return Unsupported(f"it is {what} ({name:.80}), but transcribe supports only Whisper")
+    if what == f"a {TOKEN_CLASSIFIER}":
+        return Unsupported(
+            f"it is {what} ({name:.80}). Only entities takes those, if their only input is text"
+        )
     if what == f"an {SEQ2SEQ}":
         return Unsupported(
             f"it is {what} ({name:.80}). Only generate takes those: T5, BART, Marian and NLLB, "

@@ -169,7 +169,7 @@ class Checkpoint:
         if self.adapter is None or "config.json" in self.adapter.repository.files:
             return False
         saved = self.adapter.config.get("modules_to_save")
-        return bool(saved) or self.adapter.config.get("task_type") == "SEQ_CLS"
+        return bool(saved) or self.adapter.config.get("task_type") in ("SEQ_CLS", "TOKEN_CLS")
 
     def _has_template(self) -> bool:
         in_config = self._read("tokenizer_config.json").get("chat_template")
@@ -323,7 +323,8 @@ def check_published(repository: Repository, file: str, wanted: Sequence[str]) ->
         elif what := purpose(architecture(config), config):
             # An export of a model's encoder alone keeps the whole model's configuration.
             may_encode = not is_original or "modules.json" in files or what == RECOGNISER
-            if not (may_encode and "text encoder" in wanted):
+            is_wanted = what in map(with_article, wanted)
+            if not (is_wanted or (may_encode and "text encoder" in wanted)):
                 reason = no_task(architecture(config), config).reason
         elif is_original and not wanted[1:] and (kind := Checkpoint(repository).kind) != wanted[0]:
             reason = f"it is a {kind}, not a {wanted[0]}"

@@ -266,6 +266,23 @@ def text_classifier(source: Path, target: Path, probes: Mapping[str, Any]) -> li
     return checks
 
 
+def token_classifier(source: Path, target: Path, probes: Mapping[str, Any]) -> list[Check]:
+    """Convert a model that labels each token. The logits of each probe's first window count."""
+    model = load(transformers.AutoModelForTokenClassification, source)
+    tokenizer = tokenizer_of(source, target)
+    tokenizer.truncation_side = "right"
+    # RoBERTa's first two positions are reserved.
+    positions = getattr(model.config, "max_position_embeddings", probes["longest"]) - 2
+    limit = min(tokenizer.model_max_length, positions, probes["longest"])
+    options = {"truncation": True, "max_length": limit, "return_tensors": "pt"}
+    rows = (tokenizer(text, **options) for text in probes["texts"].values())
+    values = [model(**row).logits.flatten().tolist() for row in rows]
+    if not probes.get("record_only"):
+        export_text(model, tokenizer, "logits", target)
+    check = {"task": "entities", "probes": "texts", "options": {"max_tokens": limit}}
+    return [check | {"values": values}]
+
+
 def state_padding(source: Path, target: Path) -> None:
     """Name the padding token of a classifier on a decoder, which reads the token before it.
 
@@ -392,6 +409,7 @@ def main(kind: str, source: Path, target: Path, probes: Path) -> None:
         convert = {
             "text encoder": text_encoder,
             "text classifier": text_classifier,
+            "token classifier": token_classifier,
             "reranker": reranker,
         }
         checks = convert[kind](source, target, given)

@@ -10,7 +10,7 @@ from functools import cache
 from itertools import islice
 from math import inf
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -26,9 +26,13 @@ from p2pfleet.sandbox.inside.units import ModelError
 from p2pfleet.tables.inputs import Array, arrays_from_bundle
 from p2pfleet.tables.inputs.bundle_file import read_bundles
 from p2pfleet.tables.inputs.row_index import read_row_index
+from p2pfleet.tasks.entities import FindEntities
 from p2pfleet.tasks.task import prepare_task, task_class, task_results
 from p2pfleet.tasks.text.encoder import USUAL_TOKENS
 from p2pfleet.tasks.transcribe.graph_format import HEADER
+
+if TYPE_CHECKING:
+    from p2pfleet.tasks.graph import Graph, Value
 
 TOLERANCE = 1e-3
 """The largest relative difference of two vectors, scores or probabilities."""
@@ -70,6 +74,13 @@ _GAP = 2e-3
 
 class Mismatch(Exception):
     """The converted model gives another result than its library; the message says where."""
+
+
+class _TokenLogits(FindEntities):
+    """Returns logits. In a probe without names, any model's best labels would be the same."""
+
+    def token_values(self, graph: Graph, logits: Value, labels: int) -> tuple[str, np.dtype[Any]]:
+        return graph.cast(logits.name), np.dtype(np.float32)
 
 
 def write_probes(path: Path, **settings: object) -> None:
@@ -174,7 +185,8 @@ def run_task(
     """
     if check["probes"] == "pairs":
         rows = [tuple(row) for row in rows]
-    task = task_class(check["task"])(**check.get("options", {}))
+    kind = _TokenLogits if check["task"] == FindEntities.kind else task_class(check["task"])
+    task = kind(**check.get("options", {}))
     files = prepare_task(task, model, rows, folder)
     loaded = LoadedModel(files.model, files.decoding)
     units = [arrays_from_bundle(bundle, UNLIMITED) for _, bundle in read_bundles(files.inputs)]
@@ -182,10 +194,14 @@ def run_task(
     for indexed in read_row_index(files.rows):
         about = indexed.task or {}
         results = task_results(about)
-        places = (one.to_pylist() for one in (indexed.units, indexed.offsets, indexed.errors))
-        for unit, offset, error in zip(*places, strict=True):
+        columns = indexed.units, indexed.offsets, indexed.errors, indexed.data
+        for unit, offset, error, data in zip(*(one.to_pylist() for one in columns), strict=True):
             if error is not None:
                 yield about, {}, error
+            elif results.ragged:
+                if data:  # a text's first window, here without its padding
+                    found = outputs(unit)[results.output][offset]
+                    yield about, units[unit], np.trim_zeros(found, "b")
             elif files.decoding:
                 yield about, units[unit], loaded.run
             elif TIED_CHOICES in outputs(unit):

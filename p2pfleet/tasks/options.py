@@ -173,6 +173,21 @@ class RerankOptions(TaskOptions):
 
 
 @dataclass(frozen=True, kw_only=True)
+class EntityOptions(TaskOptions):
+    column: Column = None
+    pages: Pages = None
+    aggregation: Annotated[str, Option(
+        RESULTS, "Label whole words by their first token (default), or label each token.",
+        choices=("first", "simple"))] = "first"
+    max_tokens: Annotated[int | None, Option(
+        FOR_TEXT, "Read long texts in windows of N tokens (default: the model's limit).", "N",
+        check_count)] = None
+    chunk_overlap: Annotated[int | None, Option(
+        FOR_TEXT, "Begin each window with the last N tokens of the one before (default: a quarter "
+        "of a window, at most 128).", "N", check_count)] = None
+
+
+@dataclass(frozen=True, kw_only=True)
 class TranscribeOptions(TaskOptions):
     column: Column = None
     language: Annotated[str | None, Option(

@@ -39,6 +39,22 @@ classify = task_command(
     options.ClassifyOptions,
 )
 
+entities = task_command(
+    "entities",
+    "entities.csv",
+    """Find the names of people, places and the like in INPUTS.
+
+    MODEL is a token classifier: hf:ORG/NAME, a model folder, or an ONNX file with its
+    tokenizer.json and config.json. INPUTS are a table (CSV, TSV, JSONL, Parquet, Excel), a text
+    file with one text per line, or folders of texts or PDF files. The output has a row for each
+    entity, with its text, label, score and offsets, and an empty one for a text without entities.
+
+    \b
+    p2pfleet entities hf:dslim/bert-base-NER articles.csv --column text --local
+    """,
+    options.EntityOptions,
+)
+
 transcribe = task_command(
     "transcribe",
     "transcripts.csv",

@@ -394,7 +394,7 @@ class JobResults:
             record = Record.read(self._data_dir / SUBMITTED, self._job)
             indexes = list(self._indexes(record))
             index, task = indexes[0].row_index, indexes[0].task
-            self.noun = "window" if task and task.splits else "row"
+            self.noun = "window" if task and task.splits and not task.ragged else "row"
             inputs = replace(inputs, row_index=index, task=task, indexes=indexes)
             return self._restricted(inputs) if record and record.usage else inputs
         elif noted.request.get("rows") if noted.request else not names:

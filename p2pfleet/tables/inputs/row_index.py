@@ -88,7 +88,7 @@ class OutputRows:
 
     Attributes:
         values: Each row's output, as float32 [rows, width] with NaN in the rows that have no
-            result. Outputs that are ``whole`` differ in length, so they are an array of arrays.
+            result. Outputs that are ``whole`` or ``ragged`` are an array of arrays.
         answered: Which rows have a result.
         data: Each row's ``ROW_DATA``.
         second: The task's second output, like ``values``, if the job has it.
@@ -123,6 +123,8 @@ class TaskResults:
         second: Another output that ``columns`` gets if there is one.
         splits: A row gives any number of rows of results, which have a ``ROW_SOURCE``. A row
             without a result must give one, and files show it as it is.
+        ragged: The length of a row of the output differs between units. ``columns`` gets whole
+            batches of the row index, so it can combine rows that were added together.
         not_finite: The error of a row whose output is NaN or infinite.
         table_format: The format of the table that is saved beside a results folder.
         write_subtitles: For a transcript, its function of that name.
@@ -136,6 +138,7 @@ class TaskResults:
     json_lines: Callable[[Iterable[Mapping[str, Any]], int], Iterable[object]] | None = None
     second: str = ""
     splits: bool = False
+    ragged: bool = False
     not_finite: str = NOT_FINITE
     table_format: str = "csv"
     write_subtitles: Callable[..., int] | None = None

@@ -17,7 +17,10 @@ _ODD_ONE_IN = 20
 
 
 def task_misfits(
-    shapes: Mapping[int, Sequence[int]], rows: Mapping[int, int], width: int | None
+    shapes: Mapping[int, Sequence[int]],
+    rows: Mapping[int, int],
+    width: int | None,
+    ragged: bool = False,
 ) -> dict[int, str]:
     """Return why units of ``embed`` or ``classify`` do not have one vector for each row.
 
@@ -25,6 +28,7 @@ def task_misfits(
         shapes: The shape of each finished unit's output.
         rows: The number of input rows in each of them.
         width: The length of a vector; by default that in most units.
+        ragged: Each unit may have its own length.
     """
     matrices = [shape for shape in shapes.values() if len(shape) == 2]
     if width is None and matrices:
@@ -43,7 +47,7 @@ def task_misfits(
         unit: f"{MALFORMED}: it has the shape {list(shape)} instead of [{rows[unit]}, {width}]"
         for unit, shape in shapes.items()
         if len(shape) != 2
-        or shape[1] != width
+        or (shape[1] != width and not ragged)
         or shape[0] < rows[unit]
         or (shape[0] > rows[unit] and not is_padded(shape[0], rows[unit]))
     }

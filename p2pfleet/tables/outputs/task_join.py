@@ -75,7 +75,7 @@ class TaskJoin(Join):
             return
         rows = self._input_rows[output.items]
         wanted = dict(zip(output.items.tolist(), rows.tolist(), strict=True))
-        misfits = task_misfits(dict(output.own_shapes()), wanted, task.width)
+        misfits = task_misfits(dict(output.own_shapes()), wanted, task.width, task.ragged)
         if len(misfits) < len(wanted):
             self._reject(misfits)
             return
@@ -113,9 +113,10 @@ class TaskJoin(Join):
         doubts, answered = Counter[str | None](), 0
         for part in self.job.parts:
             for batch in part.rows():
-                for start in range(0, len(batch.units), limit):
+                step = len(batch.units) if self.task.ragged else limit
+                for start in range(0, len(batch.units), step):
                     rows = self._rows(
-                        part.task or self.task, batch.slice(start, limit), number + start
+                        part.task or self.task, batch.slice(start, step), number + start
                     )
                     if self.task.doubts:
                         doubts.update(rows.values[ROW_DOUBT])
@@ -164,7 +165,9 @@ class TaskJoin(Join):
         task, answered = self.task, self.done[items]
         values = self._values(task.output, items, offsets)
         second = self._values(task.second, items, offsets) if task.second in self.outputs else None
-        if not task.whole:  # tokens are integers, and the task checks their probabilities
+        if task.ragged:
+            answered &= np.array([np.isfinite(one).all() for one in values], bool)
+        elif not task.whole:  # tokens are integers, and the task checks their probabilities
             for one in (values,) if second is None else (values, second):
                 answered &= np.isfinite(one).all(axis=1)
             values[~answered] = np.nan
@@ -175,10 +178,11 @@ class TaskJoin(Join):
         if output is None:
             return np.full((len(items), self.task.width or 0), np.nan, _FLOAT)
         cells = output.read(items, offsets, done, self.task.whole)
-        if self.task.whole:
+        if self.task.whole or self.task.ragged:
             sizes = np.zeros(len(items), np.int64)
             sizes[done] = cells.shapes.prod(axis=1)
-            return np.fromiter(np.split(cells.elements, sizes.cumsum()), object, len(items))
+            elements = cells.elements if self.task.whole else _floats(cells.elements)
+            return np.fromiter(np.split(elements, sizes.cumsum()), object, len(items))
         values = np.full((len(items), output.shapes[0, 1]), np.nan, _FLOAT)
         values[done] = _floats(cells.elements).reshape(len(cells.shapes), values.shape[1])
         return values

@@ -34,11 +34,7 @@ def split_documents(
             f"the prefix leaves no room for text within {encoder.limit} tokens.",
             f"Shorten it, or raise {option('max_tokens')}.",
         )
-    if 2 * overlap > room:
-        raise usage_error(
-            f"{option('chunk_overlap')} is {overlap}, but a chunk has only {room} tokens.",
-            f"Give {room // 2} or less.",
-        )
+    check_overlap(overlap, room)
     first = 0
     for batch in batches:
         rows: list[tuple[int, int | None, int | None, str | BadItem]] = []
@@ -63,6 +59,15 @@ def split_documents(
             carried = expanded(batch.columns.drop_columns(batch.read), places, columns)
             yield replace(batch, items=list(items), columns=carried, numbers=numbers)
         first += len(batch.items)
+
+
+def check_overlap(overlap: int, room: int) -> None:
+    """Raise :class:`P2pfleetError` if ``overlap`` is over half of a chunk's ``room`` for text."""
+    if 2 * overlap > room:
+        raise usage_error(
+            f"{option('chunk_overlap')} is {overlap}, but a chunk has only {room} tokens.",
+            f"Give {room // 2} or less.",
+        )
 
 
 def _spans(text: str, encoder: TextEncoder, room: int, overlap: int) -> list[tuple[int, int]]:
