@@ -18,6 +18,7 @@ from p2pfleet.convert.architectures import (
     RECOGNISER,
     SEEING_TYPES,
     SEQ2SEQ,
+    TOKEN_CLASSIFIER,
     TOWERS,
     adapted_architecture,
     architecture,
@@ -234,6 +235,9 @@ class Checkpoint:
 
     def _check_files(self) -> None:
         kind, config = self.kind, self._read("config.json")
+        if kind == TOKEN_CLASSIFIER and self.has_new_head:
+            advice = "Save the trained model's config.json, with id2label, beside the adapter."
+            raise Unsupported("the adapter does not name the labels that it has learnt", advice)
         needs_steps = kind.startswith(("picture", "sound", "speech"))
         if needs_steps and not self._steps() and "architecture" not in config:
             raise Unsupported("it has no preprocessor_config.json", RESTORE)

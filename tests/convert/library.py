@@ -38,6 +38,33 @@ def text_labels(model, rows):
     return transformers.pipeline("text-classification", model)(rows, truncation=True)
 
 
+def entities(model, rows):
+    pipeline = transformers.pipeline("ner", model, aggregation_strategy="first", stride=128)
+    keys = "start", "end", "entity_group"
+    return [[[*map(one.get, keys), float(one["score"])] for one in row] for row in pipeline(rows)]
+
+
+def build_and_tag(_, rows):
+    """Save a tiny token classifier of each type, with a published tokenizer, and find entities."""
+    found = {}
+    for kind, (tokenizer, texts) in rows.items():
+        torch.manual_seed(0)
+        words = transformers.AutoTokenizer.from_pretrained(tokenizer)
+        sizes = {"hidden_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+        if kind == "deberta-v2":
+            sizes |= {"relative_attention": True, "pos_att_type": ["p2c", "c2p"]}
+            sizes |= {"position_buckets": 256, "position_biased_input": False}
+        config = transformers.AutoConfig.for_model(
+            kind, vocab_size=len(words), initializer_range=0.3, max_position_embeddings=514,
+            id2label=dict(enumerate(["O", "B-X", "I-X", "Y"])), pad_token_id=words.pad_token_id,
+            **sizes,
+        )  # fmt: skip
+        transformers.AutoModelForTokenClassification.from_config(config).save_pretrained(kind)
+        words.save_pretrained(kind)
+        found[kind] = entities(kind, texts)
+    return found
+
+
 def picture_labels(model, rows):
     """For a timm model, transformers calls timm and its preprocessing."""
     return [best for best, *_ in transformers.pipeline("image-classification", model)(rows)]

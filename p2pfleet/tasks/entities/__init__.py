@@ -82,11 +82,6 @@ def _token_logits(graph: Graph, job: JobBuilder) -> tuple[Value, list[str]]:
             "If it is a token classifier, put its config.json with id2label beside it.",
         )
     labels = class_labels(graph, job.model, logits, job.notes)
-    if job.model.has_new_head:
-        raise usage_error(
-            f"the adapter {graph.name} does not name the labels that it has learnt.",
-            "Save its config.json with id2label beside it: model.config.save_pretrained(folder).",
-        )
     if OUTSIDE not in labels:
         job.assumptions.append(
             f"{graph.name} has no label {OUTSIDE!r} for words outside entities, so every word "
