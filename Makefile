@@ -283,7 +283,7 @@ COMPILE := $(UV) pip compile --quiet --universal --python-version $(VERSION) --f
     --generate-hashes --no-emit-index-url --no-header $(if $(UPGRADE),--upgrade)
 
 lock: $(VENV)/.tools
-	$(COMPILE) pyproject.toml --extra models -o requirements/release.txt
+	$(COMPILE) pyproject.toml --extra models --extra train -o requirements/release.txt
 	$(COMPILE) --group build -o requirements/build.txt
 	$(COMPILE) pyproject.toml --extra models --group dev -c requirements/release.txt \
 	    -c requirements/build.txt -o requirements/dev.txt

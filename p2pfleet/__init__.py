@@ -17,6 +17,7 @@ _API = (
     "Progress", "PublishedJob", "Round", "Terms", "TrioClient", "TrioJob", "UnitFailed",
     "UnitResult", "Completion", "ErrorBound", "MapFutures", "as_completed", "fit_here",
     "open_client", "Segment", "Transcript", "Recording", "Entity", "Entities",
+    "Trained", "ClassScore",
 )  # fmt: skip
 
 

@@ -7,6 +7,7 @@ from p2pfleet.api import (
 from p2pfleet.api import (
     Classification as Classification,
 )
+from p2pfleet.api import ClassScore as ClassScore
 from p2pfleet.api import (
     Client as Client,
 )
@@ -52,6 +53,7 @@ from p2pfleet.api import (
 from p2pfleet.api import (
     Terms as Terms,
 )
+from p2pfleet.api import Trained as Trained
 from p2pfleet.api import (
     TrioClient as TrioClient,
 )

@@ -24,6 +24,7 @@ PACKAGES = {
         "soxr": "soxr",
         "tokenizers": "tokenizers",
     },
+    "train": {"sklearn": "scikit-learn"},
     "sklearn": {"sklearn": "scikit-learn", "skl2onnx": "skl2onnx"},
     "torch": {"torch": "torch", "onnx": "onnx", "onnxscript": "onnxscript"},
 }

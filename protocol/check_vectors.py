@@ -204,7 +204,7 @@ def offers(case: dict[str, Any]) -> Iterator[Any]:
     operators = {False: [], None: ["contrib_ops"], True: ["all_contrib_ops", "contrib_ops"]}
     always = ["batches", "drafts", "full_optimization", "generation", "many_tensors", "weights"]
     always += ["few_logits", "long_rope", "masks", "masks_2", "prompt_batches", "unit_decoding"]
-    always += ["float_products", "in_place", "pictures", "states", "unfused"]
+    always += ["float_products", "in_place", "pictures", "sources", "states", "unfused"]
     states = ["state_ops"] if operators[case["contrib_ops"]] else []
     accepts = sorted([*operators[case["contrib_ops"]], *always, *states])
     yield accepts, case["accepts"]

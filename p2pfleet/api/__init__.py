@@ -22,11 +22,13 @@ if TYPE_CHECKING:
     from p2pfleet.core.errors import P2pfleetError
     from p2pfleet.evidence.error_bound import ErrorBound
     from p2pfleet.tasks.sound.recordings import Recording
+    from p2pfleet.tasks.train.head import ClassScore, Trained
     from p2pfleet.training import SGD, Adam, Fitted, Round
 
 __all__ = [
     "SGD",
     "Adam",
+    "ClassScore",
     "Classification",
     "Client",
     "Completion",
@@ -44,6 +46,7 @@ __all__ = [
     "Round",
     "Segment",
     "Terms",
+    "Trained",
     "Transcript",
     "TrioClient",
     "TrioJob",
@@ -66,6 +69,7 @@ _MODULES = {
     ".trio_client": ("Job", "TrioClient", "open_client"),
     "..core.errors": ("P2pfleetError",),
     "..evidence.error_bound": ("ErrorBound",),
+    "..tasks.train.head": ("ClassScore", "Trained"),
     "..training": ("SGD", "Adam", "Fitted", "Round"),
 }
 

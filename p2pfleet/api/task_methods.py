@@ -48,8 +48,11 @@ from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
 from p2pfleet.tasks.entities import FindEntities
 from p2pfleet.tasks.generate import Generate
+from p2pfleet.tasks.options import TaskOptions
 from p2pfleet.tasks.rerank import Rerank
 from p2pfleet.tasks.task import Task
+from p2pfleet.tasks.train import Train
+from p2pfleet.tasks.train.head import Trained
 from p2pfleet.tasks.transcribe import Transcribe
 
 
@@ -64,7 +67,8 @@ Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
 Usual = TypeVar("Usual", covariant=True)  # noqa: PLC0105
 Frame = TypeVar("Frame", covariant=True)  # noqa: PLC0105
-Reader = Callable[[Batches], Result]
+Reader = Callable[[Batches], Result] | None
+"""Makes a method's result from the rows; with ``None``, the task's ``conclude`` does."""
 
 
 class TaskMethod(Protocol[Arguments, Usual, Frame]):
@@ -534,6 +538,64 @@ class TaskMethods:
             Generate, prompts, locals(), lambda rows: completions(rows, schema, choices, n)
         )
 
+    @_task_method
+    def train(
+        self,
+        model: str | os.PathLike[str],
+        rows: Items,
+        *,
+        output: str | os.PathLike[str] | None = None,
+        column: str | None = None,
+        label: str | None = None,
+        number: bool = False,
+        pooling: str | None = None,
+        max_tokens: int | None = None,
+        prefix: str = "",
+        prompt_name: str | None = None,
+        sheet: str | None = None,
+        header: int | str | None = None,
+        limit: int | None = None,
+        install_converter: bool = False,
+        progress: bool | None = None,
+        on_bound: Callable[[ErrorBound], object] | None = None,
+        **terms: Unpack[Terms],
+    ) -> Trained:
+        """Make a model for :meth:`classify` from labelled texts or pictures.
+
+        Volunteers compute each row's vector, and this machine fits a linear head on those.
+        With more labels, the same call computes only the new rows.
+
+        Args:
+            model: An encoder, as for :meth:`embed`.
+            rows: A DataFrame, an Arrow table, a list of dicts or the path of a table; or a folder
+                with a folder of files for each class. A row without a label is left out.
+            output: The folder of the new model. It is required. The rows' vectors and their
+                evidence are written beside it, to ``FOLDER-vectors.parquet``.
+            column: A table's column of texts or pictures. The default is the only plausible one.
+            label: Its column of labels.
+            number: The labels are numbers to predict, and not classes.
+            pooling: As for :meth:`embed`. The new model keeps it, like the next three.
+            max_tokens: Truncate texts to this many tokens instead of the model's limit.
+            prefix: Text to put before each text, such as ``"query: "`` for E5 models.
+            prompt_name: The model's prompt to use instead.
+            sheet: The sheet of an Excel workbook.
+            header: A table's header line from 1, ``"1-2"`` or ``"none"``.
+            limit: Compute only so many rows or files from the start, to try the task.
+            install_converter: Agree to install the converter, to convert or check the model.
+            progress: Show progress on standard error. The default does in terminals and notebooks.
+            on_bound: Called once with the vectors' :class:`ErrorBound`.
+            **terms: :class:`Terms` that override the client's defaults.
+
+        Returns:
+            The model's folder, and its scores on held-out rows.
+
+        Raises:
+            UnitFailed: Volunteers could compute none of the rows.
+            P2pfleetError: The labels are missing or all equal, the model is no encoder, the
+                folder holds something else, or no volunteer joined in time.
+        """
+        return self._run_task(Train, rows, locals(), None)
+
     def _run_task(
         self, task: type[Task], items: Items, given: Mapping[str, Any], read: Reader[Result]
     ) -> Result:
@@ -555,12 +617,13 @@ class TaskCall:
         if given.get("subtitles"):
             check_writable(Path(given["subtitles_dir"]), folder=True)
         self.output: tuple[Path, str | None] | None = None
-        if given["output"] is not None:
+        own = self.task.results_file() if isinstance(self.task, TaskOptions) else None
+        if (results := own or given["output"]) is not None:
             layout = given["sheet"], given["header"], given["limit"]
-            to = task_destination(Path(given["output"]), items, given, *layout)
+            to = task_destination(Path(results), items, given, *layout)
             self.output = to.path, to.form
         self.gpu = bool(given.get("gpu"))
-        self.as_frame = bool(given["as_frame"])
+        self.as_frame = bool(given.get("as_frame"))
         if self.as_frame and find_spec("pandas") is None:
             raise usage_error("as_frame=True needs pandas.", "Install it, or pass output= instead.")
         self.terms = merged(usual, checked_terms(given["terms"]))

@@ -161,6 +161,8 @@ class TaskRows:
 
     def result(self, read: Reader[Any]) -> Any:
         """Return what the method returns. Blocks."""
+        if read is None:
+            return self._asked.task.conclude()
         usual = read(self.batches)  # which also warns, and writes subtitles
         return usual if self._frame is None else self._frame
 

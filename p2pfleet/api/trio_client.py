@@ -279,6 +279,7 @@ class TrioClient:
     classify = asynchronous(TaskMethods.classify)
     transcribe = asynchronous(TaskMethods.transcribe)
     entities = asynchronous(TaskMethods.entities)
+    train = asynchronous(TaskMethods.train)
     rerank = asynchronous(TaskMethods.rerank)
     generate = asynchronous(TaskMethods.generate)
 

@@ -36,6 +36,7 @@ from p2pfleet.models.cached_files import file_sha256, onnx_paths
 from p2pfleet.models.layout import ADAPTER_CONFIG, ADAPTER_WEIGHTS, has_safetensors
 from p2pfleet.models.reading import check_weights
 from p2pfleet.system.files import cache_folder, replace
+from p2pfleet.tasks.class_scores import TRAINING_RECORD
 from p2pfleet.tasks.medium import PICTURE_ENCODER, TEXT_ENCODER
 
 if TYPE_CHECKING:
@@ -118,7 +119,8 @@ def _find(
     else:
         origin = found.repository
         if origin is None or not (origin.revision or has_safetensors(origin)):
-            if task is not None and not _record(found).get("distances"):
+            is_ours = _record(found).get("distances") or found.file(TRAINING_RECORD)
+            if task is not None and not is_ours:
                 report_own_export(found, os.fspath(spec), converter)
         elif not is_usable(found, origin, kinds, converter, run_exporter, tower):
             return convert(origin, kinds, converter, precision, tower)

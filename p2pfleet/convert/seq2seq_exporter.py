@@ -54,7 +54,9 @@ def write_marian_tokenizers(library: Any, target: Path) -> None:
         made.normalizer = normalizers.Sequence(steps)
         made.pre_tokenizer = tokenizers.pre_tokenizers.Metaspace()
         made.decoder = tokenizers.decoders.Metaspace()
-        made.add_special_tokens([*library.all_special_tokens, *library.supported_language_codes])
+        made.add_special_tokens(library.all_special_tokens)
+        codes = library.supported_language_codes
+        made.add_tokens([tokenizers.AddedToken(one, normalized=False) for one in codes])
         end = library.eos_token, made.token_to_id(library.eos_token)
         made.post_processor = tokenizers.processors.TemplateProcessing(f"$A {end[0]}", None, [end])
         made.save(str(target / name))
@@ -71,7 +73,7 @@ def greedy(model: Any, source: list[int], forced: int | None) -> dict[str, Any]:
     model.generation_config = transformers.GenerationConfig(**rules, forced_bos_token_id=forced)
     found = model.generate(
         torch.tensor([source]), max_length=starts + ANSWER_TOKENS, output_logits=True,
-        return_dict_in_generate=True,
+        return_dict_in_generate=True, use_cache=False,
     )  # fmt: skip
     model.generation_config = stated
     text, logits = found.sequences[0].tolist(), torch.cat(found.logits[starts - 1 :]).numpy()

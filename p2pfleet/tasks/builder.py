@@ -181,6 +181,7 @@ class JobBuilder:
         places: Where the rows have their results.
         long_rows: Decides which rows wait for a later pass.
         progress: Takes the number of rows read so far. It raises if the user has cancelled.
+        select: Changes the rows before :meth:`read` loads them.
     """
 
     def __init__(
@@ -202,6 +203,7 @@ class JobBuilder:
         self.assumptions: list[str] = []
         self.decoding: Decoding | None = None
         self.masks = b""
+        self.select: Callable[[Chunk], Chunk] = lambda chunk: chunk
         self.count = self._failed = self._units = 0
         self._input, self._folder, self.progress = rows, folder, progress
         self._onnx, self._sha256, self._link = model.onnx, b"", link
@@ -327,6 +329,7 @@ class JobBuilder:
         chunks = self._input.read(
             columns, self.notes, choose=choose, names=names, warnings=self.warnings
         )
+        chunks = (self.select(one) for one in self._open.enter_context(closing(chunks)))
         for chunk in self._open.enter_context(closing(medium.load(chunks))):
             yield chunk
             if not medium.windowed:

@@ -17,6 +17,10 @@ from p2pfleet.tasks.model_config import interpreting, read_json
 if TYPE_CHECKING:
     from p2pfleet.tasks.graph import Graph, Value
 
+TRAINING_RECORD = "training.json"
+"""Marks a model whose head p2pfleet has fitted."""
+SPREAD = "label_spread"
+"""In a regression model's config.json: about how much its values vary."""
 _PERCH = "inat2024_fsd50k", "ebird2021"
 _LABEL_COLUMNS = (
     ("label",), ("sci_name", "com_name"), ("scientific_name", "common_name"), ("display_name",),
@@ -45,7 +49,8 @@ def class_logits(graph: Graph, sound: bool = False) -> Value:
     ):
         raise usage_error(
             f"{graph.name} gives no score per class: its outputs are {graph.outputs}.",
-            "Use a model for text, image or audio classification, or embed for an encoder.",
+            "Use a model for text, image or audio classification, embed for an encoder, or "
+            "entities for a model that labels each token.",
         )
     return found
 
@@ -58,7 +63,7 @@ def class_labels(graph: Graph, source: ModelSource, logits: Value, notes: list[s
         if isinstance(names, dict):
             names = [names[str(number)] for number in range(len(names))]
         labels = [str(name) for name in names]
-        width = (logits.shape[1] if logits.shape else None) or len(labels)
+        width = (logits.shape[-1] if logits.shape else None) or len(labels)
         width = width or int(config.get("num_labels") or config.get("num_classes") or 0)
     if not width or (labels and len(labels) != width):
         raise usage_error(

@@ -20,9 +20,9 @@ from p2pfleet.extras import require
 from p2pfleet.tables.inputs.formats.table import listed
 from p2pfleet.tables.inputs.row_index import OutputRows, ResultColumns, TaskResults, printable
 from p2pfleet.tasks.builder import JobBuilder
-from p2pfleet.tasks.class_scores import class_labels, class_logits, listed_labels
+from p2pfleet.tasks.class_scores import SPREAD, class_labels, class_logits, listed_labels
 from p2pfleet.tasks.medium import PICTURE_ENCODER, PICTURES, SOUNDS
-from p2pfleet.tasks.model_config import read_json
+from p2pfleet.tasks.model_config import interpreting, read_json
 from p2pfleet.tasks.options import ClassifyOptions
 from p2pfleet.tasks.pages.media import picture_medium, text_medium
 from p2pfleet.tasks.pictures.pixel_range import parse_range
@@ -47,6 +47,7 @@ if TYPE_CHECKING:
 
 OUTPUT = "scores"
 PICTURE_TEMPLATE = "This is a photo of {}."
+_PROBLEMS = (None, "single_label_classification", "multi_label_classification", "regression")
 
 
 @register
@@ -121,7 +122,7 @@ class Classify(ClassifyOptions, Task):
             texts = TextEncoder(graph, job.model, self.max_tokens, prompt, pairs="LongestFirst")
             labels = self._extend(graph, job)
         else:
-            texts = TextEncoder(graph, job.model, self.max_tokens)
+            texts = TextEncoder(graph, job.model, self.max_tokens, default_prompt(job.model))
             labels = self._extend(graph, job)
             _check_single_texts(job, labels)
         self._store(job, labels)
@@ -188,7 +189,8 @@ class Classify(ClassifyOptions, Task):
             return TaskResults(
                 OUTPUT, columns, len(labels), splits=True, not_finite=NOT_FINITE_SOUND
             )
-        return TaskResults(OUTPUT, partial(_best, labels, about.get("top", 1)), len(labels))
+        best = partial(_best, labels, about.get("top", 1), about.get("spread", 1))
+        return TaskResults(OUTPUT, best, len(labels))
 
 
 def _needs_labels(name: str) -> P2pfleetError:
@@ -222,14 +224,14 @@ def _with_pairs(rows: Iterator[Chunk]) -> tuple[Iterator[Chunk], bool]:
     return chain([first], rows), isinstance(item, tuple | list) and len(item) == 2
 
 
-def _best(labels: Sequence[str], top: int, rows: OutputRows) -> ResultColumns:
+def _best(labels: Sequence[str], top: int, spread: float, rows: OutputRows) -> ResultColumns:
     """Rank each row's classes. Equal scores keep the model's order."""
     order = np.argsort(-rows.values, axis=1, kind="stable")
     columns: ResultColumns = {}
     for place, classes in enumerate(order.T[:top], 1):
         suffix = f"_{place}" if place > 1 else ""
         columns[f"label{suffix}"] = [labels[index] for index in classes.tolist()]
-        columns[f"score{suffix}"] = rows.values[np.arange(len(classes)), classes]
+        columns[f"score{suffix}"] = rows.values[np.arange(len(classes)), classes] * spread
     return columns
 
 
@@ -247,22 +249,22 @@ def _extend(
     """
     config, logits = read_json(job.model, "config.json"), class_logits(graph, sound)
     problem = config.get("problem_type")
-    if problem == "regression":
-        raise usage_error(
-            f"{graph.name} is a regression model (problem_type in config.json).",
-            "Run it with submit, or with rerank if it scores pairs of texts.",
-        )
-    if problem not in (None, "single_label_classification", "multi_label_classification"):
+    if problem not in _PROBLEMS:
         raise usage_error(
             f"config.json of {graph.name} has the unknown problem_type {problem!r:.80}.",
-            "Set it to single_label_classification or multi_label_classification.",
+            f"Set it to one of {', '.join(filter(None, _PROBLEMS))}.",
         )
     if names:
         labels = listed_labels(graph, logits, names)
     else:
         labels = class_labels(graph, job.model, logits, job.notes)
     scores = graph.cast(logits.name)
-    if not graph.is_probability(logits.name):
+    if problem == "regression":
+        # Votes have an absolute tolerance, which suits numbers of about the size of 1.
+        with interpreting(job.model, "config.json"):
+            job.about["spread"] = spread = abs(float(config.get(SPREAD) or 1))
+        scores = graph.add("Div", scores, graph.constant(spread))
+    elif not graph.is_probability(logits.name):
         if re.search(r"(?i)^(?!.*log).*(prob|softmax|sigmoid)", logits.name):
             job.assumptions.append(
                 f"the output {logits.name!r} does not come from a softmax or sigmoid, so it is "
@@ -295,7 +297,7 @@ def _check_single_texts(job: JobBuilder, labels: Sequence[str]) -> None:
             f"{name} has the class 'entailment', so it compares pairs of texts, but it got one "
             f"text per row. Give your own classes with {option('labels')}, or {pair}."
         )
-    elif list(labels) == ["LABEL_0"]:
+    elif list(labels) == ["LABEL_0"] and "spread" not in job.about:
         job.assumptions.append(
             f"{name} gives one unnamed score, as rerankers do, but it got one text per row. If it "
             "scores pairs of texts, use rerank."

@@ -78,18 +78,22 @@ class Embed(EmbedOptions, Task):
             from p2pfleet.tasks.pictures.encoder import PictureEncoder
 
             pictures = PictureEncoder(graph, job, self)
-            _embed_pictures(graph, job, self)
+            embed_pictures(graph, job, self)
             pictures.write(graph, picture_medium(self.pages))
             return
-        if self.pooling is None and graph.output("sentence_embedding", "text_embeds") is None:
-            job.model = with_original_settings(job.model, job.notes)
-        prefix = self.prefix or named_prompt(job.model, self.prompt_name, job.notes)
-        texts = TextEncoder(graph, job.model, self.max_tokens, prefix)
-        width = _embed_texts(graph, job, self, texts, bool(prefix))
+        texts, _, width = self.of_texts(graph, job)
         rows = read_texts(job, self, texts, width)
         if self.chunk:
             rows = split_documents(rows, texts, self.chunk_overlap or 0)
         job.write_batches(graph, texts, rows)
+
+    def of_texts(self, graph: Graph, job: JobBuilder) -> tuple[TextEncoder, str, int | None]:
+        """Finish the graph of a model for texts. Return its encoder, prefix and width."""
+        if self.pooling is None and graph.output("sentence_embedding", "text_embeds") is None:
+            job.model = with_original_settings(job.model, job.notes)
+        prefix = self.prefix or named_prompt(job.model, self.prompt_name, job.notes)
+        texts = TextEncoder(graph, job.model, self.max_tokens, prefix)
+        return texts, prefix, _embed_texts(graph, job, self, texts, bool(prefix))
 
     @staticmethod
     def results(about: Mapping[str, Any]) -> TaskResults:
@@ -124,7 +128,7 @@ def _embed_sound(graph: Graph, job: JobBuilder, task: Embed) -> None:
     graph.finish(normalized(graph, vector) if task.normalize else vector, OUTPUT, found, width)
 
 
-def _embed_pictures(graph: Graph, job: JobBuilder, task: Embed) -> None:
+def embed_pictures(graph: Graph, job: JobBuilder, task: Embed) -> None:
     """Make the vector that the model gives for a picture the graph's only output."""
     if further := read_modules(job.model)[1:]:
         raise usage_error(
@@ -318,7 +322,8 @@ def _outputs(graph: Graph, job: JobBuilder) -> tuple[Value | None, Value | None]
     if tokens is None and pooled is None:
         raise usage_error(
             f"{graph.name} gives no embeddings: its outputs are {graph.outputs}.",
-            "Use classify for a classifier, or export the model for feature extraction.",
+            "Use classify for a classifier, entities for a model that labels each token, or "
+            "export the model for feature extraction.",
         )
     if guesses and pooled in (None, guesses[0]) and (len(floats) > 1 or "pooler" in floats[0].name):
         job.assumptions.append(

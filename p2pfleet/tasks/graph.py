@@ -226,6 +226,13 @@ class Graph:
         self._old_nodes = len(self._graph.node)
         self._sign()
 
+    def redirect(self, result: str, name: str, width: int) -> None:
+        """Make ``result`` the only output of a finished graph instead, in float32."""
+        self.free(name)
+        self._graph.node.append(helper.make_node("Identity", [result], [name]))
+        shape = self.most_rows, width
+        self._graph.output[0].CopyFrom(_declared(Value(name, np.dtype(np.float32), shape)))
+
     def keep(self) -> None:
         """Leave the published outputs as they are, instead of calling ``finish``."""
         self._sign()

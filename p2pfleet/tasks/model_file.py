@@ -49,6 +49,12 @@ class ModelFile:
         """Read the file, unless it is in the cache. Raises :class:`P2pfleetError`."""
         return cached("published model", (), partial(cls, path), onnx_paths(path))
 
+    def save(self, graph: Graph, path: Path) -> None:
+        """Write and free the finished ``graph``, with any side file beside it."""
+        with path.open("xb") as file:
+            file.writelines(graph.with_tensors(graph.release()))
+        write_weights(self._weights, path.parent)
+
     def write(self, graph: Graph, task: Path, link: LinkStored | None) -> tuple[Path, bytes]:
         """Save and free the finished ``graph``, for the task in the folder ``task``.
 

@@ -9,6 +9,8 @@ from dataclasses import dataclass, fields
 from functools import partial
 from numbers import Integral, Real
 from os import PathLike
+from os.path import abspath, expanduser
+from pathlib import Path
 from typing import Annotated, Any, get_args
 
 from p2pfleet.core.errors import option, usage_error
@@ -45,6 +47,10 @@ class TaskOptions:
     def declared(cls) -> dict[str, Option]:
         """Return the options by name."""
         return {field.name: get_args(field.type)[1] for field in fields(cls) if field.init}
+
+    def results_file(self) -> Path | None:
+        """Return where the job's results go, if the task's ``output`` is made from them."""
+        return None
 
     def __post_init__(self) -> None:
         for name, declared in self.declared().items():
@@ -83,6 +89,11 @@ MaxTokens = Annotated[int | None, Option(
     FOR_TEXT, "Truncate texts to N tokens (default: the model's limit).", "N", check_count)]
 Pages = Annotated[str | int | None, Option(
     INPUT, "Read only these pages of each document, as in 3-10 or 1,5-.", "PAGES")]
+Pooling = Annotated[str | None, Option(
+    RESULTS, "How token vectors become one vector (default: as the model is configured).",
+    choices=("mean", "cls", "max", "last"))]
+Prefix = Annotated[str, Option(
+    FOR_TEXT, "Put TEXT before every text, such as 'query: ' for E5.", "TEXT", _string)]
 PromptName = Annotated[str | None, Option(
     FOR_TEXT, "Apply one of the model's own prompts, such as 'query'.", "NAME", _string)]
 Track = Annotated[int | None, Option(
@@ -133,11 +144,8 @@ class MediaOptions(TaskOptions):
 class EmbedOptions(MediaOptions):
     normalize: Annotated[bool | None, Option(
         RESULTS, "Scale vectors to unit length (default: as the model is configured).")] = None
-    pooling: Annotated[str | None, Option(
-        RESULTS, "How token vectors become one vector (default: as the model is configured).",
-        choices=("mean", "cls", "max", "last"))] = None
-    prefix: Annotated[str, Option(
-        FOR_TEXT, "Put TEXT before every text, such as 'query: ' for E5.", "TEXT", _string)] = ""
+    pooling: Pooling = None
+    prefix: Prefix = ""
     prompt_name: PromptName = None
 
 
@@ -170,6 +178,34 @@ class RerankOptions(TaskOptions):
     pages: Pages = None
     max_tokens: MaxTokens = None
     prompt_name: PromptName = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainOptions(TaskOptions):
+    column: Column = None
+    label: Annotated[str | None, Option(
+        INPUT, "The table's column of labels (default for files: the name of each one's folder).",
+        "NAME", _string)] = None
+    number: Annotated[bool, Option(
+        INPUT, "The labels are numbers to predict, and not classes.")] = False
+    output: Annotated[str | PathLike[str] | None, Option(
+        RESULTS, "Write the model to this folder, and the rows' vectors to FOLDER-vectors.parquet.",
+        "FOLDER", lambda value: None if isinstance(value, str | PathLike) else "Give a path.",
+    )] = None
+    pooling: Pooling = None
+    max_tokens: MaxTokens = None
+    prefix: Prefix = ""
+    prompt_name: PromptName = None
+
+    def folder(self) -> Path:
+        """Return where the model goes. Raises :class:`P2pfleetError` if that is not given."""
+        if not self.output or not (folder := Path(abspath(expanduser(self.output)))).name:
+            raise usage_error("the model needs a folder.", f"Name a new one: {option('output')}.")
+        return folder
+
+    def results_file(self) -> Path:
+        """Return the file of the rows' vectors."""
+        return (folder := self.folder()).with_name(f"{folder.name}-vectors.parquet")
 
 
 @dataclass(frozen=True, kw_only=True)

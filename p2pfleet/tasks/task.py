@@ -57,6 +57,10 @@ class Task(Protocol):
     def prepare(self, job: JobBuilder) -> None:
         """Write the model and the units through ``job``, or raise :class:`P2pfleetError`."""
 
+    def conclude(self) -> Any:
+        """Make the task's own output from its complete ``results_file``, and describe it."""
+        return None
+
     @staticmethod
     def results(about: Mapping[str, Any]) -> TaskResults:
         """Return how outputs become columns. ``about`` is what ``prepare`` put in ``job.about``."""

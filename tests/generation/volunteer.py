@@ -21,7 +21,7 @@ import trio
 from msgspec.structs import replace
 
 from p2pfleet.cli.main import main
-from p2pfleet.core.wire.generation import draft_of, prompt_bundle, with_draft
+from p2pfleet.core.wire.generation import SourceText, draft_of, prompt_bundle, with_draft
 from p2pfleet.core.wire.tensors import Tensor, decode_bundle, encode_bundle
 from p2pfleet.models.generation.decoder import store_decoder
 from p2pfleet.node import machine
@@ -101,6 +101,10 @@ async def run(kind, sandboxed, inputs):
     if kind in ("no-encoder", "other-picture"):
         tiles = [pixels(99)] * len(given["tiles"])
         inputs = unit_of(tiles) if kind == "other-picture" else prompt_bundle(given["prompt"], 12)
+    if kind in ("no-rules", "other-source"):
+        source = given["source"][:: -1 if kind == "other-source" else 1]
+        source = SourceText(source, (0, 0) if kind == "no-rules" else given["rules"])
+        inputs = prompt_bundle(given["prompt"], int(given["max_tokens"]), source=source)
     done = await sandboxed.execute(inputs)
     if kind == "false-probabilities":
         *rest, last = decode_bundle(done.outputs, len(done.outputs))

@@ -111,6 +111,7 @@ def test_the_native_back_ends_offer_what_the_releases_offer() -> None:
     released += ("masks_2",)  # after 0.4.0
     released += ("in_place", "states", "float_products", "unfused")  # after 0.5.0
     released += ("pictures",)  # after 0.6.0
+    released += ("sources",)  # after 0.7.0
     reviewed = ("contrib_ops", "state_ops")
     own = class_need(bytes(32))
     for backend in selector.BACKENDS:

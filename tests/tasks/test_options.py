@@ -50,7 +50,8 @@ def test_a_method_takes_and_documents_exactly_the_options_of_its_task(client, ki
     method = getattr(client, kind)
     _, *arguments = inspect.signature(method).parameters.values()
     keywords = {one.name: one.default for one in arguments if one.kind is one.KEYWORD_ONLY}
-    for name in OF_EVERY_METHOD | NO_FIELD.get(kind, set()):
+    shared = OF_EVERY_METHOD - ({"output", "as_frame"} if "output" in defaults(kind) else set())
+    for name in shared | NO_FIELD.get(kind, set()):
         del keywords[name]
     assert keywords == {name: x for name, x in defaults(kind).items() if name not in COMMAND_ONLY}
     documented = re.findall(r"(?m)^    \**([a-z_]+):", inspect.getdoc(method))

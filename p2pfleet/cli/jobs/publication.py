@@ -350,8 +350,14 @@ def _has_content(job: JobView, to: Destination) -> bool:
     )
 
 
-def finish(output: Output, found: JobView, asked: Submission, made: Outcome) -> int:
-    """Print the job's state and the next step, and return the command's exit code."""
+def finish(
+    output: Output,
+    found: JobView,
+    asked: Submission,
+    made: Outcome,
+    conclude: Callable[[], list[str]] = list,
+) -> int:
+    """Print the job's state and the next step, and return the exit code. See ``JobSource``."""
     saved = made.saved
     whole = with_retries(found if saved is None else saved.job)
     document = {
@@ -372,8 +378,8 @@ def finish(output: Output, found: JobView, asked: Submission, made: Outcome) -> 
         return ExitCode.OK
     _tell_results(output, found, whole, asked, made)
     _tell_retry(output, whole, asked, saved, (made.first or found["id"])[:12])
-    output.result(document, [])
     complete = succeeded(whole) if saved is None else saved.complete
+    output.result(document, conclude() if complete and saved else [])
     return ExitCode.OK if complete else ExitCode.FAILED
 
 

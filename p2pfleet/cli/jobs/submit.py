@@ -64,6 +64,7 @@ class JobSource:
         always_saves: Wait and save the results even without ``--output`` or ``--local``.
         afterwards: Called when the wait is over. Returns warnings, such as on a changed input.
         inputs: The files, folders and patterns that the command reads.
+        conclude: Called once complete results are saved. Returns lines for standard output.
     """
 
     prepare: Callable[[ExitStack, Path, SubmitRequest, Converter], SubmitRequest | Preparation]
@@ -72,6 +73,7 @@ class JobSource:
     always_saves: bool = False
     afterwards: Callable[[], list[str]] = list
     inputs: tuple[Path, ...] = ()
+    conclude: Callable[[], list[str]] = list
 
 
 @click.command(cls=PublishingCommand, epilog=EXIT_CODES)
@@ -232,7 +234,7 @@ def launch(
         else:
             found = run.publish(output, asked, made, start, request.resume)
     made.tell(output, source.afterwards(), ())
-    code = finish(output, found, asked, made)
+    code = finish(output, found, asked, made, source.conclude)
     if run is not None:
         run.tell_kept(output, asked, made)
     return code

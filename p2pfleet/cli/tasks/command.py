@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import gc
 import sys
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import Field, fields
 from pathlib import Path
@@ -35,7 +36,9 @@ if TYPE_CHECKING:
     from p2pfleet.publishing.command.preparation import Preparation
     from p2pfleet.tasks.builder import PreparedTask
     from p2pfleet.tasks.input_state import InputState
+    from p2pfleet.tasks.task import Task
 
+Show = Callable[[Output, Any], list[str]]
 _EPILOG = (
     "Rows that cannot be read are counted in a warning and marked in the column 'error'; the exit "
     f"code stays 0 unless --strict is given.\n\n{EXIT_CODES}"
@@ -65,7 +68,9 @@ def _option(field: Field[Any]) -> click.Option:
     return click.Option([declared.flag or flag, field.name], **settings)
 
 
-def task_command(kind: str, default: str, text: str, options: type[TaskOptions]) -> click.Command:
+def task_command(
+    kind: str, default: str, text: str, options: type[TaskOptions], show: Show | None = None
+) -> click.Command:
     """Build the command of a task, with the arguments and job options that all tasks have.
 
     Args:
@@ -73,8 +78,14 @@ def task_command(kind: str, default: str, text: str, options: type[TaskOptions])
         default: The end of the default output's name, such as ``"labels.csv"``.
         text: The command's help.
         options: The class that declares the task's own options.
+        show: For a task that makes its own ``--output``, describes what ``conclude`` returns.
     """
     groups = {name: one.group for name, one in options.declared().items()}
+    output_option = click.option(
+        "--output", "to", metavar="FILE|DIR", type=click.Path(path_type=Path),
+        help=f"A {FORMAT_NAMES} file, or a results folder with certificates (default: "
+        f"INPUT-{default}, with a number if that is taken).",
+    )  # fmt: skip
 
     @click.command(
         kind, PublishingCommand, help=text, epilog=_EPILOG,
@@ -82,11 +93,7 @@ def task_command(kind: str, default: str, text: str, options: type[TaskOptions])
     )  # fmt: skip
     @click.argument("model", metavar="MODEL")
     @click.argument("inputs", type=click.Path(path_type=Path), nargs=-1, required=True)
-    @click.option(
-        "--output", "to", metavar="FILE|DIR", type=click.Path(path_type=Path),
-        help=f"A {FORMAT_NAMES} file, or a results folder with certificates (default: "
-        f"INPUT-{default}, with a number if that is taken).",
-    )  # fmt: skip
+    @(output_option if show is None else lambda command: command)
     @click.option(
         "--verbose", is_flag=True,
         help="Also print the job's id and technical notes, and count work units instead of rows.",
@@ -107,7 +114,11 @@ def task_command(kind: str, default: str, text: str, options: type[TaskOptions])
         output: Output, /, place: DataDir, model: str, inputs: tuple[Path, ...], **given: Any
     ) -> int:
         own = {name: given.pop(name) for name in groups}
-        return _run(output, place, kind, model, inputs, Path(default), own, given)
+        if results := options(**own).results_file():
+            given["to"] = None if given["detach"] else results
+            if given["detach"]:
+                output.note("note: for the output, repeat the command later without --detach")
+        return _run(output, place, kind, model, inputs, Path(default), own, given, show)
 
     run.groups = groups
     return run
@@ -130,6 +141,7 @@ def _run(
     default: Path,
     own: dict[str, Any],
     options: dict[str, Any],
+    show: Show | None,
 ) -> int:
     """Publish a task with its ``own`` options and the ``options`` of the job."""
     if system.owns_process:
@@ -152,6 +164,13 @@ def _run(
         return state.changes()
 
     target: Destination | None = None
+    task: Task
+
+    def conclude() -> list[str]:
+        if show is None:
+            return []
+        with output.while_busy(lambda: f"making {own['output']}"):
+            return show(output, task.conclude())
 
     def destination(to: Path) -> Destination:
         nonlocal target
@@ -167,6 +186,7 @@ def _run(
         from p2pfleet.publishing.command.task_request import TaskSource, start_task
         from p2pfleet.tasks.task import task_class
 
+        nonlocal task
         task = task_class(kind)(**own)
         if system.owns_process:
             gc.freeze()
@@ -208,6 +228,7 @@ def _run(
     stem = inputs[0].absolute().stem if len(inputs) == 1 else ""
     unused = unused_path(f"{stem}-{default.stem}", default.suffix)
     source = JobSource(
-        prepare, destination, unused, always_saves=True, afterwards=afterwards, inputs=inputs
-    )
+        prepare, destination, unused, always_saves=True, afterwards=afterwards, inputs=inputs,
+        conclude=conclude,
+    )  # fmt: skip
     return launch(output, place, source, **options)

@@ -4,6 +4,7 @@ import click
 
 from p2pfleet.cli.convert import precision_option
 from p2pfleet.cli.tasks.command import task_command
+from p2pfleet.cli.tasks.scores import show_scores
 from p2pfleet.tasks import options
 
 embed = task_command(
@@ -37,6 +38,22 @@ classify = task_command(
     p2pfleet classify hf:facebook/bart-large-mnli posts.csv --labels sport,politics --local
     """,
     options.ClassifyOptions,
+)
+
+train = task_command(
+    "train",
+    "vectors.parquet",
+    """Make a classifier from the labelled texts or pictures in INPUTS.
+
+    MODEL is an encoder, as for embed. INPUTS are a table with a column of labels, or a folder with
+    a folder of files for each class. Volunteers compute each row's vector, and this machine fits a
+    linear head and tests it on held-out rows. The output is a model for classify.
+
+    \b
+    p2pfleet train hf:sentence-transformers/all-MiniLM-L6-v2 rows.csv --label topic --output topics
+    """,
+    options.TrainOptions,
+    show_scores,
 )
 
 entities = task_command(

@@ -236,9 +236,8 @@ def write(model: Any, target: Path) -> None:
 
     with (target / "model.onnx.data").open("wb") as data:
         g = Builder(data)
-        encoder, decoder = (
-            _Stack(g, m, stored) for m in (model.get_encoder(), model.get_decoder())
-        )
+        modules = model.get_encoder(), model.get_decoder()
+        encoder, decoder = (_Stack(g, one, stored) for one in modules)
         branches = {"then_branch": branch(_encode(g, encoder, decoder))}
         branches["else_branch"] = branch(_decode(g, decoder, model, stored))
         has_source = g.Greater(g.Size(SOURCE), 0)

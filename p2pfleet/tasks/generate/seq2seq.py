@@ -66,9 +66,8 @@ class Seq2Seq:
         source, target = (self._language(*each) for each in languages._asdict().items())
         # Marian names the target in the source. NLLB's tokenizer adds a default language.
         self._prefix = target if spec else []
-        self._swapped = dict.fromkeys(
-            {*tokenizer.encode("").ids} & {*self._codes.values()}, source[0]
-        )
+        usual = {*tokenizer.encode("").ids} & {*self._codes.values()}
+        self._swapped = dict(zip(usual, source, strict=False))
         stated = read_json(model, "generation_config.json") or read_json(model, "config.json")
         given = {name: value for name, value in stated.items() if value is not None}
         with interpreting(model, "generation_config.json"):

@@ -83,6 +83,7 @@ def test_a_volunteer_offers_its_limits_and_what_it_accepts() -> None:
         "masks_2",
         "pictures",
         "prompt_batches",
+        "sources",
         "states",
         "unfused",
         "unit_decoding",
