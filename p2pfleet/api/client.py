@@ -417,7 +417,9 @@ class Client(TaskMethods):
                 terms = {**terms, "tolerance": True}
             kept = checkpoint is not None
             with self._background.resource().folder() as folder:
-                compute = Volunteers(folder, self.publish, name, terms, kept=kept)
+                compute = Volunteers(
+                    folder, self.publish, name, terms, kept=kept, learned=step.parameters
+                )
                 fitted = fit(step, dataset, plan, compute)
                 compute.forget()
                 return fitted

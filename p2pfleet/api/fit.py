@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
@@ -11,6 +11,8 @@ from p2pfleet.api.errors import UnitFailed
 from p2pfleet.api.files import Arrays, Model, model_bytes, write_arrays
 from p2pfleet.api.trio_client import Job
 from p2pfleet.core.errors import P2pfleetError, usage_error
+from p2pfleet.models.side_files import LOCATION
+from p2pfleet.models.weights import separated
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.publishing.records.keywords import merged
 from p2pfleet.training import Fitted, Plan, Step, fit
@@ -65,8 +67,11 @@ def fit_here(
     """
     from p2pfleet.models.local_model import LocalModel  # imports onnxruntime
 
+    step = step_of(train_step, params)
+
     def compute(model: bytes, units: Mapping[int, Arrays], number: int) -> list[Arrays]:
-        own = LocalModel(model)
+        graph, weights = separated(model, step.parameters)  # that changes the rounding
+        own = LocalModel(graph, weights=b"".join(weights))
         try:
             return [own.run(arrays) for arrays in units.values()]
         except ExecutionFault as fault:
@@ -75,7 +80,7 @@ def fit_here(
                 "Volunteers would fail in the same way: correct the train step or the data.",
             ) from fault
 
-    return fit(step_of(train_step, params), dataset, Plan(**plan), compute)
+    return fit(step, dataset, Plan(**plan), compute)
 
 
 ROUND_AUDIT = 0.1
@@ -93,7 +98,8 @@ class Volunteers:
     """Compute rounds on volunteers, from files that it writes to ``folder``.
 
     With ``kept`` there is a checkpoint: an interrupted round then keeps running, and the first
-    round may be one that an earlier call published.
+    round may be one that an earlier call published. The constants named ``learned`` are the only
+    ones that change between rounds.
     """
 
     def __init__(
@@ -104,19 +110,25 @@ class Volunteers:
         terms: Mapping[str, Any],
         *,
         kept: bool,
+        learned: Collection[str],
     ) -> None:
         self._folder = folder
         self._publish = publish
         self._name = name
         self._terms = terms
         self._kept = kept
+        self._learned = learned
         self._begun = False
         self._last: Any = None
 
     def __call__(self, model: bytes, units: Mapping[int, Arrays], number: int) -> list[Arrays]:
         """One round; see ``Compute``."""
         path = self._folder / "model.onnx"
-        path.write_bytes(model)
+        graph, weights = separated(model, self._learned)
+        path.write_bytes(graph)
+        if weights and not self._begun:
+            with (self._folder / LOCATION).open("wb") as side_file:
+                side_file.writelines(weights)
         inputs = [self._folder / f"{unit:06d}.npz" for unit in units]
         for file, arrays in zip(inputs, units.values(), strict=True):
             if not file.exists():  # a unit's data are the same in every round
@@ -127,7 +139,7 @@ class Volunteers:
         }
         job = self._publish(_RoundJob(path, inputs, name=f"{self._name}, round {number}", **own))
         self._begun = True
-        self.forget()  # not before: both rounds have the same data, which are on the disk once
+        self.forget()  # not before: both rounds have the same blobs, which are on the disk once
         try:
             found = {one.index: one.answer() for one in job.results(final=True)}
             if len(found) < len(units):

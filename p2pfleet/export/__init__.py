@@ -27,7 +27,7 @@ class TrainStep:
 
     Attributes:
         model: An ONNX model that takes the parameters by name and a batch, and returns ``loss``
-            (float32, the batch mean) and ``grad.P`` for each parameter ``P``.
+            (a float32 scalar) and ``grad.P`` for each parameter ``P``.
         parameters: The initial float32 parameters by name.
     """
 
@@ -78,24 +78,27 @@ def torch(module: Any, example: Any) -> bytes:
     return model_of(module, example)
 
 
-def train_step(module: Any, loss: Callable[[Any, Any], Any], example: Any) -> TrainStep:
+def train_step(module: Any, loss: Callable[[Any, Any], Any] | None, example: Any) -> TrainStep:
     """Export the loss and gradients of a ``torch.nn.Module``, for :meth:`Client.fit`.
 
     They are compared with torch's on two random batches, because torch's exporter silently gets
-    some derivatives wrong.
+    some derivatives wrong. So is a round of ``fit`` with units of unequal size.
 
     Args:
         module: The module, in its current mode. Call ``module.eval()`` first if it uses dropout or
             batch normalisation. Parameters with ``requires_grad=False`` stay fixed.
-        loss: ``loss(module(inputs), target)`` must return the mean over the batch.
-        example: A batch ``(inputs, target)``. With two or more rows, any batch size is accepted.
+        loss: ``loss(module(inputs), target)`` must be a mean or a sum over the rows, or add up
+            several. It may have class weights and ignored labels. ``None`` takes the module's own
+            loss, as in transformers: ``module(inputs, labels=target).loss``.
+        example: A batch ``(inputs, target)``. The inputs are a tensor, a tuple of them, or a
+            dictionary of keyword arguments. With two or more rows, any batch size is accepted.
 
     Returns:
         The train step. Its data inputs are the arguments of ``forward``, and ``target``.
 
     Raises:
         P2pfleetError: A package is missing, the step is random or changes buffers, the export
-            fails, or its gradients differ.
+            fails, its gradients differ, or the loss cannot be split over rows.
     """
     need("torch")
     try:

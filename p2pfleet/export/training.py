@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext, suppress
 from typing import Any, NamedTuple
 
 import numpy as np
 import onnx
 import torch
-from onnx import numpy_helper
+from onnx import helper, numpy_helper
 from torch.func import functional_call
 from torch.fx.experimental import _config
 from torch.fx.experimental.proxy_tensor import make_fx
@@ -28,11 +29,14 @@ from p2pfleet.export.from_torch import (
     silence,
     tensors,
 )
+from p2pfleet.export.splitting import SCALE, Terms, sums_of, totals_of
+from p2pfleet.models.local_model import LocalModel
 from p2pfleet.tables.inputs import Array
+from p2pfleet.training.rounds import weighted_mean
+from p2pfleet.training.totals import with_totals
+from p2pfleet.training.train_step import GRADIENT, LOSS, Step
 
 TARGET = "target"
-LOSS = "loss"
-GRADIENT = "grad."
 
 OF_ITS_OWN = 1e-3
 OF_THE_LARGEST = 1e-6
@@ -44,43 +48,57 @@ class TrainingModule(NamedTuple):
     """A module and its loss, as a function of everything that they depend on."""
 
     module: Any
-    loss: Callable[[Any, Any], Any]
+    loss: Callable[[Any, Any], Any] | None
     learned: tuple[str, ...]
     fixed: tuple[str, ...]
+    keywords: tuple[str, ...]  # the names of the inputs, if the module takes them by name
+    sums: frozenset[int] = frozenset()  # the terms that are multiplied by the first fixed value
 
     def __call__(self, *values: Any) -> tuple[Any, ...]:
         """The loss and its gradients; ``values`` are what is learned, what is fixed, the inputs of
         the module, and the target."""
+        learned = [value.detach().requires_grad_() for value in values[: len(self.learned)]]
+        terms = Terms(self.sums, values[len(learned)]) if self.sums else None
+        loss = self.forward((*learned, *values[len(learned) :]), terms)
+        gradients = torch.autograd.grad(loss, learned, allow_unused=True, materialize_grads=True)
+        return loss.detach(), *gradients
+
+    def forward(self, values: Sequence[Any], terms: Terms | None) -> Any:
+        """The loss alone."""
         known = dict(zip(self.learned + self.fixed, values, strict=False))
         *inputs, target = values[len(known) :]
-        learned = [known[name].detach().requires_grad_() for name in self.learned]
-        known.update(zip(self.learned, learned, strict=True))
+        known.pop(SCALE, None)
+        named = dict(zip(self.keywords, inputs, strict=False))
+        named |= {"labels": target} if self.loss is None else {}
+        unnamed = () if self.keywords else tuple(inputs)
         # Other kinds of attention have no derivative that could be taken apart.
-        with torch.enable_grad(), sdpa_kernel(SDPBackend.MATH):
-            loss = self.loss(functional_call(self.module, known, tuple(inputs)), target)
-            loss = loss.reshape(())
-            gradients = torch.autograd.grad(
-                loss, learned, allow_unused=True, materialize_grads=True
-            )
-        return loss.detach(), *gradients
+        with torch.enable_grad(), sdpa_kernel(SDPBackend.MATH), terms or nullcontext():
+            output = functional_call(self.module, known, unnamed, named)
+            loss = (output["loss"] if self.loss is None else self.loss(output, target)).reshape(())
+            return terms.whole(loss) if terms else loss
 
 
 def step_of(
-    module: Any, loss: Callable[[Any, Any], Any], example: Any
+    module: Any, loss: Callable[[Any, Any], Any] | None, example: Any
 ) -> tuple[bytes, dict[str, Array]]:
     """See ``p2pfleet.export.train_step``; the model, and the parameters by name."""
     kind = kind_of(module)
     if not isinstance(example, tuple | list) or len(example) != 2:
         raise usage_error(
             "the example of a training step must be a pair of inputs and target.",
-            "Pass (inputs, target); inputs may be a tuple of tensors.",
+            "Pass (inputs, target); inputs may be a tuple or a dictionary of tensors.",
         )
-    batch = (*tensors(example[0]), *tensors(example[1]))
-    inputs = [*input_names(module, len(batch) - 1, kind), TARGET]
+    given, target = example
+    keywords = tuple(given) if isinstance(given, Mapping) else ()
+    batch = (*tensors([given[name] for name in keywords] or given), *tensors(target))
+    inputs = [*(keywords or input_names(module, len(batch) - 1, kind)), TARGET]
     learned, fixed = _state(module, inputs, kind)
-    step = TrainingModule(module, loss, tuple(learned), tuple(fixed))
+    step = TrainingModule(module, loss, tuple(learned), tuple(fixed), keywords)
+    _check(step, (*learned.values(), *fixed.values()), batch, kind)
+    if all(batched(batch)) and (sums := _sums(step, (*learned.values(), *fixed.values()), batch)):
+        fixed = {SCALE: torch.ones(()), **fixed}
+        step = step._replace(fixed=tuple(fixed), sums=sums)
     state = (*learned.values(), *fixed.values())
-    _check(step, state, batch, kind)
 
     outputs = [LOSS, *(GRADIENT + name for name in learned)]
     graph = _traced(step, (*state, *batch), kind)
@@ -89,17 +107,42 @@ def step_of(
     written = onnx_of(graph, (*state, *batch), free, names, outputs, kind)
     data = _with_constants(written, fixed)
 
+    def arrays(some: Sequence[Any], keys: Sequence[str] = inputs) -> dict[str, Array]:
+        return dict(zip(keys, map(numpy_of, some), strict=True))
+
     model = admitted(data, kind)
     parameters = {name: numpy_of(value) for name, value in learned.items()}
     any_size = is_free(model, inputs[0])
-    for random in random_batches(batch, any_size):
-        arrays = dict(zip(inputs, map(numpy_of, random), strict=True))
-        found = run(model, {**parameters, **arrays}, kind)
-        wanted = dict(zip(outputs, map(numpy_of, step(*state, *random)), strict=True))
-        _compare(wanted, found, kind)
-    if any_size:
-        _check_mean(step, state, batch)
+    first, second = random_batches(batch, any_size)
+    for random in (first, second):
+        found = run(model, {**parameters, **arrays(random)}, kind)
+        _compare(arrays(step(*state, *random), outputs), found, kind)
+
+    # A step of one size has no totals. Other labels show whether it would need them.
+    units = [batch, second, (*batch[:-1], torch.zeros_like(batch[-1]))]
+    if any_size and all(batched(batch)):
+        data = with_totals(data, totals_of(data, parameters, arrays(batch)))
+        units = [tuple(one[:1] for one in batch), tuple(one[1:] for one in batch), second]
+    elif any(batched(batch)) and not all(batched(batch)):
+        return data, parameters  # fit cuts every input into rows, so this step is for submit
+    try:
+        wanted = step(*state, *map(torch.cat, zip(*units, strict=True)))
+    except Exception:  # the module's own: it takes one size only, so torch has no such step
+        return data, parameters
+    parts = list(map(arrays, units))
+    model = admitted(Step(data, parameters).holding(parameters, parts), kind)
+    _check_round(arrays(wanted, outputs), model, parts, kind)
     return data, parameters
+
+
+def _sums(step: TrainingModule, state: Sequence[Any], batch: Sequence[Any]) -> frozenset[int]:
+    """Find the terms of the loss that are sums over the rows."""
+    state = [one.detach().requires_grad_(n < len(step.learned)) for n, one in enumerate(state)]
+    once, twice = Terms(), Terms()
+    step.forward((*state, *batch), once)
+    with suppress(Exception):  # the module's own: it takes one size only
+        step.forward((*state, *(torch.cat([one, one]) for one in batch)), twice)
+    return sums_of(once, twice)
 
 
 def _state(module: Any, inputs: Sequence[str], kind: str) -> tuple[dict[str, Any], dict[str, Any]]:
@@ -183,6 +226,11 @@ def _with_constants(data: bytes, fixed: dict[str, Any]) -> bytes:
     del model.graph.input[:]
     model.graph.input.extend(inputs)
     used = {name for node in model.graph.node for name in node.input}
+    if SCALE in fixed:  # a total is the output of a node
+        used.discard(SCALE)
+        model.graph.node.insert(0, helper.make_node("Constant", [], [SCALE], value_float=1.0))
+        declared = helper.make_tensor_value_info(SCALE, onnx.TensorProto.FLOAT, [])
+        model.graph.value_info.append(declared)
     model.graph.initializer.extend(
         numpy_helper.from_array(numpy_of(value), name)
         for name, value in fixed.items()
@@ -193,31 +241,39 @@ def _with_constants(data: bytes, fixed: dict[str, Any]) -> bytes:
 
 
 def _compare(wanted: dict[str, Array], found: dict[str, Array], kind: str) -> None:
-    largest = max(float(np.max(np.abs(value), initial=0)) for value in wanted.values())
-    if not np.isfinite(largest):
+    if not all(np.isfinite(value).all() for value in wanted.values()):
         raise usage_error(
             f"the loss or gradients of {kind} are not finite on data like the example.",
-            "Pass an example with the value range of your data.",
+            "Pass an example with the value range of your data, and with labels that count.",
         )
+    if name := _differing(wanted, found):
+        raise P2pfleetError(
+            f"onnxruntime and torch disagree on {name!r} of {kind}.",
+            "The derivative of a layer is exported incorrectly. Export smaller parts to find "
+            "it, and rewrite it.",
+        )
+
+
+def _differing(wanted: dict[str, Array], found: dict[str, Array]) -> str:
+    """Return the first output that is not torch's, or an empty string."""
+    largest = max(float(np.max(np.abs(value), initial=0)) for value in wanted.values())
     for name, value in wanted.items():
         own = float(np.max(np.abs(value), initial=0))
         allowed = OF_ITS_OWN * own + OF_THE_LARGEST * largest
         if found[name].shape != value.shape or not np.all(np.abs(found[name] - value) <= allowed):
-            raise P2pfleetError(
-                f"onnxruntime and torch disagree on {name!r} of {kind}.",
-                "The derivative of a layer is exported incorrectly. Export smaller parts to find "
-                "it, and rewrite it.",
-            )
+            return name
+    return ""
 
 
-def _check_mean(step: TrainingModule, state: Sequence[Any], batch: Sequence[Any]) -> None:
-    """That the loss is a mean over the batch: training averages over volunteers."""
-    rows = batched(batch)
-    doubled = [torch.cat([one, one]) if row else one for one, row in zip(batch, rows, strict=True)]
-    once, twice = (numpy_of(step(*state, *values)[0]) for values in (batch, doubled))
-    if apart(once, twice).any():
+def _check_round(wanted: dict[str, Array], model: LocalModel, units: list[Any], kind: str) -> None:
+    """That a round of ``fit`` over ``units`` gives what torch gives for all their rows."""
+    parts, rows = [run(model, unit, kind) for unit in units], [len(one[TARGET]) for one in units]
+    found = {name: weighted_mean([one[name] for one in parts], rows) for name in wanted}
+    if name := _differing(wanted, found):
         raise usage_error(
-            f"the loss is not a mean over the batch: it is {float(once):.4g}, but "
-            f"{float(twice):.4g} with every row duplicated.",
-            "Take the mean (reduction='mean').",
+            f"the loss cannot be split over rows: {name!r} of a batch does not follow from its "
+            f"parts (the loss is {wanted[LOSS]:.4g}, and {found[LOSS]:.4g} from the parts).",
+            "Use a mean or a sum of each row's own loss, which does not depend on other outputs."
+            if is_free(model, TARGET)
+            else "Pass an example of two or more rows, and a module that takes any number.",
         )

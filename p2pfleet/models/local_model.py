@@ -20,12 +20,15 @@ class LocalModel:
 
     Raises :class:`ExecutionFault` if volunteers would refuse it, with the rule that it breaks.
     ``full_optimization`` must match the job whose results are compared with this model's.
+    ``weights`` are its separate weights, if it has any.
     """
 
-    def __init__(self, data: bytes, *, full_optimization: bool = False) -> None:
-        data = as_written(data)
+    def __init__(
+        self, data: bytes, *, full_optimization: bool = False, weights: bytes = b""
+    ) -> None:
+        data, view = as_written(data), memoryview(weights) if weights else None
         try:
-            self._model = Model(lambda: data, full_optimization=full_optimization)
+            self._model = Model(lambda: data, full_optimization=full_optimization, weights=view)
         except ModelError as fault:
             raise ExecutionFault(fault.kind, fault.reason) from None
         self.signature = ModelSignature(

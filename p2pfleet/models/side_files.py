@@ -11,7 +11,7 @@ import mimetypes
 import os
 import re
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from functools import cache, cached_property
 from pathlib import Path, PurePosixPath, PureWindowsPath
 
@@ -109,10 +109,8 @@ class SideFiles:
         """Replace the large initialisers that the model's file holds by references into it."""
         self._own = {_OWN_FILE: FileRange(self._path, 0, editor.model.stop)}
         for tensor in editor.each(GRAPH_INITIALIZER):
-            raw = list(tensor.each(_RAW_DATA))
-            size = raw[0].stop - raw[0].start if len(raw) == 1 else 0
-            if size >= _MIN_TENSOR_BYTES and not any(tensor.each(_EXTERNAL_DATA)):
-                fields = _with_data(tensor, _reference(_OWN_FILE, raw[0].start, size))
+            if (raw := _large_data(tensor)) is not None:
+                fields = _with_data(tensor, _reference(_OWN_FILE, raw.start, raw.stop - raw.start))
                 editor.changes[tensor.head] = nested(GRAPH_INITIALIZER, *fields)
 
     def _folded(self, entries: _Entries) -> list[Piece]:
@@ -208,6 +206,26 @@ class SideFiles:
             f"{location[:_SHOWN_CHARS]!r}, which {problem}.",
             advice,
         )
+
+
+def set_aside(editor: GraphEditor, kept: Collection[str]) -> list[bytes | memoryview]:
+    """Move the large initialisers, except ``kept``, to the side file ``LOCATION``; return that."""
+    weights: list[bytes | memoryview] = []
+    end = 0
+    for name, tensor in editor.initializers.items():
+        if name not in kept and (raw := _large_data(tensor)) is not None:
+            offset, size = end + -end % _ALIGNMENT, raw.stop - raw.start
+            weights += bytes(offset - end), raw.document.view[raw.start : raw.stop]
+            fields = _with_data(tensor, _reference(LOCATION, offset, size))
+            editor.changes[tensor.head] = nested(GRAPH_INITIALIZER, *fields)
+            end = offset + size
+    return weights
+
+
+def _large_data(tensor: Field) -> Field | None:
+    raw = list(tensor.each(_RAW_DATA))
+    is_large = len(raw) == 1 and raw[0].stop - raw[0].start >= _MIN_TENSOR_BYTES
+    return raw[0] if is_large and not any(tensor.each(_EXTERNAL_DATA)) else None
 
 
 def side_file_names(data: bytes) -> list[str]:

@@ -8,15 +8,17 @@ from __future__ import annotations
 
 import hashlib
 import io
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
+from typing import cast
 
 from p2pfleet.core.model.ids import Cid, Digest, cid_sha256
 from p2pfleet.core.model.job import MAX_WEIGHT_BLOB_BYTES, WeightBlob
+from p2pfleet.core.wire.weights_range import MIN_WEIGHTS_BYTES, without_trailer
 from p2pfleet.models import reading
-from p2pfleet.models.editor import Edit, metadata
+from p2pfleet.models.editor import Edit, GraphEditor, metadata
 from p2pfleet.models.protobuf import FileRange
-from p2pfleet.models.side_files import LOCATION, Weights
+from p2pfleet.models.side_files import LOCATION, Weights, set_aside
 
 
 def store_model(
@@ -40,6 +42,20 @@ def store_model(
         digest = hashlib.sha256(b"".join(blob.sha256 for blob in blobs)).hexdigest()
         model += metadata("p2pfleet.weights", digest)
     return model, blobs, notes
+
+
+def separated(model: bytes, kept: Collection[str]) -> tuple[bytes, list[bytes | memoryview]]:
+    """Split a large admitted model so that its weights, except ``kept``, travel beside it.
+
+    Returns the model and the pieces of its side file ``LOCATION``; none if it stays one file.
+    """
+    if len(model) <= reading.MAX_FOLDED_DECODER_BYTES:
+        return model, []
+    editor = GraphEditor(without_trailer(model))
+    weights = set_aside(editor, kept)
+    if sum(map(len, weights)) < MIN_WEIGHTS_BYTES:
+        return model, []
+    return b"".join((*cast("list[bytes]", editor.pieces()), reading.SEPARATE_WEIGHTS)), weights
 
 
 def write_weights(weights: Weights, folder: Path) -> None:

@@ -1,7 +1,7 @@
 """Round-based gradient training, independent of where the gradients are computed.
 
-``rounds`` runs the loop: it shards the data (``order``), builds the model (``train_step``),
-combines gradients (``aggregation``), applies them (``optimizers``) and saves a ``checkpoint``.
+``rounds`` runs the loop: it shards the data (``order``), builds the model (``train_step``,
+``totals``), combines the gradients, applies them (``optimizers``) and saves a ``checkpoint``.
 """
 
 from p2pfleet.training.optimizers import ADAM, SGD, Adam, Optimizer

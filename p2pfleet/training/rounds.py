@@ -15,6 +15,7 @@ from p2pfleet.tables.inputs import Array, describe
 from p2pfleet.training.checkpoint import Checkpoint, State
 from p2pfleet.training.optimizers import ADAM, Optimizer
 from p2pfleet.training.order import Order
+from p2pfleet.training.totals import split_totals
 from p2pfleet.training.train_step import GRADIENT, LOSS, Step
 
 Aggregate = Callable[[Sequence[Array], Sequence[int]], Array]
@@ -136,7 +137,8 @@ def fit(step: Step, dataset: Arrays, plan: Plan, compute: Compute) -> Fitted:
     order = _order(step, dataset, plan)
     slots, checkpoint, state = plan.optimizer.slots, None, None
     if plan.checkpoint is not None:
-        checkpoint = Checkpoint(Path(plan.checkpoint).expanduser(), step.model, order)
+        model, _ = split_totals(step.model)  # an export that names no totals is the same step
+        checkpoint = Checkpoint(Path(plan.checkpoint).expanduser(), model, order)
         state = checkpoint.load(step.parameters, slots)
     if state is None:
         zeros = {name: np.zeros_like(value) for name, value in step.parameters.items()}
@@ -148,7 +150,7 @@ def fit(step: Step, dataset: Arrays, plan: Plan, compute: Compute) -> Fitted:
             unit: {spec.name: dataset[spec.name][cut[unit]] for spec in step.data}
             for unit in order.of_round(number)
         }
-        found = compute(step.holding(state.parameters), units, number + 1)
+        found = compute(step.holding(state.parameters, list(units.values())), units, number + 1)
         state = _stepped(state, found, [len(cut[unit]) for unit in units], plan)
         if checkpoint is not None:
             checkpoint.save(state)

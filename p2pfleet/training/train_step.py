@@ -1,21 +1,25 @@
 """Build the model that volunteers run in one round.
 
 The current parameters are embedded as constants, so each volunteer downloads them once per round
-instead of once per unit, and can pass them on to other volunteers.
+instead of once per unit, and can pass them on to other volunteers. A trailer names the frozen
+weights, which are the same bytes in every round (``protocol/weights.md``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import hashlib
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 
 from p2pfleet.core.errors import usage_error
+from p2pfleet.core.wire.weights_range import MIN_WEIGHTS_BYTES, trailer
 from p2pfleet.models import editor
 from p2pfleet.models.protobuf import Document, Field
 from p2pfleet.ports.sandbox import ExecutionFault, TensorSpec
 from p2pfleet.sandbox.inside.onnx_writer import graph_field, initializer
 from p2pfleet.tables.inputs import Array, describe
+from p2pfleet.training.totals import Statistics, shares, split_totals
 
 LOSS, GRADIENT = "loss", "grad."
 _NAME_FIELDS = {editor.GRAPH_INPUT: editor.NAME, editor.GRAPH_INITIALIZER: editor.TENSOR_NAME}
@@ -27,6 +31,7 @@ class Step:
     Args:
         model: An ONNX model that takes parameters and a batch (rows along axis 0), and returns
             ``loss`` (float32, the batch mean) and ``grad.P`` in the shape of each parameter ``P``.
+            For any other loss, ``export.train_step`` adds the metadata entry ``p2pfleet.totals``.
         parameters: The initial float32 parameters by name.
 
     Attributes:
@@ -58,12 +63,35 @@ class Step:
             raise usage_error(
                 "the train step takes no data.", "Add an input that is not a parameter."
             )
-        self._before, self._graph, self._after = _without(model, frozenset(learned))
+        model, self._totals = split_totals(model)
+        names = [total.name for total in self._totals]
+        self._statistics = Statistics(model, names) if names else None
+        self._before, fields, self._after = _without(model, frozenset(learned))
+        self._graph = [one for one in fields if one.number != editor.GRAPH_INITIALIZER]
+        frozen = (one.whole() for one in fields if one.number == editor.GRAPH_INITIALIZER)
+        self._frozen = b"".join(frozen)
+        self._frozen_hash = hashlib.sha256(self._frozen).digest()
 
-    def holding(self, parameters: Mapping[str, Array]) -> bytes:
-        """Return the ONNX model with ``parameters`` embedded, so that it takes only data."""
+    def holding(
+        self, parameters: Mapping[str, Array], units: Sequence[Mapping[str, Array]] = ()
+    ) -> bytes:
+        """Return the ONNX model with ``parameters`` embedded, so that it takes only data.
+
+        The mean of its outputs for a round's ``units``, weighted by their rows, is the step's
+        output for all those rows. Raises :class:`P2pfleetError` if they do not fit the step.
+        """
+        totals, graph, frozen = b"", self._graph, self._frozen
+        if self._statistics is not None and units:
+            data, values = self.data[0].name, self._statistics.of(parameters, units)
+            totals = shares(self._totals, values, data, sum(len(unit[data]) for unit in units))
+            graph = [one for one in graph if one.head not in self._statistics.producers]
         constants = [initializer(name, parameters[name]) for name in self.parameters]
-        return self._before + graph_field(b"".join((self._graph, *constants))) + self._after
+        fields = (totals, *(one.whole() for one in graph), *constants, frozen)
+        model = self._before + graph_field(b"".join(fields))
+        if len(frozen) < MIN_WEIGHTS_BYTES:
+            return model + self._after
+        named = trailer(self._frozen_hash, len(model) - len(frozen), len(frozen))
+        return model + (self._after + named)
 
 
 def _check_outputs(
@@ -121,7 +149,7 @@ def _check_parameters(
             )
 
 
-def _without(model: bytes, names: frozenset[str]) -> tuple[bytes, bytes, bytes]:
+def _without(model: bytes, names: frozenset[str]) -> tuple[bytes, list[Field], bytes]:
     """What stands before the graph of an admitted model, the graph without its inputs (and their
     default values) of these names, and what follows."""
     graph = next(Document(model).root().each(editor.MODEL_GRAPH))
@@ -131,5 +159,4 @@ def _without(model: bytes, names: frozenset[str]) -> tuple[bytes, bytes, bytes]:
         name = next(field.each(number), None) if number else None
         return name is None or model[name.start : name.stop].decode() not in names
 
-    kept = b"".join(field.whole() for field in graph.fields() if is_kept(field))
-    return model[: graph.head], kept, model[graph.stop :]
+    return model[: graph.head], list(filter(is_kept, graph.fields())), model[graph.stop :]

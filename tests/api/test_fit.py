@@ -95,7 +95,7 @@ def test_an_interrupted_round_goes_on_if_somebody_may_come_back_for_it(
         jobs.append(Interrupted(job))
         return jobs[-1]
 
-    compute = Volunteers(tmp_path, publish, "line", {}, kept=kept)
+    compute = Volunteers(tmp_path, publish, "line", {}, kept=kept, learned=zeros())
     with pytest.raises(KeyboardInterrupt):
         compute(LEAST_SQUARES, {0: line()}, 1)
     assert jobs[0].cancelled is not kept

@@ -11,7 +11,7 @@ import pytest
 
 CHECKOUT = Path(__file__).parents[2]
 ENVIRONMENT = CHECKOUT / ".cache" / "torch"
-PACKAGES = ("torch==2.16.0", "onnxscript==0.7.2")
+PACKAGES = ("torch==2.16.0", "onnxscript==0.7.2", "transformers==5.27.1", "peft==0.22.0")
 
 
 def torch_python() -> Path:
@@ -31,8 +31,9 @@ def torch_python() -> Path:
 
 
 @pytest.mark.long
-def test_modules_and_training_steps_are_what_torch_computes() -> None:
-    cases = Path(__file__).with_name("torch_cases.py")
+@pytest.mark.parametrize("file", ["torch_cases.py", "loss_cases.py", "lora_cases.py"])
+def test_modules_and_training_steps_are_what_torch_computes(file: str) -> None:
+    cases = Path(__file__).with_name(file)
     done = subprocess.run(
         [torch_python(), "-m", "pytest", "-q", "--durations=0", "-p", "no:cacheprovider", cases],
         cwd=CHECKOUT,

@@ -161,7 +161,6 @@ def test_inputs_outputs_and_frozen_parameters_keep_their_names() -> None:
     [
         (Reader(0.1), functional.cross_entropy, (classes(42).reshape(6, 7), classes(6)), "dropout"),
         (nn.BatchNorm1d(8), functional.cross_entropy, (images(8, 8), classes(8)), "buffers"),
-        (DENSE, nn.CrossEntropyLoss(reduction="sum"), (images(8, 8), classes(8)), "a mean"),
         (DENSE, nn.CrossEntropyLoss(reduction="none"), (images(8, 8), classes(8)), "scalar"),
         (Undecided(), functional.mse_loss, (images(8, 8), images(8, 8)), "branch"),
         (DENSE, functional.mse_loss, images(8, 8), "a pair"),
