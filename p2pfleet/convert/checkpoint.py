@@ -330,8 +330,9 @@ def check_published(repository: Repository, file: str, wanted: Sequence[str]) ->
             is_wanted = what in map(with_article, wanted)
             if not (is_wanted or (may_encode and "text encoder" in wanted)):
                 reason = no_task(architecture(config), config).reason
-        elif is_original and not wanted[1:] and (kind := Checkpoint(repository).kind) != wanted[0]:
-            reason = f"it is a {kind}, not a {wanted[0]}"
+        elif is_original and set(wanted[1:]) <= {SEQ2SEQ}:
+            kind = Checkpoint(repository).kind
+            reason = reason if kind in wanted else f"it is a {kind}, not a {wanted[0]}"
     if is_foreign:  # no other export has the form that volunteers run
         raise NotOnnx(repository)
     if reason:

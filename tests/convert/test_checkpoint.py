@@ -68,7 +68,7 @@ def test_the_kind_follows_the_architecture_and_the_task(tmp_path, files, wanted,
         (config("T5Model", "t5", is_encoder_decoder=True) | TEXT, "T5Model"),
         (config("Blip2ForConditionalGeneration", "blip-2", text_config={"is_encoder_decoder": True})
          | TEXT | PICTURES, "Blip2ForConditionalGeneration"),
-        (config("BertForTokenClassification") | TEXT, "BertForTokenClassification"),
+        (config("BertForTokenClassification") | TEXT, "Use it with entities"),
         (config("BlipModel", "blip") | TEXT | PICTURES, "BlipModel"),
         (config("WavLMForXVector", "wavlm") | {"preprocessor_config.json": {"sampling_rate": 1}},
          "WavLMForXVector"),

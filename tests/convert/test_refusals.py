@@ -70,9 +70,13 @@ ONLY_WHISPER = "is a speech recogniser.* transcribe supports only Whisper"
         ("generate", model("VisionEncoderDecoderModel", "vision-encoder-decoder") | PICTURES,
          "writes text for a picture", "embed"),
         ("classify", model("DetrForObjectDetection", "detr") | PICTURES, "detector.*resnet", "sst"),
-        ("classify", model("BertForTokenClassification"), "named entities", "embed"),
-        ("classify", model("BertForTokenClassification") | ONNX, "named entities", "embed"),
-        ("embed", model("BertForTokenClassification") | ONNX, "named entities", "classify"),
+        *((task, model("BertForTokenClassification") | files, "entities", "no task")
+          for task in ("classify", "embed", "rerank", "generate", "transcribe")
+          for files in ({}, ONNX)),
+        ("entities", model(), "not a token classifier.*embed", "no task"),
+        ("entities", model("BertForSequenceClassification") | ONNX, "not a token cl", "no task"),
+        ("entities", model("LayoutLMv3ForTokenClassification", "layoutlmv3") | PICTURES,
+         "only input is text", "no task"),
         ("generate", model() | ONNX, "a text encoder, not a language model", "convert"),
         ("embed", model("Siglip2Model", "siglip2") | PICTURES, "NaFlex.*siglip2-base", "MiniLM"),
         ("generate", model("CLIPModel", "clip", text_config={}) | PICTURES, "embed", "no task"),
@@ -90,7 +94,7 @@ ONLY_WHISPER = "is a speech recogniser.* transcribe supports only Whisper"
         ("generate", adapter(alora_invocation_tokens=[1]), "alora_invocation_tokens", "pickle"),
         ("generate", adapter(megatron_config={"a": 1}), "megatron_config", "pickle"),
         ("generate", adapter(init_lora_weights="loftq"), "loftq", "pickle"),
-        ("classify", model() | adapter(task_type="TOKEN_CLS"), "named entities", "embed"),
+        ("classify", model() | adapter(task_type="TOKEN_CLS"), "with entities", "embed"),
     ],
 )  # fmt: skip
 def test_a_refusal_is_true_and_fetches_no_weights(

@@ -67,7 +67,7 @@ def test_every_format_verifies_and_a_repeat_reuses_the_rows(tmp_path, monkeypatc
     for number, form in enumerate(("csv", "jsonl", "parquet", "npz", "safetensors")):
         done = local.p2pfleet(*command, "--local", "--output", f"out.{form}", cwd=tmp_path)
         assert done.returncode == 0, done.stderr
-        assert ("reusing the results of 6 " in done.stderr) == bool(number), done.stderr
+        assert ("reused: 6 rows" in done.stderr) == bool(number), done.stderr
         assert local.document("verify", f"out.{form}", cwd=tmp_path)["problems"] == []
     rows = list(map(json.loads, Path("out.jsonl").read_text("utf-8").splitlines()))
     named = [row for row in rows if row["label"]]

@@ -59,11 +59,8 @@ def tiny(tmp_path_factory):
             yield found
 
 
-def test_the_published_file_is_checked_and_gives_the_pipelines_entities(tmp_path):
-    fields = {}
-    converter = Converter(lambda _: True, record=fields.__setitem__)
-    model = find_model(f"hf:{NER}", FindEntities(), converter)
-    assert fields["model_check"]["status"] == "passed"
+def test_the_published_model_gives_the_pipelines_entities(tmp_path):
+    model = find_model(f"hf:{NER}", FindEntities(), Converter(lambda _: True))
     with chdir(tmp_path):
         assert_equal(model, TEXTS, library("entities", NER, TEXTS))
 
@@ -83,15 +80,17 @@ def test_a_conversion_gives_the_pipelines_entities(tiny, kind):
     assert_equal(find_model(kind, FindEntities(), Converter()), WORDS, tiny[kind])
 
 
-def test_a_published_file_fails_if_only_its_logits_differ(tiny):
+@pytest.mark.parametrize(("factor", "status"), [(1, "passed"), (1.01, "failed")])
+def test_a_published_file_is_checked_by_its_logits(tiny, factor, status):
     export, fields = find_model("distilbert", FindEntities(), Converter()).onnx, {}
-    folder = shutil.copytree("distilbert", Path("other"))
+    folder = shutil.copytree("distilbert", Path(status))
+    (folder / "onnx").mkdir()
     for file in export.parent.glob("model.onnx*"):
-        shutil.copy(file, folder)
+        shutil.copy(file, folder / "onnx")
     tensors = load_file(folder / "model.safetensors")
-    tensors["classifier.weight"] *= 1.01  # which keeps every best label
+    tensors["classifier.weight"] *= factor  # which keeps every best label
     save_file(tensors, folder / "model.safetensors", {"format": "pt"})
 
     find_model(folder, FindEntities(), Converter(record=fields.__setitem__))
 
-    assert fields["model_check"]["status"] == "failed"
+    assert fields["model_check"]["status"] == status

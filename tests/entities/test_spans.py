@@ -9,6 +9,7 @@ import pyarrow as pa
 import pytest
 
 from p2pfleet import P2pfleetError
+from p2pfleet.convert import Converter, find_model
 from p2pfleet.tables.inputs.row_index import ROW_ERROR, OutputRows
 from p2pfleet.tasks.classify import Classify
 from p2pfleet.tasks.embed import Embed
@@ -18,6 +19,7 @@ from p2pfleet.tasks.rerank import Rerank
 from tests.entities.tiny import LABELS, TAGS, tagger
 from tests.sound.tiny import computed
 from tests.support.jobs.pdf_files import book
+from tests.support.models import checkpoints
 from tests.tasks.tiny import pair_model, picture_model, run, text_model, write
 
 KINDS = "wordpiece", "unigram", "bytes"
@@ -40,7 +42,9 @@ def names(model, text, **options):
 
 def test_every_text_keeps_a_row_with_its_other_columns(model):
     texts = ["Ann Lee in Paris", "met and saw", None, "\u200b", "Ann bad", "Ann Ann"]
-    rows = computed(FindEntities(column="body"), model, pa.table({"id": [*"abcdef"], "body": texts}))
+    rows = computed(
+        FindEntities(column="body"), model, pa.table({"id": [*"abcdef"], "body": texts})
+    )
     assert list(rows[0]) == ["id", "document", "text", "label", "score", "start", "end", "error"]
     assert rows[0]["score"] == pytest.approx(SCORE, abs=3e-4)
     assert [tuple(row[key] for key in row if key != "score") for row in rows] == [
@@ -187,6 +191,13 @@ def test_models_of_the_wrong_kind_and_a_large_overlap_are_refused(model, tmp_pat
     ):
         with pytest.raises(P2pfleetError, match=words):
             run(task, folder, ["Ann"])
+
+
+def test_an_adapter_must_name_its_labels(tmp_path):
+    base = write(tmp_path / "base", checkpoints.model("BertForTokenClassification"))
+    files = checkpoints.adapter(task_type="TOKEN_CLS", base_model_name_or_path=str(base))
+    with pytest.raises(P2pfleetError, match="does not name the labels"):
+        find_model(write(tmp_path / "adapter", files), FindEntities(), Converter())
 
 
 def test_a_model_without_the_label_o_gets_a_warning(model):

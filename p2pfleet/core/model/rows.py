@@ -29,6 +29,7 @@ class RowLayout(msgspec.Struct, frozen=True, omit_defaults=True):
         vocabulary: In a generation task, the number of tokens that the tokenizer has.
         kind: What a task's rows are (``amounts.py``). Empty if unknown.
         sound_ms: If they are windows of recordings, the sound in each item.
+        ragged: The length of a task's rows differs between items.
     """
 
     counts: tuple[int, ...] = ()
@@ -41,6 +42,7 @@ class RowLayout(msgspec.Struct, frozen=True, omit_defaults=True):
     vocabulary: int = 0
     kind: str = ""
     sound_ms: tuple[int, ...] = ()
+    ragged: bool = False
 
     def part(self, items: range) -> RowLayout:
         """Return the layout of these items alone."""

@@ -49,7 +49,7 @@ class FindEntities(EntityOptions, Task):
             mask = graph.along("Unsqueeze", graph.cast(encoder.mask.name), 2)
             values = graph.add("Mul", values, mask)
         graph.finish(graph.add("Flatten", values), OUTPUT, replace(logits, dtype=dtype), None)
-        job.about.update(labels=labels, room=encoder.room, overlap=encoder.overlap)
+        job.about.update(labels=labels, room=encoder.room, overlap=encoder.overlap, ragged=True)
         medium = text_medium(job.source, bool(self.column), self.pages)
         rows = job.read({"column": self.column}, medium)
         job.write_batches(graph, encoder, encoder.split(rows))

@@ -49,7 +49,7 @@ def indexed_rows(index: Path | None, items: int) -> RowLayout:
     sound_ms = tuple(1000 * one // about["rate"] for one in samples) if kind in TIMED else ()
     return RowLayout(
         tuple(counts.tolist()), task=task is not None, vocabulary=vocabulary, kind=kind,
-        sound_ms=sound_ms,
+        sound_ms=sound_ms, ragged=bool(about.get("ragged")),
     )  # fmt: skip
 
 
@@ -100,7 +100,8 @@ def with_shapes(
     for name, shape in shapes[0].items():
         pairs = zip(ran, shapes, strict=True)
         if all(found[name][axis : axis + 1] == (lengths[each.item],) for each, found in pairs):
-            fixed = [size if layout.task and at != axis else None for at, size in enumerate(shape)]
+            is_fixed = layout.task and not layout.ragged
+            fixed = [size if is_fixed and at != axis else None for at, size in enumerate(shape)]
             outputs.append((name, tuple(fixed)))
     if not outputs:
         return layout if layout.task and all(layout.counts) else NO_ROWS
