@@ -117,9 +117,14 @@ def answers(name, folder):
     rows = []
     for text in TEXTS:
         given = tokenizer((">>nld<< " if name == "marian" else "") + text, return_tensors="pt")
-        (tokens,) = model.generate(**given, num_beams=1, **more).tolist()
+        found = model.generate(
+            **given, num_beams=1, output_logits=True, return_dict_in_generate=True, **more
+        )
+        tokens, logits = found.sequences[0].tolist(), torch.cat(found.logits)
+        second = logits[:, logits.shape[1] // 4 : logits.shape[1] // 2].amax(1)
+        sketch = (second - logits[range(len(logits)), tokens[1:]]).tolist()
         answer = tokenizer.decode(tokens, skip_special_tokens=True)
-        rows.append({"text": text, "tokens": tokens, "answer": answer})
+        rows.append({"text": text, "tokens": tokens, "answer": answer, "sketch": sketch})
     return {"options": options, "rows": rows}
 
 

@@ -47,7 +47,8 @@ def check_family(models, name, scratch):
         ours = [*arrays(unit)["prompt"], *tokens_of(output)]
         is_forced = name in ("bart", "marian") and len(row["tokens"]) == 24
         assert ours == row["tokens"][: -1 if is_forced else None]
-    assert len({tuple(tokens_of(one)) for one in alone}) > 2, "the answers depend on the source"
+        sketch = row["sketch"][len(arrays(unit)["prompt"]) - 1 : len(ours) - 1]
+        assert arrays(output)["sketch"][:, 1] == pytest.approx(sketch, abs=1e-3)
     grouped = Grouped(graph(models / name), files.decoding)(units * 3, 7)
     checked = [loop(unit, tokens_of(output)) for unit, output in zip(units, alone, strict=True)]
     assert len(loop.calls) == 1
@@ -72,7 +73,7 @@ def test_the_converter_still_writes_such_models(tmp_path, monkeypatch):
         check_family(tmp_path, name, scratch)
 
 
-def test_a_prompt_joins_a_group_after_one_call_of_the_encoder(models, tmp_path, monkeypatch):
+def test_a_prompt_joins_a_group_after_a_shared_call_of_the_encoder(models, tmp_path, monkeypatch):
     files, units = prepared(models, "t5", tmp_path)
     child, sources, reads = Grouped(graph(models / "t5"), files.decoding), [], []
     engine, reader = child.model._engine, child.model._texts
@@ -82,8 +83,9 @@ def test_a_prompt_joins_a_group_after_one_call_of_the_encoder(models, tmp_path, 
     )
     monkeypatch.setattr(reader, "feed", lambda *given: reads.append(given) or feed(*given))
     child(units)
-    assert [list(one) for one in sources] == [list(arrays(one)["source"]) for one in units]
-    assert len(reads) == 1
+    (shared,) = sources
+    assert shared[:, 0].tolist() == [token for one in units for token in arrays(one)["source"]]
+    assert [tokens for tokens, *_ in reads if tokens] == [[0]]
 
 
 @pytest.mark.parametrize(
@@ -177,7 +179,7 @@ def test_the_trial_covers_the_longest_source_and_answer_and_no_browser_takes_it(
     files, units = prepared(models, "bart", tmp_path)
     prompts = Prompts(files.decoding)
     for unit in units:
-        prompts.add(Sample("a", unit))
+        prompts.add(Sample(0, "a", unit))
     longest = arrays(prompts.unit(prompts.longest_text - 3, 3))
     assert len(longest["source"]) == max(len(arrays(one)["source"]) for one in units)
     assert (len(longest["prompt"]) + 3, len(prompts.common)) == (23, 0)

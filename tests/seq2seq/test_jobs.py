@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from p2pfleet import Client
+from p2pfleet import Client, JobWarning
 from tests.e2e import local
 from tests.e2e.small_network import small_network
 from tests.generation.networks import volunteer
@@ -26,6 +26,7 @@ def column(rows, name):
     return [row[name] for row in rows]
 
 
+@pytest.mark.filterwarnings("ignore:.*the token limit cut")
 def test_the_client_translates_chooses_and_samples(models):
     with Client.local() as client:
         for name in ("marian", "nllb"):
@@ -35,6 +36,8 @@ def test_the_client_translates_chooses_and_samples(models):
             )
             assert [one.text.strip() for one in found] == [one["answer"].strip() for one in rows]
         texts = ["the river rose", "a"]
+        with pytest.warns(JobWarning, match="in 2 of 2 answers, the token limit cut"):
+            client.generate(models / "bart", texts, max_tokens=2)
         chosen = client.generate(models / "t5", texts, choices=["river", "old mill"])
         sampled = client.generate(models / "bart", texts[:1], temperature=1, n=3)
     assert {one.text for one in chosen} <= {"river", "old mill"}

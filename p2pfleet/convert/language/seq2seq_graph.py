@@ -161,10 +161,12 @@ class _Stack:
 
 
 def _encode(g: Builder, encoder: _Stack, decoder: _Stack) -> list[str]:
-    """Return blank logits, and the cache of the source."""
-    places = g.Range(0, g.Size(SOURCE), 1)
-    positions = g.Unsqueeze(places, [0])
-    x, bias = encoder.embedded(g.Unsqueeze(SOURCE, [0]), positions), encoder.bias(positions, places)
+    """Return blank logits, and the cache of the sources, which see only themselves."""
+    tokens, positions = g.unstack(g.Unsqueeze(SOURCE, [0]), 2)
+    starts = g.Sub(g.Range(0, g.Size(tokens), 1), positions)
+    bias = g.Unsqueeze(g.Where(g.Equal(g.column(starts), starts), 0.0, _HIDDEN), [0])
+    bias = g.Add(encoder.bias(positions, positions), bias) if encoder.is_t5 else bias
+    x = encoder.embedded(tokens, positions)
     how = {"num_heads": encoder.heads, "scale": encoder.scale, "domain": _CONTRIB}
     for layer in encoder.layers:
         given = encoder.entering(x, layer.own.norm)
@@ -248,8 +250,8 @@ def write(model: Any, target: Path) -> None:
     outputs = [declare("logits", FLOAT, [None] * 3)]
     outputs += [declare(f"present.{name}", FLOAT, shape) for name in names]
     nodes = [*g.nodes, helper.make_node("If", [has_source], [n.name for n in outputs], **branches)]
-    constants = [*g.constants, helper.make_tensor(SOURCE, INT, [0], [])]
-    inputs.append(declare(SOURCE, INT, [None]))
+    constants = [*g.constants, helper.make_tensor(SOURCE, INT, [0, 2], [])]
+    inputs.append(declare(SOURCE, INT, [None, 2]))
     opsets = [helper.make_opsetid("", exporter.OPSET), helper.make_opsetid(_CONTRIB, 1)]
     graph = helper.make_graph(nodes, "encoder and decoder", inputs, outputs, constants)
     written = helper.make_model(graph, opset_imports=opsets, ir_version=_IR_VERSION)

@@ -62,8 +62,12 @@ _SHORT = (
     f"the reading has under half of the letters of the page's own text (see {SHORT_READING}). "
     "Use that text instead: embed and classify take PDF files, and so does a prompt with {text}."
 )
+_UNFINISHED = (
+    f"the token limit cut the answer (see {FINISH_REASON}). Raise the limit, unless the answer "
+    "repeats itself."
+)
 _TAGS = re.compile(r"(?:</?[A-Za-z_|][^<>\n]{0,80}>)+")
-DOUBTS = {_UNLIKELY: 0.1, _CUT: 0.0, _SHORT: 0.0, **dict.fromkeys(_OF_PICTURES.values(), 0.0)}
+DOUBTS = {_UNLIKELY: 0.1} | dict.fromkeys((_CUT, _SHORT, _UNFINISHED, *_OF_PICTURES.values()), 0.0)
 OPENED, ASKED = "opened", "asked"
 """A row's ``thinking``: its prompt ends within the reasoning, or the model may open one."""
 CONTEXT, REQUEST = "context", "request"
@@ -75,7 +79,7 @@ USUAL: dict[str, Any] = {
     "thinking": "",
     "limit": "",
 }
-USUAL |= {"sees": False, "blank": False, "page": 0, "letters": 0}
+USUAL |= {"sees": False, "blank": False, "page": 0, "letters": 0, "has_source": False}
 """What decoding a row needs, unless the row's data or else the task's description has it."""
 
 
@@ -98,6 +102,7 @@ class Answer(NamedTuple):
     sees: bool = False
     page: int = 0
     is_short: bool = False
+    has_source: bool = False
 
     @property
     def doubt(self) -> str | None:
@@ -106,6 +111,8 @@ class Answer(NamedTuple):
             return _UNLIKELY
         if self.sees and self.finish_reason in _OF_PICTURES and not self.error:
             return _OF_PICTURES[self.finish_reason]
+        if self.has_source and self.finish_reason == "length" and not self.error:
+            return _UNFINISHED
         return _SHORT if self.is_short else _CUT if self.cut_fields else None
 
 
@@ -264,6 +271,7 @@ class AnswerDecoder:
             text, count = cut[0], start + cut[1]
         reason = "stop" if ended or cut else LOOP if period else "length"
         answer = Answer(tokens[:count], reason, reasoning, start, sees=own["sees"])
+        answer = answer._replace(has_source=own["has_source"])
         form = own["format"] and _format(own["format"][0], tuple(own["format"][1]))
         try:
             if reason == LOOP and (form or rest is None):

@@ -99,6 +99,7 @@ class UnitWriter:
         job.about["vocabulary"] = encoder.vocabulary
         job.about["amounts"] = PROMPTS
         job.about["continues"] = encoder.continues
+        job.about |= {"has_source": True} if encoder.seq2seq else {}
 
     def write(self, chunk: Chunk, requests: Sequence[Request]) -> None:
         """Add the units and rows of ``chunk``, which has one row for each request.

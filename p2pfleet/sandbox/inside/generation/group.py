@@ -20,6 +20,7 @@ from .engine import Engine
 from .loop import Reader
 from .packer import Packer
 from .queries import announce
+from .sources import encode_ahead
 
 STEPS_SHARE = 1 / 4
 """While prompts keep coming, the rows get this much time for each second of reading them."""
@@ -86,6 +87,7 @@ class Group:
             shares, owed = self._pack(), STEPS_SHARE
         elif first is not None and not packs and self._has_room(first):
             shares = {number: 1}
+            encode_ahead(self._engine, (one.prompt for one in self._waiting.values()))
             self._admit(number, self._waiting.pop(number))
         else:
             self._requeue_youngest()

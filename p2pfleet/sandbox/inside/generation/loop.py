@@ -12,10 +12,10 @@ from ..units import ModelError
 from .answer import Answer
 from .caches import Run, extend, resize, width_for
 from .engine import Engine, Place
-from .names import PIXELS, SEEN, SHARED, SOURCE
+from .names import PIXELS, SEEN, SHARED
 from .pictures import Seen, shift_after
 from .sampling import SKETCH_COLUMNS
-from .sources import Encoded
+from .sources import Encoded, encode
 
 Array = np.ndarray[Any, Any]
 
@@ -139,8 +139,9 @@ class Reader:
         if not isinstance(first := text[0], Encoded) or self._text[:1] == [first]:
             return
         self.clear()
-        feeds = self._layout.first_feeds(1) | {SOURCE: first.source}
-        _, *found = self._engine.run(self._layout.outputs, feeds)
+        if not first.cache:
+            encode(self._engine, [first])
+        found, first.cache = first.cache, ()
         past, count = [one.empty for one in self._layout.caches], len(first.source)
         resize(self._engine, past, 1, width_for(count + 1), ())
         for buffer, one in zip(past, found, strict=True):

@@ -8,20 +8,55 @@ negative number that follows from all of them, so two texts share a whole source
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
+import numpy as np
+
 from ..units import ModelError, Spec
+from .engine import Engine
+from .names import SOURCE
 from .pictures import Array, Seen
 
 SOURCE_INPUTS = (Spec("source", "int32", (None,)), Spec("rules", "int32", (None,)))
 RULE_NUMBERS_MAX = 4_096
+SHARED_TOKENS = 192
+"""Attention is computed between all tokens of a call and then masked, so more would not pay."""
 
 
 class Encoded(Seen):
-    """Stands for each token of ``source``. The decoder's positions count from its end."""
+    """Stands for each token of ``source``. The decoder's positions count from its end.
+
+    ``cache`` is the encoder's result, between its call and the reading of the text.
+    """
 
     source: Array
+    cache: Sequence[Array] = ()
+
+
+def encode(engine: Engine, sources: Sequence[Encoded]) -> None:
+    """Give the sources their caches, in one call."""
+    layout, start = engine.layout, 0
+    rows = [np.stack([one.source, np.arange(len(one.source))], 1) for one in sources]
+    _, *found = engine.run(layout.outputs, layout.first_feeds(1) | {SOURCE: np.concatenate(rows)})
+    for one in sources:
+        own = slice(start, start := start + len(one.source))
+        one.cache = [tensor[:, :, own] for tensor in found]
+
+
+def encode_ahead(engine: Engine, prompts: Iterable[Sequence[int]]) -> None:
+    """Let short sources share the first one's call, which mostly waits for the weights."""
+    sources, tokens = list[Encoded](), 0
+    for first in (one[0] for one in prompts):
+        if not isinstance(first, Encoded) or first.cache:
+            break
+        if (tokens := tokens + len(first.source)) > SHARED_TOKENS:
+            break
+        sources.append(first)
+    if sources[1:]:
+        with suppress(Exception):  # each is then encoded alone, and only a faulty one fails
+            encode(engine, sources)
 
 
 class Rules(NamedTuple):

@@ -142,7 +142,7 @@ class Prompts(Samples):
         source = self.total_sources // self.count
         work = await bench.count(prompt_bundle([0] * (self.total // self.count - source)))
         if source:
-            tensor = Tensor(SOURCE, "uint8", (source,), bytes(source))
+            tensor = Tensor(SOURCE, "uint8", (source, 2), bytes(2 * source))
             work += await bench.count(encode_bundle((tensor,)))
         return work + (await self.pictures.work(bench) // self.count if self.pictures.tokens else 0)
 
