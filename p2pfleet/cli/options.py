@@ -116,7 +116,9 @@ def located(command: Callable[..., Any]) -> Callable[..., Any]:
     )  # fmt: skip
     @with_output
     @functools.wraps(command)
-    def with_place(output: Output, data_dir: Path | None, network: Path | None, **rest: Any) -> Any:
+    def with_place(
+        output: Output, /, data_dir: Path | None, network: Path | None, **rest: Any
+    ) -> Any:
         if (job := rest.get("job_id")) and data_dir is network is None:
             from p2pfleet.local.cache import local_publisher_of
 

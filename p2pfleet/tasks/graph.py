@@ -20,7 +20,6 @@ from p2pfleet.tasks.medium import PICTURES, SOUNDS, TEXTS, Medium
 
 OLDEST_OPSET = 7
 SCAN_OPSET = 9
-_PREFIX = "p2pfleet/"
 _LOOKUPS = ("Gather", "GatherBlockQuantized", "EmbedLayerNormalization")
 _PROBABILITIES = ("Softmax", "Sigmoid", "QLinearSoftmax", "QLinearSigmoid")
 _KEEP_VALUES = (
@@ -59,7 +58,10 @@ class Graph:
         outputs: The published model's outputs.
         batch: The batch size that the export fixed, if any.
         signature: The inputs of the extended model, set by ``finish``.
+        prefix: Begins each added name. A graph that a task will extend again needs another one.
     """
+
+    prefix = "p2pfleet/"
 
     def __init__(self, skeleton: Skeleton, name: str) -> None:
         export = "Export the model to ONNX again."
@@ -130,7 +132,7 @@ class Graph:
     def add(self, operator: str, *inputs: str, **attributes: Any) -> str:
         """Append a node and return the name of its output."""
         self._added += 1
-        name = f"{_PREFIX}{operator}{self._added}"
+        name = f"{self.prefix}{operator}{self._added}"
         self._graph.node.append(helper.make_node(operator, inputs, [name], name, **attributes))
         return name
 
@@ -184,7 +186,7 @@ class Graph:
 
     def free(self, name: str) -> None:
         """Rename the published graph's tensor ``name``, if it has one, so that we can use it."""
-        other = _PREFIX + name
+        other = self.prefix + name
         for graph in _nested(self._graph):
             for one in (*graph.input, *graph.output, *graph.value_info, *graph.initializer):
                 if one.name == name:
@@ -274,7 +276,7 @@ class Graph:
         declared = self._declared_inputs()
         inputs = _values(declared)
         body = helper.make_graph(graph.node, "batch", declared, [_declared(result)])
-        inner = {one.name: f"{_PREFIX}batch/{one.name}" for one in inputs}
+        inner = {one.name: f"{self.prefix}batch/{one.name}" for one in inputs}
         for one in body.input:
             one.name = inner[one.name]
         for nested in _nested(body):

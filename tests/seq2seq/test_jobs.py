@@ -26,7 +26,7 @@ def column(rows, name):
     return [row[name] for row in rows]
 
 
-@pytest.mark.filterwarnings("ignore:.*the token limit cut")
+@pytest.mark.filterwarnings("ignore:.*(the token limit cut|the choices hold)")
 def test_the_client_translates_chooses_and_samples(models):
     with Client.local() as client:
         for name in ("marian", "nllb"):
@@ -39,9 +39,11 @@ def test_the_client_translates_chooses_and_samples(models):
         with pytest.warns(JobWarning, match="in 2 of 2 answers, the token limit cut"):
             client.generate(models / "bart", texts, max_tokens=2)
         chosen = client.generate(models / "t5", texts, choices=["river", "old mill"])
+        (alone,) = client.generate(models / "t5", ["a"], choices=["river", "old mill"], exact=True)
         sampled = client.generate(models / "bart", texts[:1], temperature=1, n=3)
     assert {one.text for one in chosen} <= {"river", "old mill"}
-    assert chosen[0].probabilities != pytest.approx(chosen[1].probabilities, abs=1e-3)
+    assert chosen[1].probabilities == pytest.approx(alone.probabilities, rel=0.01)
+    assert chosen[0].probabilities != pytest.approx(alone.probabilities, rel=0.1)
     assert len({one.text for one in sampled}) == 3
 
 
@@ -50,13 +52,17 @@ def with_a_cheat(net, cheat, *words):
     (*honest, crook), before = net.volunteers, net.records()
     out, where = net.folder / f"{cheat}.jsonl", ("--data-dir", net.owner.data_dir)
     terms = "--own-cores", "0", "--quorum", "2", "--model-class", cheat, "--anew"
-    done = crook.client.call("status")["executed"]
+
+    def executed():
+        return crook.client.call("status")["executed"]
+
+    done = executed()
     with subprocess.Popen(
         [*local.COMMAND, "generate", *words, *where, *terms, "--output", out]
     ) as run:
         try:
             with paused(*honest):
-                wait_until("a lie", lambda: crook.client.call("status")["executed"] > done, 300)
+                wait_until("a lie", lambda: run.poll() or executed() > done, 300)
             assert run.wait(900) == 0
         finally:
             run.kill()

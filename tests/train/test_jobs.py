@@ -67,6 +67,7 @@ def test_a_number_is_learnt_with_the_prefix_and_limit_of_its_training(tmp_path, 
     assert [one.score for one in found] == pytest.approx(values, abs=200)
 
 
+@pytest.mark.filterwarnings("ignore:the image processor")
 def test_pictures_take_their_labels_from_their_folders(tmp_path):
     random, paths = np.random.default_rng(0), []
     for (at, name), number in product(enumerate(COLOURS[:2]), range(8)):

@@ -51,6 +51,7 @@ class FrozenEncoder:
 
     def __init__(self, job: JobBuilder, embed: Embed) -> None:
         self._graph = graph = job.graph()
+        graph.prefix = "trained/"
         self._settings: dict[str, Any] = {}
         if (medium := graph.medium()) is SOUNDS:
             raise usage_error(
