@@ -57,7 +57,9 @@ def test_the_saved_adapter_is_the_trained_model(tmp_path: Path, table: Path) -> 
     assert losses[-1] < losses[0]
     saved = transformers.AutoConfig.from_pretrained(output / "adapter")
     assert saved.id2label == dict(enumerate(sorted(WORDS)))
-    fresh = transformers.AutoModelForSequenceClassification.from_pretrained(base, config=saved)
+    fresh = transformers.AutoModelForSequenceClassification.from_pretrained(
+        base, config=saved, use_kernels=False
+    )
     module = peft.PeftModel.from_pretrained(fresh, output / "adapter").eval()
     rows = list(csv.DictReader((output / "held-out.csv").read_text().splitlines()))
     assert len(rows) == 6
