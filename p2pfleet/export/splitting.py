@@ -23,7 +23,7 @@ _COPIES = 16
 """Of the example, so that a count outweighs a bound or a constant that is added to it."""
 
 
-class Terms(TorchFunctionMode):
+class Terms(TorchFunctionMode):  # type: ignore[misc]  # torch is not installed for mypy
     """Number the terms that a loss adds up, and multiply the ``sums`` among them by ``scale``."""
 
     def __init__(self, sums: Collection[int] = (), scale: Any = None) -> None:

@@ -76,9 +76,10 @@ class Statistics:
         kept += (one for name, one in graph.initializers.items() if name in needed)
         kept += (one for one in graph.each(editor.GRAPH_INPUT) if one.text(editor.NAME) in needed)
         outputs = (model[declared[name].start : declared[name].stop] for name in names)
-        part = [*(one.whole() for one in kept), *(text(editor.GRAPH_OUTPUT, x) for x in outputs)]
+        part = b"".join(one.whole() for one in kept)
+        part += b"".join(text(editor.GRAPH_OUTPUT, one) for one in outputs)
         rest = (one.whole() for one in graph.model.fields() if one.number != editor.MODEL_GRAPH)
-        self._model = LocalModel(b"".join((*rest, graph_field(b"".join(part)))))
+        self._model = LocalModel(b"".join((*rest, graph_field(part))))
 
     def of(
         self, parameters: Mapping[str, Array], units: Sequence[Mapping[str, Array]]

@@ -86,7 +86,7 @@ class Step:
             totals = shares(self._totals, values, data, sum(len(unit[data]) for unit in units))
             graph = [one for one in graph if one.head not in self._statistics.producers]
         constants = [initializer(name, parameters[name]) for name in self.parameters]
-        fields = (totals, *(one.whole() for one in graph), *constants, frozen)
+        fields = (totals, b"".join(one.whole() for one in graph), *constants, frozen)
         model = self._before + graph_field(b"".join(fields))
         if len(frozen) < MIN_WEIGHTS_BYTES:
             return model + self._after
