@@ -56,7 +56,7 @@ def build_and_tag(_, rows):
             sizes |= {"position_buckets": 256, "position_biased_input": False}
         config = transformers.AutoConfig.for_model(
             kind, vocab_size=len(words), initializer_range=0.3, max_position_embeddings=514,
-            id2label=dict(enumerate(["O", "B-X", "I-X", "Y"])), pad_token_id=words.pad_token_id,
+            id2label=dict(enumerate(["B-X", "I-X", "O", "Y"])), pad_token_id=words.pad_token_id,
             **sizes,
         )  # fmt: skip
         transformers.AutoModelForTokenClassification.from_config(config).save_pretrained(kind)
@@ -82,6 +82,15 @@ def greedy(model, rows):
     options = {"return_full_text": False, "clean_up_tokenization_spaces": False}
     found = [pipeline(row, do_sample=False, max_new_tokens=32, **options) for row in rows]
     return [one["generated_text"] for (one,) in found]
+
+
+def translations(model, rows):
+    tokenizer = transformers.AutoTokenizer.from_pretrained(model)
+    library = transformers.AutoModelForSeq2SeqLM.from_pretrained(model)
+    limit = {} if (library.generation_config.max_length or 0) > 20 else {"max_new_tokens": 256}
+    given = (tokenizer(row, return_tensors="pt") for row in rows)
+    found = (library.generate(**one, num_beams=1, **limit)[0] for one in given)
+    return [tokenizer.decode(one, skip_special_tokens=True) for one in found]
 
 
 def build_and_embed(model, rows):

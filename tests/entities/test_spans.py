@@ -5,8 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import numpy as np
+import onnx
 import pyarrow as pa
 import pytest
+from onnx import numpy_helper
 
 from p2pfleet import P2pfleetError
 from p2pfleet.convert import Converter, find_model
@@ -125,6 +127,7 @@ def voted(*windows):
         ("0000000", "1000000", []),
         ("0012000", "3000000", ["c d"]),
         ("0000001", "0001000", ["g"]),
+        ("0001100", "1200000", ["d e"]),
         ("0000100", "0120000", ["e f"]),
         ("0000122", "1220000", ["e f"]),
     ],
@@ -160,6 +163,19 @@ def test_a_token_takes_six_bytes_however_many_labels_there_are(tmp_path):
     model = tagger(tmp_path / "m", tags=tags, labels=labels)
     assert names(model, " ".join(tags)) == [(word, tag[2:]) for word, tag in tags.items()]
     assert run(FindEntities(), model, ["Ann Lee"]).rows[0].nbytes == 4 * 6
+
+
+def test_either_winner_of_a_near_tie_gives_nearly_the_same_bytes(model):
+    def tipped(by):
+        graph = onnx.load(tagger(model) / "model.onnx")
+        table = numpy_helper.to_array(graph.graph.initializer[0]) + np.float32([0, by, 0, 0, 0])
+        graph.graph.initializer[0].CopyFrom(numpy_helper.from_array(table, "table"))
+        onnx.save(graph, model / "model.onnx")
+        return names(model, "t7"), run(FindEntities(), model, ["t7"]).rows[0]
+
+    (one, codes), (other, other_codes) = tipped(1e-4), tipped(-1e-4)
+    assert (one, other) == ([("t7", "PER")], [("t7", "LOC")])
+    np.testing.assert_allclose(codes, other_codes, atol=1e-3)
 
 
 @pytest.mark.parametrize(

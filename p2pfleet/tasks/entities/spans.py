@@ -145,8 +145,8 @@ def _window(document: Document, tokens: range, output: Array, tags: Sequence[_Ta
 def _mend_edges(before: _Window, after: _Window) -> None:
     """Remove or complete the entities that touch the edges between two windows.
 
-    Such an entity may be a part of a name. If the other window sees past both its ends, that one
-    decides. A name that is longer than the overlap touches both edges, and its parts are joined.
+    Such an entity may be a part of a name. It stays only if the other window, which sees past the
+    edge, has a boundary there too. A name that touches both edges is joined from its parts.
     """
     left = next((one for one in before.spans[-1:] if one.stop == before.words.stop), None)
     right = next((one for one in after.spans[:1] if one.first == after.words.start), None)
@@ -156,19 +156,16 @@ def _mend_edges(before: _Window, after: _Window) -> None:
             score = float(np.average([left.score, right.score], weights=sizes))
             after.spans[0] = before.spans.pop()._replace(stop=right.stop, score=score)
         return
-    if left and left.first > after.words.start and not _has_words(after, left):
+    stops, firsts = {one.stop for one in after.spans}, {one.first for one in before.spans}
+    if left and left.first > after.words.start and left.stop not in stops:
         before.spans.pop()
-    if right and right.stop < before.words.stop and not _has_words(before, right):
+    if right and right.stop < before.words.stop and right.first not in firsts:
         after.spans.pop(0)
 
 
 def _meet(left: _Span, right: _Span) -> bool:
     """Whether they share a word or, if the windows share none, ``right`` continues ``left``."""
     return left.first < right.stop and (right.first < left.stop or not right.begins)
-
-
-def _has_words(window: _Window, span: _Span) -> bool:
-    return any(one[:2] == span[:2] for one in window.spans)
 
 
 def _without_overlaps(document: Document, spans: Sequence[_Span]) -> list[_Span]:
