@@ -10,7 +10,7 @@ from tests.bench.embedders import sentences
 
 CHECKOUT = Path(__file__).parents[2]
 FOLDERS = "tests/bench", "testnet", "nodes", "p2pfleet/cli/dev"
-TASKS = {"embed", "classify", "transcribe", "rerank", "generate"}
+TASKS = {"embed", "classify", "entities", "transcribe", "rerank", "generate"}
 EXEMPT = {
     "model.embed(texts)",  # fastembed
     "model.generate(**given, do_sample=False, max_new_tokens=len(answer))",  # transformers
