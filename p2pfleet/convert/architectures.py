@@ -114,10 +114,8 @@ def kinds_of(
         if modules[1:]:
             raise Unsupported(f"its module {modules[1]:.80} is not supported after two towers")
         return TOWERS
-    if _has_language_model(name, config) and not modules and not purpose(name, config):
-        return ["language model"]
-    if is_seq2seq(name, config) and not modules:
-        return [SEQ2SEQ]
+    if not modules and (kind := _writing_kind(name, config)):
+        return [kind]
     kinds = next((kinds for end, kinds in _BY_NAME.items() if name.endswith(end)), [])
     if modules and kinds != ["text classifier"] and not steps:
         kinds = ["reranker" if "LogitScore" in modules else "text encoder"]
@@ -195,6 +193,14 @@ def check_not_quantised(config: Any, spec: str) -> None:
     elif re.fullmatch(r"hf:mistralai/Ministral-3-\d+B-Instruct-2512", spec):
         advice = f"Name its 16-bit version, {spec}-BF16."
     raise Unsupported("its weights are quantised" + (f" ({method:.40})" if method else ""), advice)
+
+
+def _writing_kind(name: str, config: Any) -> str:
+    """Return the kind of a model that writes text and has more than a decoder; else nothing."""
+    if is_seq2seq(name, config):
+        return SEQ2SEQ
+    is_multimodal = _has_language_model(name, config) and not purpose(name, config)
+    return "language model" if is_multimodal else ""
 
 
 def _has_language_model(name: str, config: Any) -> bool:

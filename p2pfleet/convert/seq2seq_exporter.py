@@ -101,6 +101,8 @@ def main(_kind: str, source: Path, target: Path, probes_file: Path) -> None:
         tokenizer.src_lang = options["source_language"] = "fra_Latn"
         options["target_language"] = "deu_Latn"
         forced = tokenizer.convert_tokens_to_ids("deu_Latn")
+    elif hasattr(tokenizer, "src_lang"):  # it would translate from and into any language
+        raise exporter.Refusal(f"the languages of its {type(tokenizer).__name__} are not supported")
     if not (source / "generation_config.json").exists():  # the library reads config.json instead
         exporter.write(target / "generation_config.json", model.generation_config.to_diff_dict())
     seq2seq_graph.write(model, target)

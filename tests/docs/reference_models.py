@@ -35,9 +35,13 @@ with 16 GB allows about 8.
 """
 _MODELS, _TUNED = "convert/test_models.py", "convert/test_tuned_models.py"
 _SOUND, _REFUSALS = "sound/test_published.py", "convert/test_refusals.py"
+_SEQ2SEQ = "seq2seq/test_published.py"
 REAL = [
     ("SmolLM2", "generate", _MODELS, "SmolLM2-135M-Instruct", 135),
     ("GPT-2", "generate", _MODELS, "distilgpt2", 82),
+    ("T5", "generate", _SEQ2SEQ, "t5-small", 61),
+    ("Flan-T5", "generate", _SEQ2SEQ, "flan-t5-small", 77),
+    ("BART", "generate", _SEQ2SEQ, "bart-large-cnn", 406),
     ("MPNet", "embed", _MODELS, "all-mpnet-base-v2", 109),
     ("MiniLM", "embed", _MODELS, "paraphrase-multilingual-MiniLM-L12-v2", 118),
     ("E5", "embed", _MODELS, "e5-small-v2", 33),
@@ -50,23 +54,31 @@ REAL = [
     ("DistilBERT", "classify", _MODELS, "distilbert-base-uncased-finetuned-sst-2-english", 67),
     ("ViT", "classify", _MODELS, "vit-base-patch16-224", 87),
     ("ResNet (timm)", "classify", _MODELS, "resnet18.a1_in1k", 12),
+    ("BERT", "entities", "entities/test_published.py", "bert-base-NER", 108),
     ("Whisper", "transcribe", _SOUND, "whisper-base", 73),
 ]
 """The family, the task, the test, the model that it names, and its millions of weights."""
 TINY = [
+    ("mT5", "generate", "seq2seq/models.py", '"mt5"', "mt5-small", 300),
+    ("Marian", "generate", "seq2seq/models.py", '"marian"', "opus-mt-en-de", 74),
+    ("NLLB", "generate", "seq2seq/models.py", '"nllb"', "nllb-200-distilled-600M", 615),
     ("CLIP", "embed", _TUNED, '"clip"', "clip-vit-base-patch32", 88),
     ("Qwen3-Reranker", "rerank", _TUNED, "causal_reranker", "Qwen3-Reranker-0.6B", 596),
     ("AST", "classify", _SOUND, '"AST-AudioSet"', "ast-finetuned-audioset", 87),
     ("wav2vec2", "classify", _SOUND, '"Wav2Vec2"', "wav2vec2-base", 95),
     ("HuBERT", "classify", _SOUND, '"Hubert"', "hubert-base", 95),
+    ("RoBERTa", "entities", "entities/test_published.py", '"roberta"', "roberta-base", 124),
+    ("XLM-R", "entities", "entities/test_published.py", '"xlm-roberta"', "xlm-roberta-base", 277),
+    ("DeBERTa", "entities", "entities/test_published.py", '"deberta-v2"', "deberta-v3-base", 184),
+    ("DistilBERT", "entities", "entities/test_published.py", '"distilbert"', "distilbert-NER", 65),
     ("Whisper turbo", "transcribe", "bench/real_sizes.py", "whisper-large-v3-turbo", 809),
 ]
 """The same, with the test's word for the family before a usual model."""
 OTHERS_REFUSED = [
     ("GGUF, FP8, AWQ, bitsandbytes, MLX", "generate", '"awq"', "name the 16-bit safetensors"),
-    ("T5, TrOCR", "generate", "T5For", "encoder-decoder models have no task"),
+    ("Pegasus, mBART, TrOCR", "generate", "PegasusFor", "of another encoder-decoder family"),
     ("SigLIP 2 NaFlex", "embed", "NaFlex", "its pictures have no fixed size"),
-    ("DETR, named entities", "classify", "DetrFor", "they give no single label"),
+    ("DETR", "classify", "DetrFor", "it gives no single label"),
     ("wav2vec2, Parakeet, Qwen3-ASR", "transcribe", "Qwen3ASR", "only Whisper is supported"),
 ]
 REASONS = {
@@ -79,7 +91,7 @@ NOTES = dict.fromkeys(("CLIP", "SigLIP", "SigLIP 2"), "texts or pictures; the la
 NOTES["Ministral 3"] = "name the version that ends in `-BF16`"
 NOTES["SmolLM3"] = "a benchmark also converts the real weights"
 NOTES["Whisper turbo"] = "a benchmark tries random weights of its real size"
-TASKS = ("generate", "embed", "rerank", "classify", "transcribe")
+TASKS = ("generate", "embed", "rerank", "classify", "entities", "transcribe")
 
 
 def memory(millions, generates, sizes=None):
@@ -114,6 +126,7 @@ def rows():
         for family, task, test, *names, millions in listed:
             assert_tested(test, names[0])
             cells = memory(millions, task == "generate")
+            cells[1:] = ["", ""] if test.startswith("seq2seq") else cells[1:]
             yield family, task, tried, names[-1], *cells, NOTES.get(family, "")
     for family, (_, words) in REFUSED.items():
         yield family, "generate", "none", *[""] * 4, f"refused: {REASONS[words]}"

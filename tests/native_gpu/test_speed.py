@@ -7,7 +7,7 @@ import pytest
 
 from p2pfleet.convert import quantiser
 from p2pfleet.core.model.decoding import Decoding
-from p2pfleet.core.wire.generation import draft_of, prompt_bundle, with_draft
+from p2pfleet.core.wire.generation import UnitDecoding, draft_of, prompt_bundle, with_draft
 from tests.generation.tiny import LAYERS
 from tests.generation.tiny_model import END
 from tests.native_gpu.environment import DEVICE, in_pytorch
@@ -69,6 +69,17 @@ def test_a_group_has_hundreds_of_prompts_and_checks_their_drafts_too(pieces, tmp
     found, checked = answered(published, checks, tmp_path)
     assert found["rows"] > 256
     assert list(map(draft_of, checked)) == list(map(draft_of, outputs))
+
+
+def test_rows_keep_their_own_sampling_when_they_outgrow_the_cache(pieces, tmp_path):
+    published, kinds = Published.of(pieces(), SAMPLED), [(0, 10**6), (2 * 10**6, 10**6), None]
+    owns = [kind and UnitDecoding(*kind) for kind in kinds] * 16
+    units = [prompt_bundle([5, 6, n % 5], 40, n, own) for n, own in enumerate(owns)]
+    ample, expected = answered(published, units, tmp_path)
+    tight, outputs = answered(published, units, tmp_path, free=ample["weights_bytes"] // 3)
+    assert 1 < tight["rows"] < ample["rows"]
+    assert list(map(draft_of, outputs)) == list(map(draft_of, expected))
+    assert distance(published, units, outputs) < HALF_TOLERANCE
 
 
 def test_a_draft_within_the_gap_is_kept_in_a_group(tmp_path):

@@ -83,7 +83,6 @@ class Layout:
         needs_states: Whether only volunteers that accept ``states`` know this layout.
         has_planes: A position has three parts: time, height and width.
         sees: The model has an encoder of pictures.
-        encodes: It is an encoder-decoder model.
         short_tokens: A longer text is computed with other rotary factors, from its first token.
         tree_tokens: The most slots of a cache with tree attention; 0 if the model has none.
     """
@@ -128,7 +127,7 @@ class Layout:
         self.sees = {PIXELS, ROWS, IS_PICTURE} <= {*optional} and any(
             one.name == SEEN for one in outputs
         )
-        self.encodes = SOURCE in optional and self.grouping == SHARED and not self.needs_states
+        self._takes_source = SOURCE in optional
         self._skips_logits = LOGITS_FROM in optional
         stated = metadata.get(SHORT_TOKENS, "")
         self._switches = LONG in optional and re.fullmatch("[0-9]{1,9}", stated) is not None
@@ -138,6 +137,11 @@ class Layout:
         wanted = {*_TREE_INPUTS}.difference(() if states else PATH_INPUTS)
         has_tree = self._dtypes.keys() >= wanted and re.fullmatch("[0-9]{1,9}", stated)
         self.tree_tokens = min(int(stated), self.short_tokens) if has_tree else 0
+
+    @property
+    def encodes(self) -> bool:
+        """Whether it is an encoder-decoder model."""
+        return self._takes_source and self.grouping == SHARED and not self.needs_states
 
     @property
     def has_one_cache(self) -> bool:
