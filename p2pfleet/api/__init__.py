@@ -16,13 +16,20 @@ if TYPE_CHECKING:
     from p2pfleet.api.fit import fit_here
     from p2pfleet.api.job import JobWarning, Progress, TrioJob, UnitResult
     from p2pfleet.api.pending import MapFutures
-    from p2pfleet.api.tasks import Classification, Entities, Entity, Segment, Transcript
+    from p2pfleet.api.tasks import (
+        Classification,
+        ClassScore,
+        Entities,
+        Entity,
+        Segment,
+        Trained,
+        Transcript,
+    )
     from p2pfleet.api.terms import Terms
     from p2pfleet.api.trio_client import Job, TrioClient, open_client
     from p2pfleet.core.errors import P2pfleetError
     from p2pfleet.evidence.error_bound import ErrorBound
     from p2pfleet.tasks.sound.recordings import Recording
-    from p2pfleet.tasks.train.head import ClassScore, Trained
     from p2pfleet.training import SGD, Adam, Fitted, Round
 
 __all__ = [
@@ -62,14 +69,16 @@ _MODULES = {
     ".fit": ("fit_here",),
     ".job": ("JobWarning", "Progress", "TrioJob", "UnitResult"),
     ".pending": ("MapFutures",),
-    ".tasks": ("Classification", "Entities", "Entity", "Recording", "Segment", "Transcript"),
+    ".tasks": (
+        *("ClassScore", "Classification", "Entities", "Entity"),
+        *("Recording", "Segment", "Trained", "Transcript"),
+    ),
     ".completions": ("Completion",),
     ".terms": ("Terms",),
     ".errors": ("UnitFailed",),
     ".trio_client": ("Job", "TrioClient", "open_client"),
     "..core.errors": ("P2pfleetError",),
     "..evidence.error_bound": ("ErrorBound",),
-    "..tasks.train.head": ("ClassScore", "Trained"),
     "..training": ("SGD", "Adam", "Fitted", "Round"),
 }
 

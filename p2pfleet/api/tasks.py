@@ -23,6 +23,8 @@ from p2pfleet.tasks.pages.split import PAGE
 from p2pfleet.tasks.sound import windows
 from p2pfleet.tasks.sound.recordings import Recording, listen_warnings, recordings
 from p2pfleet.tasks.text.chunking import DOCUMENT, END, START
+from p2pfleet.tasks.train.head import ClassScore as ClassScore  # noqa: PLC0414
+from p2pfleet.tasks.train.head import Trained as Trained  # noqa: PLC0414
 from p2pfleet.tasks.transcribe.subtitles import write_subtitles
 
 _SPAN = (DOCUMENT, START, END)

@@ -24,7 +24,7 @@ ROUNDING = 2
 LANGUAGE_MODEL = "language model"
 EXPORTER = Path(__file__).with_name("exporter.py")
 DECODER_EXPORTER = EXPORTER.with_name("decoder_exporter.py")
-SCRIPTS = {LANGUAGE_MODEL: DECODER_EXPORTER, SEQ2SEQ: EXPORTER.with_name("seq2seq_exporter.py")}
+SEQ2SEQ_EXPORTER = EXPORTER.parent / "language" / "seq2seq_exporter.py"
 SOUND_EXPORTER = EXPORTER.with_name("sound_exporter.py")
 EXPORT_S, EXPORT_S_PER_GB = 1200, 600
 """The time limit. A chat template is a stranger's program, and may never end."""
@@ -103,7 +103,8 @@ def run_exporter(
     stage_settings(checkpoint, work)
     if not settings.get("trial"):
         stage_weights(checkpoint, converter, work)
-    script = SCRIPTS.get(checkpoint.kind, EXPORTER)
+    scripts = {LANGUAGE_MODEL: DECODER_EXPORTER, SEQ2SEQ: SEQ2SEQ_EXPORTER}
+    script = scripts.get(checkpoint.kind, EXPORTER)
     if checkpoint.kind.startswith(("sound", "speech")):
         script, settings["sounds"] = SOUND_EXPORTER, write_sounds(work)
     write_probes(probes, memory=usable_memory().total, **settings)

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import csv
 import json
-import subprocess
-from contextlib import closing
 from pathlib import Path
 
 import numpy as np
@@ -14,32 +11,23 @@ import pytest
 
 from p2pfleet import Client, Entity, JobWarning
 from p2pfleet.core.model.comparison import Tolerance
-from p2pfleet.local.fork_server import ForkServer
 from p2pfleet.runtime.executor.comparison import verdict
 from p2pfleet.tables.inputs import arrays_from_bundle
 from p2pfleet.tasks.entities import FindEntities
 from p2pfleet.tasks.entities.label_codes import read_codes
 from p2pfleet.tasks.task import prepare_task
 from tests.e2e import local
-from tests.entities.tiny import LABELS, TIED, tagger
+from tests.entities.tiny import LABELS, TIED, among_liars, tagger, write_table
 from tests.masked_cpus.package import build
-from tests.sound.test_jobs import outputs_on, table
 from tests.sound.tiny import computed
-from tests.support.e2e.masked_nodes import MaskedNode, masked_network
+from tests.support.e2e.liars import outputs_on, table
 from tests.support.models.processors import here, older_cpu
-from tests.support.waiting import wait_until
 
 __all__ = ["older_cpu"]
 
 pytestmark = pytest.mark.e2e
 
 TEXTS = [" é\r\nAnn Lee 🙂 in Paris", "met and saw", "", "in New York . " * 40]
-
-
-def write_table(path, texts):
-    with Path(path).open("w", encoding="utf-8", newline="") as file:
-        csv.writer(file).writerows([("id", "text"), *enumerate(texts)])
-    return path
 
 
 def test_the_client_gives_a_list_for_each_text_or_a_frame(tmp_path):
@@ -78,38 +66,6 @@ def test_every_format_verifies_and_a_repeat_reuses_the_rows(tmp_path, monkeypatc
     assert np.load("out.npz")["text"].tolist() == texts
 
 
-def with_a_liar(folder, packages, model, source, *options):
-    """Run the command on one volunteer of each class and a liar; check whom it penalises."""
-    with masked_network(folder, packages, each=1) as network, closing(ForkServer()) as starter:
-        honest, (_, second) = network.classes(), network.volunteers
-        assert len(set(honest.values())) == 2
-        liar = MaskedNode(folder / "liar", folder / "network.toml", packages["native"])
-        liar._arguments.append("--liar")
-        liar.begin(starter)
-        where = "--data-dir", network.owner.data_dir
-        words = "entities", model, source, "--column", "text", "--output", folder / "out.csv"
-        command = [*local.COMMAND, *words, *where, "--own-cores", "0", "--quorum", "2", *options]
-        try:
-            wait_until("the liar has joined", lambda: len(network.classes()) == 3)
-            second.client.call("pause")  # so that the quorum needs the liar
-            with subprocess.Popen(command) as process:
-                try:
-                    wait_until("a lie", lambda: liar.client.call("status")["executed"], 300)
-                    second.client.call("resume")
-                    assert process.wait(600) == 0
-                finally:
-                    process.kill()
-            (job,) = local.own_jobs(network.owner.client)
-            assert (job["state"], job["failed"]) == ("completed", 0)
-            assert network.voters(job) >= honest.keys()
-            caught = {peer for peer, count in network.contradicted().items() if count}
-            assert caught == {liar.client.call("ping")["peer"]}
-        finally:
-            liar.stop()
-        assert local.document("verify", folder / "out.csv", *where)["problems"] == []
-    return table(folder / "out.csv")
-
-
 @here
 @pytest.mark.parametrize("options", [(), ("--private",)], ids=["open", "private"])
 def test_two_classes_agree_at_near_ties_and_a_liar_is_caught(tmp_path, older_cpu, options):
@@ -126,7 +82,7 @@ def test_two_classes_agree_at_near_ties_and_a_liar_is_caught(tmp_path, older_cpu
     assert all(labels(one) != labels(other) for one, other in pairs), "they break ties differently"
     assert {verdict(*pair, Tolerance()) for pair in pairs} == {"same"}
 
-    rows = with_a_liar(tmp_path, packages, model, source, *options)
+    rows = among_liars(tmp_path, packages, model, source, *options)
 
     own = computed(FindEntities(column="text"), model, source)
     assert [row["text"] for row in rows] == [row["text"] for row in own]

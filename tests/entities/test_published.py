@@ -11,7 +11,7 @@ from safetensors.numpy import load_file, save_file
 
 from p2pfleet.convert import Converter, find_model
 from p2pfleet.tasks.entities import FindEntities
-from tests.entities.test_jobs import with_a_liar, write_table
+from tests.entities.tiny import among_liars, write_table
 from tests.masked_cpus.package import build
 from tests.sound.tiny import computed
 from tests.support.models.converter import library
@@ -71,7 +71,7 @@ def test_it_runs_on_two_classes_and_a_liar_is_caught(tmp_path, older_cpu):
     find_model(f"hf:{NER}", FindEntities(), Converter(lambda _: True))
     packages = {"native": build("native", tmp_path / "native"), "avx": older_cpu}
     source = write_table(tmp_path / "articles.csv", TEXTS)
-    rows = with_a_liar(tmp_path, packages, f"hf:{NER}", source)
+    rows = among_liars(tmp_path, packages, f"hf:{NER}", source)
     assert [row["text"] for row in rows].count("Rio de Janeiro") == 90
 
 

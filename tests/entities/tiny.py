@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import csv
 from pathlib import Path
 
 import numpy as np
 from onnx import TensorProto
 from tokenizers import Tokenizer, models, normalizers, pre_tokenizers, processors
 
+from tests.support.e2e.liars import table, with_a_liar
 from tests.tasks.tiny import _save, info, node, write
 
 LABELS = ["O", "B-PER", "I-PER", "B-LOC", "I-LOC"]
@@ -82,3 +84,15 @@ def tagger(
     words.save(str(folder / "tokenizer.json"))
     config = {"max_position_embeddings": 64, "id2label": dict(enumerate(labels))}
     return write(folder, {"config.json": config})
+
+
+def write_table(path, texts):
+    with Path(path).open("w", encoding="utf-8", newline="") as file:
+        csv.writer(file).writerows([("id", "text"), *enumerate(texts)])
+    return path
+
+
+def among_liars(folder, packages, model, source, *options):
+    words = "entities", model, source, "--column", "text", "--output", folder / "out.csv"
+    with_a_liar(folder, packages, (*words, *options), folder / "out.csv")
+    return table(folder / "out.csv")

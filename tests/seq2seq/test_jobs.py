@@ -2,20 +2,12 @@
 
 from __future__ import annotations
 
-import json
-import subprocess
-
 import pytest
 
 from p2pfleet import Client, JobWarning
-from tests.e2e import local
-from tests.e2e.small_network import small_network
-from tests.generation.networks import volunteer
-from tests.masked_cpus.package import build
 from tests.seq2seq.models import expected
-from tests.support.generation.jobs import paused, penalised
+from tests.seq2seq.network import two_classes_and_a_cheat, with_a_cheat
 from tests.support.models.processors import here, older_cpu
-from tests.support.waiting import wait_until
 
 __all__ = ["older_cpu"]
 
@@ -47,38 +39,11 @@ def test_the_client_translates_chooses_and_samples(models):
     assert len({one.text for one in sampled}) == 3
 
 
-def with_a_cheat(net, cheat, *words):
-    """Run ``generate`` until the cheat has answered alone, and then with all; return its rows."""
-    (*honest, crook), before = net.volunteers, net.records()
-    out, where = net.folder / f"{cheat}.jsonl", ("--data-dir", net.owner.data_dir)
-    terms = "--own-cores", "0", "--quorum", "2", "--model-class", cheat, "--anew"
-
-    def executed():
-        return crook.client.call("status")["executed"]
-
-    done = executed()
-    with subprocess.Popen(
-        [*local.COMMAND, "generate", *words, *where, *terms, "--output", out]
-    ) as run:
-        try:
-            with paused(*honest):
-                wait_until("a lie", lambda: run.poll() or executed() > done, 300)
-            assert run.wait(900) == 0
-        finally:
-            run.kill()
-    assert penalised(net, before) == [crook]
-    assert local.document("verify", out, *where)["problems"] == []
-    return list(map(json.loads, out.read_text("utf-8").splitlines()))
-
-
 @here
 def test_two_classes_agree_and_cheats_are_caught(models, tmp_path, older_cpu):
     rows, source = expected(models, "bart")["rows"], tmp_path / "in.txt"
     source.write_text("\n".join(column(rows, "text")), "utf-8")
-    with small_network(tmp_path / "net") as net:
-        volunteer(net, package=build("native", tmp_path / "native"))
-        volunteer(net, package=older_cpu)
-        volunteer(net, "cheat")
+    with two_classes_and_a_cheat(tmp_path, older_cpu) as net:
         for cheat, more in ("no-rules", ()), ("other-source", ("--private",)):
             found = with_a_cheat(net, cheat, models / "bart", source, *more)
             assert column(found, "answer") == column(rows, "answer")

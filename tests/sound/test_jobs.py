@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import csv
 import os
 import subprocess
-import sys
 from contextlib import ExitStack, closing
 
 import numpy as np
@@ -28,7 +26,8 @@ from tests.masked_cpus.package import build
 from tests.sound import recordings, tiny
 from tests.sound.tiny import bursts, computed, wav
 from tests.support.browser.visitors import LOOP, items, meanwhile, tabs
-from tests.support.e2e.masked_nodes import CHECKOUT, MaskedNode, Network, masked_network
+from tests.support.e2e.liars import outputs_on, table
+from tests.support.e2e.masked_nodes import MaskedNode, Network, masked_network
 from tests.support.models.processors import (
     here,
     older_cpu,  # noqa: F401
@@ -38,10 +37,6 @@ from tests.support.waiting import wait_until
 from tests.tasks.tiny import text_model
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore::p2pfleet.JobWarning")]
-
-
-def table(path):
-    return list(csv.DictReader(path.read_text("utf-8-sig").splitlines()))
 
 
 def clips(folder, count):
@@ -168,19 +163,6 @@ def test_each_recording_is_accounted_for_and_doubtful_ones_are_named(tmp_path):
     assert float(talk["flagged_s"]) > 0
     assert done["rows"]["failed"] == 2, "a window with a flagged segment has a result"
     assert any("listen to '=hum.wav'" in one and "39.7 s" in one for one in done["warnings"])
-
-
-def outputs_on(package, files):
-    """Return each unit's output bundle, as computed with the onnxruntime in ``package``."""
-    program = (
-        "import sys, pathlib; from tests.sound.tiny import LoadedModel, read_bundles\n"
-        "model, inputs = map(pathlib.Path, sys.argv[1:]); run = LoadedModel(model).model.run\n"
-        "for _, one in read_bundles(inputs): print(bytes(run(memoryview(one), 2**30)).hex())"
-    )
-    command = [sys.executable, "-c", program, files.model, files.inputs]
-    variables = os.environ | {"PYTHONPATH": f"{package}:{CHECKOUT}"}
-    printed = subprocess.check_output(command, env=variables, text=True)
-    return list(map(bytes.fromhex, printed.split()))
 
 
 @here

@@ -108,6 +108,8 @@ def test_only_its_module_its_command_and_its_client_methods_name_a_task() -> Non
             is_own = where.startswith((f"tasks/{kind}.py", f"tasks/{kind}/"))
             # The converter says which task takes a model, and what that task must give for it.
             is_own |= where.startswith("convert/")
+            # Training builds on embed, and has an extra of its name.
+            is_own |= (kind, where[:12]) in {("embed", "tasks/train/"), ("train", "extras.py")}
             if is_own or not re.search(rf"\b({kind}|{name})\b", text):
                 continue
             tree = ast.parse(text)

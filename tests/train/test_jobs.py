@@ -22,6 +22,7 @@ __all__ = ["older_cpu"]
 
 pytestmark = pytest.mark.e2e
 
+MINILM = "hf:sentence-transformers/all-MiniLM-L6-v2"
 COLOURS = "red", "green", "blue"
 TEXTS = [f"{c} {c} {c} {' '.join(r)}" for r in product(("cat", "dog"), repeat=3) for c in COLOURS]
 TABLE = pd.DataFrame({"text": TEXTS, "Topic": [text.split()[0] for text in TEXTS]})
@@ -85,10 +86,11 @@ def test_pictures_take_their_labels_from_their_folders(tmp_path):
 
 
 @here
-def test_two_classes_agree_on_private_rows_and_a_liar_is_caught(tmp_path, older_cpu):
+@pytest.mark.parametrize("model", ["", pytest.param(MINILM, marks=pytest.mark.long)])
+def test_two_classes_agree_on_private_rows_and_a_liar_is_caught(tmp_path, older_cpu, model):
     TABLE.to_csv(tmp_path / "in.csv", index=False)
     packages = {"native": build("native", tmp_path / "native"), "avx": older_cpu}
-    words = "train", text_model(tmp_path / "m"), tmp_path / "in.csv", "--label", "topic"
+    words = "train", model or text_model(tmp_path / "m"), tmp_path / "in.csv", "--label", "topic"
     words += "--private", "--output", tmp_path / "new"
     with_a_liar(tmp_path, packages, words, tmp_path / "new-vectors.parquet")
     assert json.loads((tmp_path / "new/training.json").read_text())["accuracy"] == 1

@@ -81,11 +81,13 @@ def task_command(
         show: For a task that makes its own ``--output``, describes what ``conclude`` returns.
     """
     groups = {name: one.group for name, one in options.declared().items()}
-    output_option = click.option(
-        "--output", "to", metavar="FILE|DIR", type=click.Path(path_type=Path),
-        help=f"A {FORMAT_NAMES} file, or a results folder with certificates (default: "
-        f"INPUT-{default}, with a number if that is taken).",
-    )  # fmt: skip
+
+    def output_option[Command: Callable[..., Any]](command: Command) -> Command:
+        return command if "output" in groups else click.option(
+            "--output", "to", metavar="FILE|DIR", type=click.Path(path_type=Path),
+            help=f"A {FORMAT_NAMES} file, or a results folder with certificates (default: "
+            f"INPUT-{default}, with a number if that is taken).",
+        )(command)  # fmt: skip
 
     @click.command(
         kind, PublishingCommand, help=text, epilog=_EPILOG,
@@ -93,7 +95,7 @@ def task_command(
     )  # fmt: skip
     @click.argument("model", metavar="MODEL")
     @click.argument("inputs", type=click.Path(path_type=Path), nargs=-1, required=True)
-    @(output_option if show is None else lambda command: command)
+    @output_option
     @click.option(
         "--verbose", is_flag=True,
         help="Also print the job's id and technical notes, and count work units instead of rows.",

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from p2pfleet.cli.output import Output, table
 
 if TYPE_CHECKING:
-    from p2pfleet.tasks.train.head import Trained
+    from p2pfleet.api.tasks import Trained
 
 
 def show_scores(output: Output, trained: Trained) -> list[str]:

@@ -72,7 +72,7 @@ class Seq2Seq:
         given = {name: value for name, value in stated.items() if value is not None}
         with interpreting(model, "generation_config.json"):
             forced = [given["forced_bos_token_id"]] if "forced_bos_token_id" in given else []
-            first = given.get("decoder_start_token_id", given.get("bos_token_id"))
+            first: Any = given.get("decoder_start_token_id", given.get("bos_token_id"))
             self.start = list(map(int, [first, *(forced if spec else target or forced)]))
             least = given.get("min_new_tokens", given.get("min_length", 0) - 1) + 1
             never = (one[0] for one in given.get("bad_words_ids", ()) if len(one) == 1)

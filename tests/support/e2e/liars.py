@@ -2,13 +2,33 @@
 
 from __future__ import annotations
 
+import csv
+import os
 import subprocess
+import sys
 from contextlib import closing
 
 from p2pfleet.local.fork_server import ForkServer
 from tests.e2e import local
-from tests.support.e2e.masked_nodes import MaskedNode, masked_network
+from tests.support.e2e.masked_nodes import CHECKOUT, MaskedNode, masked_network
 from tests.support.waiting import wait_until
+
+
+def table(path):
+    return list(csv.DictReader(path.read_text("utf-8-sig").splitlines()))
+
+
+def outputs_on(package, files):
+    """Return each unit's output bundle, as computed with the onnxruntime in ``package``."""
+    program = (
+        "import sys, pathlib; from tests.sound.tiny import LoadedModel, read_bundles\n"
+        "model, inputs = map(pathlib.Path, sys.argv[1:]); run = LoadedModel(model).model.run\n"
+        "for _, one in read_bundles(inputs): print(bytes(run(memoryview(one), 2**30)).hex())"
+    )
+    command = [sys.executable, "-c", program, files.model, files.inputs]
+    variables = os.environ | {"PYTHONPATH": f"{package}:{CHECKOUT}"}
+    printed = subprocess.check_output(command, env=variables, text=True)
+    return list(map(bytes.fromhex, printed.split()))
 
 
 def with_a_liar(folder, packages, words, results):

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from p2pfleet.convert import exporter
     from p2pfleet.convert.language import seq2seq_graph
 else:
-    sys.path.append(str(Path(__file__).parent))
+    sys.path.append(str(Path(__file__).parents[1]))
     import exporter
     from language import seq2seq_graph
 
@@ -49,7 +49,7 @@ def write_marian_tokenizers(library: Any, target: Path) -> None:
             tokenizers.models.Unigram(vocabulary, pieces.index(library.unk_token))
         )
         table = spm.normalizer_spec.precompiled_charsmap
-        steps = [normalizers.Precompiled(table)] if table else []
+        steps: list[Any] = [normalizers.Precompiled(table)] if table else []
         steps += [normalizers.Replace(tokenizers.Regex(" {2,}"), " "), normalizers.Strip()]
         made.normalizer = normalizers.Sequence(steps)
         made.pre_tokenizer = tokenizers.pre_tokenizers.Metaspace()
@@ -65,8 +65,8 @@ def write_marian_tokenizers(library: Any, target: Path) -> None:
 def greedy(model: Any, source: list[int], forced: int | None) -> dict[str, Any]:
     """Return the answer to ``source`` with the model's supported rules, and its sketches."""
     stated = model.generation_config
-    kept = ("decoder_start_token_id", "bos_token_id", "eos_token_id", "pad_token_id", "min_length")
-    kept += ("min_new_tokens", "no_repeat_ngram_size")
+    kept = ["decoder_start_token_id", "bos_token_id", "eos_token_id", "pad_token_id", "min_length"]
+    kept += "min_new_tokens", "no_repeat_ngram_size"
     rules = {name: getattr(stated, name) for name in kept}
     rules["bad_words_ids"] = [one for one in stated.bad_words_ids or () if len(one) == 1] or None
     starts = 1 + (forced is not None)
