@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 CEILING = 20
-ALLOWED = 1997
+ALLOWED = 1994
 """The sum of the listed branches."""
 PACKAGE = Path(__file__).parents[1] / "p2pfleet"
 EXCEPTIONS = Path(__file__).with_suffix(".txt")

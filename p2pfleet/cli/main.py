@@ -80,7 +80,7 @@ _GROUPS = {
         ),
         "tasks.commands:embed": "Compute a vector for each text, picture or sound in INPUTS.",
         "tasks.commands:classify": "Label each picture, text or sound in INPUTS.",
-        "tasks.commands:train": "Make a classifier from the labelled rows in INPUTS.",
+        "tasks.commands:train": "Make a classifier from the labelled texts or pictures in INPUTS.",
         "tasks.commands:entities": "Find the names of people, places and the like in INPUTS.",
         "tasks.commands:transcribe": "Write down the speech in INPUTS.",
         "tasks.commands:rerank": "Score each pair of a query and a passage in INPUTS.",

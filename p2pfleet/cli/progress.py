@@ -179,4 +179,4 @@ def _here(job: JobView) -> str:
 def _joined(job: JobView, *facts: str) -> str:
     """Join the facts that are not empty, and add the model's upload and why the job is stalled."""
     reason = "" if is_over(job) or is_summary(job) else job["reason"]
-    return ", ".join(filter(None, (*facts, upload_summary(job)))) + (reason and f": {reason}")
+    return ": ".join(filter(None, (", ".join(filter(None, (*facts, upload_summary(job)))), reason)))

@@ -189,7 +189,8 @@ class TrainOptions(TaskOptions):
     number: Annotated[bool, Option(
         INPUT, "The labels are numbers to predict, and not classes.")] = False
     output: Annotated[str | PathLike[str] | None, Option(
-        RESULTS, "Write the model to this folder, and the rows' vectors to FOLDER-vectors.parquet.",
+        RESULTS, "The new model's folder (required). The rows' vectors go to "
+        "FOLDER-vectors.parquet.",
         "FOLDER", lambda value: None if isinstance(value, str | PathLike) else "Give a path.",
     )] = None
     pooling: Pooling = None

@@ -69,8 +69,8 @@ def main(train, test, *counts):
     def ours(count):
         with Path("in.csv").open("w", encoding="utf-8", newline="") as file:
             csv.writer(file).writerows([list(rows[0]), *(row.values() for row in rows[:count])])
-        words = "train", f"hf:{MODEL}", "in.csv", "--column", "text", "--label", "category"
-        return processor_s(*PROGRAM, *words, "--output", f"model-{count}", "--local", "--anew")
+        words = "train", f"hf:{MODEL}", "in.csv", "--anew", "--label", "category", "--local"
+        return processor_s(*PROGRAM, *words, "--column", "text", "--output", f"model-{count}")
 
     ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)  # PR_SET_CHILD_SUBREAPER
     rows, test = read(train), str(Path(test).resolve())
@@ -80,7 +80,7 @@ def main(train, test, *counts):
         size = theirs(0)
         for count in map(int, counts):
             own_s, (other_s, scores) = ours(count), theirs(size)
-            words = "classify", f"model-{count}", test, "--column", "text", "--local"
+            words = "classify", f"model-{count}", test, "--column", "text", "--local", "--anew"
             processor_s(*PROGRAM, *words, "--output", f"{count}.csv")
             right = [row["label"] == row["category"] for row in read(f"{count}.csv")]
             print(

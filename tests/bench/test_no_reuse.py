@@ -10,8 +10,9 @@ from tests.bench.embedders import sentences
 
 CHECKOUT = Path(__file__).parents[2]
 FOLDERS = "tests/bench", "testnet", "nodes", "p2pfleet/cli/dev"
-TASKS = {"embed", "classify", "entities", "transcribe", "rerank", "generate"}
+TASKS = {"embed", "classify", "entities", "train", "transcribe", "rerank", "generate"}
 EXEMPT = {
+    "model.generate(**given, max_new_tokens=TOKENS)",  # of transformers
     "model.embed(texts)",  # fastembed
     "model.generate(**given, do_sample=False, max_new_tokens=len(answer))",  # transformers
     "['embed', rows, expected]",  # plain onnxruntime

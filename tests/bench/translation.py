@@ -19,7 +19,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 MODEL, PROMPT, TOKENS = "google-t5/t5-small", "translate English to German: ", 256
-BATCHES = 16, 32, 64, 128
+BATCHES = 32, 64, 128, 256
 
 
 def with_transformers():
@@ -96,8 +96,8 @@ def ours(texts):
 
     Path("in.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
     Path("out.jsonl").unlink(missing_ok=True)
-    words = "generate", f"hf:{MODEL}", "in.jsonl", "--prompt", PROMPT + "{text}", "--local"
-    seconds = processor_s(*PROGRAM, *words, "--anew", "--output", "out.jsonl")
+    words = "generate", f"hf:{MODEL}", "in.jsonl", "--prompt", PROMPT + "{text}", "--anew"
+    seconds = processor_s(*PROGRAM, *words, "--local", "--output", "out.jsonl")
     rows = map(json.loads, Path("out.jsonl").read_bytes().splitlines())
     return seconds, [row["answer"] for row in rows]
 

@@ -58,7 +58,7 @@ def test_the_commands_are_those_that_scripts_rely_on() -> None:
         "doctor", "manual", "identity show", "identity export", "identity import",
         "status", "ui", "pause", "finish", "resume", "work allow", "work deny",
         "work share", "work strangers", "work subjects", "work reset", "agreement accept",
-        "agreement withdraw", "embed", "classify", "entities", "transcribe",
+        "agreement withdraw", "embed", "classify", "entities", "train", "transcribe",
         "rerank", "convert", "submit", "job list", "job show", "job watch",
         "job results", "job report", "job retry", "job cancel", "job remove", "unit run", "verify",
         "unit show",

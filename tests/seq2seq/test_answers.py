@@ -139,6 +139,12 @@ def test_beams_get_one_note_and_applied_settings_no_warning(models, tmp_path):
     assert ["4 beams" in one for one in files.notes] == [True]
 
 
+@pytest.mark.parametrize("name", ["t5", "marian", "nllb"])
+def test_characters_that_the_model_cannot_read_get_a_warning(models, tmp_path, name):
+    files, _ = prepared(models, name, tmp_path, ["the river", "the 今天 mill"])
+    assert [one[:30] for one in files.warnings] == ["1 of the texts have characters"]
+
+
 def test_without_a_stated_limit_a_long_text_has_room_for_its_translation(models, tmp_path):
     folder = shutil.copytree(models, tmp_path / "copy")
     (folder / "t5/generation_config.json").write_text('{"decoder_start_token_id": 0}')

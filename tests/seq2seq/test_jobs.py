@@ -18,7 +18,7 @@ def column(rows, name):
     return [row[name] for row in rows]
 
 
-@pytest.mark.filterwarnings("ignore:.*(the token limit cut|the choices hold)")
+@pytest.mark.filterwarnings("ignore:.*(the token limit cut|the choices hold|have characters)")
 def test_the_client_translates_chooses_and_samples(models):
     with Client.local() as client:
         for name in ("marian", "nllb"):

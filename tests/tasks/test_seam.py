@@ -119,7 +119,7 @@ def test_only_its_module_its_command_and_its_client_methods_name_a_task() -> Non
                 for one in mentions(tree, kind, name)
                 if one not in allowed
             ]
-    assert found == []
+    assert not found, found
 
 
 def own_parts(tree: ast.AST, kind: str) -> Iterator[ast.AST]:

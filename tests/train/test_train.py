@@ -10,6 +10,7 @@ import pytest
 from p2pfleet import P2pfleetError
 from p2pfleet.tasks.train import Train
 from p2pfleet.tasks.train.head import fit_head
+from p2pfleet.tasks.train.labels import numbers
 
 RANDOM = np.random.default_rng(0)
 
@@ -47,6 +48,11 @@ def test_a_number_is_predicted_in_its_own_unit():
     assert (trained.accuracy, trained.error < trained.baseline / 100) == (None, True)
 
 
+def test_numbers_have_the_decimal_mark_that_their_column_shows():
+    assert numbers(["1,5", "1.250", "7", "-2,25"]) == [1.5, 1250, 7, -2.25]
+    assert numbers(["1.5", "1.250", "1,000.5", "1e-05"]) == [1.5, 1.25, 1000.5, 1e-5]
+
+
 def rows(labels):
     return [{"text": f"red cat {n}", "topic": one} for n, one in enumerate(labels)]
 
@@ -62,6 +68,8 @@ def rows(labels):
         ([f"id{n}" for n in range(20)], {}, "too many for classes.*column of categories"),
         (["1", "2", "n/a"] * 9, {"number": True}, "'n/a' is no number"),
         (["1", "inf"] * 9, {"number": True}, "'inf' is no number"),
+        (["1.250", "2"] * 9, {"number": True}, "may be 1.25 or 1250"),
+        (["1,5", "2,5", "3.5"] * 9, {"number": True}, "'3.5' is no number, or is written unlike"),
         ([["a"], ["a", "b"]] * 9, {}, "no single text"),
         (["a", "b"] * 9, {"label": "class"}, "names no column.*'topic'"),
         (["a", "b"] * 9, {"label": "text"}, "names no column.*'topic'"),

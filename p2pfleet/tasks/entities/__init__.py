@@ -70,7 +70,7 @@ class FindEntities(EntityOptions, Task):
 def _token_logits(graph: Graph, job: JobBuilder) -> tuple[Value, list[str]]:
     """Return the output [rows, tokens, labels] and its labels, or raise :class:`P2pfleetError`."""
     logits, config = graph.output("logits") or graph.outputs[0], read_json(job.model, "config.json")
-    is_other = any(word in logits.name for word in ("hidden", "embed"))
+    is_other = "hidden" in logits.name or "embed" in logits.name
     if is_other or logits.dtype.kind != "f" or len(logits.shape) not in (0, 3):
         raise usage_error(
             f"{graph.name} gives no label per token: its outputs are {graph.outputs}.",

@@ -47,6 +47,7 @@ class Seq2Seq:
 
     Attributes:
         start: The tokens with which the decoder starts.
+        unknown: The number of texts so far with characters that the model has no token for.
     """
 
     def __init__(
@@ -58,6 +59,7 @@ class Seq2Seq:
         notes: list[str],
     ) -> None:
         self._name, self._context, self._tokenizer = model.name, context, tokenizer
+        self.unknown, self._unknown = 0, tokenizer.token_to_id("<unk>")
         spec = read_json(model, SOURCE_TOKENIZER)
         self._cutter = load_tokenizer(model, spec, None) if spec else None
         added = tokenizer.get_added_tokens_decoder().items()
@@ -108,14 +110,14 @@ class Seq2Seq:
         if self._cutter is None:
             tokens = [self._swapped.get(one, one) for one in tokens]
         else:
-            number, unknown = self._tokenizer.token_to_id, self._tokenizer.token_to_id("<unk>")
-            found = map(number, self._cutter.encode(text).tokens)
-            tokens = [*self._prefix, *(unknown if one is None else one for one in found)]
+            found = map(self._tokenizer.token_to_id, self._cutter.encode(text).tokens)
+            tokens = [*self._prefix, *(self._unknown if one is None else one for one in found)]
         if len(tokens) > self._context:
             return BadItem(
                 f"the text has {len(tokens):,} tokens, and the model reads {self._context:,}: "
                 "split it into sentences or paragraphs, each in its own row"
             )
+        self.unknown += self._unknown in tokens
         return tokens
 
     def source(self, tokens: list[int], has_format: bool) -> SourceText:

@@ -225,6 +225,11 @@ class UnitWriter:
                 f"{len(long):,} of the prompts can reach more than {job.long_rows.most:,} tokens "
                 f"(up to {max(long):,}). Such prompts need more memory, {effect}"
             )
+        if encoder.seq2seq and (unknown := encoder.seq2seq.unknown):
+            job.warnings.append(
+                f"{unknown:,} of the texts have characters that the model has no token for, and "
+                "their answers may lack those. A multilingual model knows more."
+            )
         if self._shortened:
             job.warnings.append(
                 f"the model's context of {encoder.context:,} tokens lowers the token limit of "

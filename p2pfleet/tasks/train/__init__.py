@@ -59,14 +59,14 @@ class Train(TrainOptions, Task):
         if medium is TEXTS:
             medium = text_medium(source, self.column is not None)
         how: dict[str, Any] = {"medium": medium, "sheet": sheet, "header": header}
-        reader = LabelReader(self.label, self.number)
+        reader = LabelReader(self.label)
         with closing(read_source(source, {"column": self.column}, [], **how)) as chunks:
             labels = [one for chunk in chunks for one in reader.read(chunk) if one]
         check_labels(labels, self.number)
 
     def prepare(self, job: JobBuilder) -> None:
         """Write the job of ``embed`` for the rows that have a label, and keep its encoder."""
-        job.select = LabelReader(self.label, self.number).labelled
+        job.select = LabelReader(self.label).labelled
         self._encoders[:] = [FrozenEncoder(job, self._embed)]
         self._embed.prepare(job)
 

@@ -12,6 +12,7 @@ import numpy as np
 
 from p2pfleet.core.errors import usage_error
 from p2pfleet.tables.inputs import Array
+from p2pfleet.tasks.train.labels import numbers
 
 HELD_OUT = 5
 """One row in so many is held out."""
@@ -109,7 +110,7 @@ def _fit_number(
 ) -> tuple[Head, Trained]:
     from sklearn.linear_model import RidgeCV
 
-    values, tested = np.array(labels, float), _tested(firsts, np.zeros(len(labels)))
+    values, tested = np.array(numbers(labels)), _tested(firsts, np.zeros(len(labels)))
     model, x = RidgeCV(np.logspace(-3, 3, 13)), vectors.astype(float)
     found = model.fit(x[~tested], values[~tested]).predict(x[tested])
     guesses = found, np.median(values[~tested])

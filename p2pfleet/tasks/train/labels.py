@@ -10,12 +10,14 @@ from pathlib import PurePath
 
 from p2pfleet.core.errors import option, usage_error
 from p2pfleet.tables.inputs.carried import expanded
+from p2pfleet.tables.inputs.formats.spelling import is_number, readings
 from p2pfleet.tables.inputs.formats.table import is_missing, listed, matching
 from p2pfleet.tables.inputs.row_index import ROW_DATA, printable
 from p2pfleet.tasks.sources import BadItem, Chunk
 
 LEAST_ROWS = 10
 CLASSES_MAX = 10_000
+LARGEST = 1e30
 
 
 @dataclass(frozen=True)
@@ -23,7 +25,6 @@ class LabelReader:
     """Reads the ``column`` of a table, or the name of the folder that each file is in."""
 
     column: str | None
-    number: bool
 
     def read(self, chunk: Chunk) -> list[str]:
         """Return each row's label; empty if it has none. Raises :class:`P2pfleetError`."""
@@ -65,18 +66,33 @@ class LabelReader:
             )
         if isinstance(cell, float) and cell.is_integer():  # a column with gaps, from pandas
             cell = int(cell)
-        text = "" if is_missing(cell) else printable(str(cell)).strip()
-        if self.number and text and not _is_number(text):
+        return "" if is_missing(cell) else printable(str(cell)).strip()
+
+
+def numbers(labels: Sequence[str]) -> list[float]:
+    """Read labels with the decimal mark that most of them show. Raises :class:`P2pfleetError`."""
+    found = list(map(readings, labels))
+    marks = Counter(next(iter(one)) for one in found if len(one) == 1).most_common(1)
+    values = []
+    for label, one in zip(labels, found, strict=True):
+        meant = {float(text) for mark, text in one.items() if not marks or mark == marks[0][0]}
+        if len(meant) > 1:
             raise usage_error(
-                f"the label {text!r:.80} is no number like 1234.5.",
+                f"the label {label!r:.80} may be {min(meant):g} or {max(meant):g}.",
+                "Write the numbers without separators of thousands, and one with another decimal.",
+            )
+        if not abs(value := next(iter(meant), math.nan)) < LARGEST:
+            raise usage_error(
+                f"the label {label!r:.80} is no number, or is written unlike the others.",
                 f"Correct or empty it, or omit {option('number', True)} if the labels are classes.",
             )
-        return text
+        values.append(value)
+    return values
 
 
 def check_labels(labels: Sequence[str], number: bool) -> None:
     """Raise :class:`P2pfleetError` unless a head can be fitted and tested on these labels."""
-    counts = Counter(map(float, labels) if number else labels)
+    counts = Counter[float | str](numbers(labels) if number else labels)
     if not counts:
         raise usage_error(
             "no row has a label.",
@@ -97,13 +113,6 @@ def check_labels(labels: Sequence[str], number: bool) -> None:
         raise usage_error(
             f"{len(labels):,} rows have {len(counts):,} different labels, too many for classes.",
             f"Add {option('number', True)} to predict them as numbers."
-            if all(map(_is_number, labels))
+            if all(map(is_number, labels))
             else f"Name a column of categories with {option('label')}.",
         )
-
-
-def _is_number(text: str) -> bool:
-    try:
-        return math.isfinite(float(text)) and abs(float(text)) < 1e30
-    except ValueError:
-        return False

@@ -46,7 +46,7 @@ HARMLESS = {
         testnet run, testnet status, testnet drive, testnet park, testnet kill, testnet restart
     """,
     "It publishes and replaces a task with the code that embed and classify use": """
-        transcribe, rerank, entities, generate
+        transcribe, rerank, entities, train, generate
     """,
     "It publishes a job that is no task, and ends no other": "submit",
     "Its buttons call the node's methods that the job commands call": "ui",
