@@ -24,7 +24,7 @@ PACKAGES = {
         "soxr": "soxr",
         "tokenizers": "tokenizers",
     },
-    "train": {"sklearn": "scikit-learn"},
+    "train": {"sklearn": "scikit-learn", "threadpoolctl": "threadpoolctl"},
     "sklearn": {"sklearn": "scikit-learn", "skl2onnx": "skl2onnx"},
     "torch": {"torch": "torch", "onnx": "onnx", "onnxscript": "onnxscript"},
 }

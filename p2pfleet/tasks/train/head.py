@@ -75,6 +75,9 @@ def fit_head(
     vectors: Array, labels: Sequence[str], number: bool, folder: Path
 ) -> tuple[Head, Trained]:
     """Return the head and its scores. It changes ``vectors``. Raises :class:`P2pfleetError`."""
+    import sklearn.linear_model  # noqa: F401  # only loaded libraries are limited
+    from threadpoolctl import threadpool_limits
+
     seen: dict[int, int] = {}
     firsts = np.array([seen.setdefault(hash(v.tobytes()), at) for at, v in enumerate(vectors)])
     centre = vectors.mean(0)
@@ -82,7 +85,8 @@ def fit_head(
     scale = float(np.sqrt(np.square(vectors).sum(1).mean())) or 1.0
     vectors /= scale
     fit = _fit_number if number else _fit_classes
-    head, trained = fit(vectors, labels, firsts, folder)
+    with threadpool_limits(1):  # threads would wait for each other longer than they compute
+        head, trained = fit(vectors, labels, firsts, folder)
     matrix = head.matrix / scale
     return Head(matrix, head.bias - centre @ matrix, head.spread), trained
 
