@@ -19,7 +19,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 MODEL, PROMPT, TOKENS = "google-t5/t5-small", "translate English to German: ", 256
-BATCHES = 32, 64, 128, 256
+BATCHES = 16, 32, 64, 128
 
 
 def with_transformers():

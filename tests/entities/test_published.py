@@ -68,11 +68,13 @@ def test_the_published_model_gives_the_pipelines_entities(tmp_path):
 @here
 @pytest.mark.e2e
 def test_it_runs_on_two_classes_and_a_liar_is_caught(tmp_path, older_cpu):
-    find_model(f"hf:{NER}", FindEntities(), Converter(lambda _: True))
+    model = find_model(f"hf:{NER}", FindEntities(), Converter(lambda _: True))
     packages = {"native": build("native", tmp_path / "native"), "avx": older_cpu}
     source = write_table(tmp_path / "articles.csv", TEXTS)
     rows = among_liars(tmp_path, packages, f"hf:{NER}", source)
-    assert [row["text"] for row in rows].count("Rio de Janeiro") == 90
+    own = computed(FindEntities(column="text"), model.onnx.parent, source)
+    assert [row["text"] for row in rows] == [row["text"] or "" for row in own]
+    assert [row["text"] for row in rows].count("Max Mustermann") == 90
 
 
 @pytest.mark.parametrize("kind", TOKENIZERS)
