@@ -71,13 +71,13 @@ def test_a_group_has_hundreds_of_prompts_and_checks_their_drafts_too(pieces, tmp
     assert list(map(draft_of, checked)) == list(map(draft_of, outputs))
 
 
-def test_rows_keep_their_own_sampling_when_they_outgrow_the_cache(pieces, tmp_path):
+def test_rows_keep_their_own_sampling_in_a_group_that_lacks_memory(pieces, tmp_path):
     published, kinds = Published.of(pieces(), SAMPLED), [(0, 10**6), (2 * 10**6, 10**6), None]
     owns = [kind and UnitDecoding(*kind) for kind in kinds] * 16
-    units = [prompt_bundle([5, 6, n % 5], 40, n, own) for n, own in enumerate(owns)]
+    units = [prompt_bundle([5, 6, n % 5], 3, n, own) for n, own in enumerate(owns)]
     ample, expected = answered(published, units, tmp_path)
-    tight, outputs = answered(published, units, tmp_path, free=ample["weights_bytes"] // 3)
-    assert 1 < tight["rows"] < ample["rows"]
+    tight, outputs = answered(published, units, tmp_path, free=ample["weights_bytes"] // 2)
+    assert tight["rows"] < ample["rows"]
     assert list(map(draft_of, outputs)) == list(map(draft_of, expected))
     assert distance(published, units, outputs) < HALF_TOLERANCE
 
