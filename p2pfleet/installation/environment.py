@@ -37,7 +37,7 @@ LIBRARIES = (
     "import p2pfleet.cli.node.run, p2pfleet.cli.installation.upgrade, "
     "p2pfleet.adapters.network.assembly, onnxruntime"
 )
-NEEDED_MB = 900
+NEEDED_MB = 1150
 _PACKAGES = "import sysconfig; print(sysconfig.get_path('purelib'))"
 _VERSION = "import sys; print(*sys.version_info[:2], sep='.')"
 _STUBS = PACKAGE / "installation" / "stubs"

@@ -248,7 +248,7 @@ def small_disk(tmp_path):
     if os.geteuid() != 0:
         pytest.skip("mounting needs root")
     (disk := tmp_path / "home").mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1800m", "tmpfs", disk], check=True)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=2300m", "tmpfs", disk], check=True)
     yield
     subprocess.run(["umount", "--lazy", disk], check=True)
 
@@ -275,7 +275,7 @@ def test_real_environments_that_are_killed_or_fill_the_disk(small_disk, networke
         "os.system('head -c %d /dev/zero >filler' % (__import__('shutil').disk_usage('.')[2] - {}))"
     )
     for at, left, quick, why in (
-        ("Installing p2pfleet 1", 300e6, False, "installing needs 900 MB"),
+        ("Installing p2pfleet 1", 300e6, False, "installing needs 1150 MB"),
         ("Downloading the dep", 50e6, False, "No space left"),
         ("Trying", 20e6, True, "saving the node's databases needs"),
         ("Saving", 0, True, "No space left"),
