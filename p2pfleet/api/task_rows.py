@@ -162,6 +162,10 @@ class TaskRows:
     def result(self, read: Reader[Any]) -> Any:
         """Return what the method returns. Blocks."""
         if read is None:
+            if not self._written:  # the file has the results of an earlier call
+                raise UnitFailed(
+                    "the results were not saved, so nothing is made from them.", "Call it again."
+                )
             return self._asked.task.conclude()
         usual = read(self.batches)  # which also warns, and writes subtitles
         return usual if self._frame is None else self._frame

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 from p2pfleet import P2pfleetError
+from p2pfleet.api.task_rows import TaskRows
 from p2pfleet.tasks.train import Train
 from p2pfleet.tasks.train.head import fit_head
 from p2pfleet.tasks.train.labels import numbers
@@ -80,6 +82,14 @@ def test_bad_labels_are_refused_before_the_model_is_needed(tmp_path, labels, opt
     task = Train(**{"column": "text", "label": "topic", "output": tmp_path / "new"} | options)
     with pytest.raises(P2pfleetError, match=message):
         task.check(rows(labels), None, None)
+
+
+def test_no_head_is_fitted_on_the_vectors_of_an_earlier_call():
+    rows = SimpleNamespace(
+        _written=False, _asked=SimpleNamespace(task=SimpleNamespace(conclude=int))
+    )
+    with pytest.raises(P2pfleetError, match="not saved"):
+        TaskRows.result(rows, None)
 
 
 def test_a_folder_with_other_files_is_left_alone(tmp_path):
