@@ -1,4 +1,4 @@
-"""Generate the table of tested models from the tests' data.
+"""Generate the tables of tested models from the tests' data.
 
 A family of ``families.py`` without a row fails here, and so does a row that its test does not name.
 """
@@ -29,9 +29,6 @@ The memory is what a volunteer must allow for short rows, in GB, at each
 [precision](models.md#precision). It is estimated from the number of weights, and long rows need
 more. Brackets give the figure for Windows and macOS where it is higher. By default, a volunteer
 with 16 GB allows about 8.
-
-| family | task | weights tried | model | float32 | int8 | int4 | notes |
-|---|---|---|---|---|---|---|---|
 """
 _MODELS, _TUNED = "convert/test_models.py", "convert/test_tuned_models.py"
 _SOUND, _REFUSALS = "sound/test_published.py", "convert/test_refusals.py"
@@ -95,7 +92,7 @@ TASKS = ("generate", "embed", "rerank", "classify", "entities", "transcribe")
 
 
 def memory(millions, generates, sizes=None):
-    """Return the cells of the three precisions."""
+    """Return a cell for each precision that the model can have."""
     cells = []
     for precision in PRECISIONS[: 3 if generates else 1]:
         size = converted_bytes(sizes or {}, 4 * millions * 10**6, precision)
@@ -103,7 +100,7 @@ def memory(millions, generates, sizes=None):
         linux, others = (f"{model.unit_bytes(once=once) / 1e9:.1f}" for once in (True, False))
         cell = linux if linux == others else f"{linux} ({others})"
         cells.append(cell if size <= MAX_WEIGHTS_BYTES else "too large")
-    return [*cells, "", ""][:3]
+    return cells
 
 
 def assert_tested(test, word):
@@ -111,6 +108,7 @@ def assert_tested(test, word):
 
 
 def rows():
+    """Yield the task, the family, the weights tried, the model, its memory and the notes."""
     for key, config in FAMILIES.items():
         for family, name, millions, vocabulary, width in SIZES[key]:
             cells = memory(millions, True, {"vocab_size": vocabulary, "hidden_size": width})
@@ -121,20 +119,48 @@ def rows():
             if key == WITH_EXPERTS:
                 cells[1:], notes = ["refused"] * 2, [*notes, "experts cannot be rounded"]
             notes += filter(None, [NOTES.get(family)])
-            yield family, "generate", "tiny", name, *cells, "; ".join(notes)
+            yield "generate", family, "tiny", name, cells, "; ".join(notes)
     for tried, listed in (("real", REAL), ("tiny", TINY)):
         for family, task, test, *names, millions in listed:
             assert_tested(test, names[0])
             cells = memory(millions, task == "generate")
             cells[1:] = ["", ""] if test.startswith("seq2seq") else cells[1:]
-            yield family, task, tried, names[-1], *cells, NOTES.get(family, "")
+            yield task, family, tried, names[-1], cells, NOTES.get(family, "")
+
+
+def refusals():
+    """Return the refused families by their task and the reason."""
+    found = {}
     for family, (_, words) in REFUSED.items():
-        yield family, "generate", "none", *[""] * 4, f"refused: {REASONS[words]}"
+        found.setdefault(("generate", REASONS[words]), []).append(family)
     for family, task, word, reason in OTHERS_REFUSED:
         assert_tested(_REFUSALS, word)
-        yield family, task, "none", *[""] * 4, f"refused: {reason}"
+        found.setdefault((task, reason), []).append(family)
+    return found
+
+
+def table(heads, lines):
+    head, *body = (f"| {' | '.join(line)} |\n" for line in (heads, *lines))
+    return "".join([head, "|---" * len(heads), "|\n", *body])
 
 
 def models_page():
-    found = sorted(rows(), key=lambda row: (row[2] == "none", TASKS.index(row[1]), row[0].lower()))
-    return HEAD + "".join(f"| {' | '.join(row)} |\n" for row in found)
+    found = sorted(rows(), key=lambda row: (TASKS.index(row[0]), row[1].lower()))
+    generating = [[*row, *cells, note] for task, *row, cells, note in found if task == "generate"]
+    others = [[*row, *cells, note] for *row, cells, note in found if row[0] != "generate"]
+    heads = ["family", "weights tried", "model"]
+    refused = (
+        f"- {', '.join(families)} (`{task}`): {reason}\n"
+        for (task, reason), families in refusals().items()
+    )
+    return "\n".join(
+        [
+            HEAD,
+            "## Generating text\n",
+            table([*heads, *PRECISIONS, "notes"], generating),
+            "## Other tasks\n",
+            table(["task", *heads, "float32", "notes"], others),
+            "## Refused\n",
+            "".join(refused),
+        ]
+    )

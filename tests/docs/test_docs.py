@@ -124,17 +124,32 @@ def sections(page: str) -> dict[str, str]:
     return dict(zip(parts[::2], parts[1::2], strict=True))
 
 
+def explained(found: dict[str, str], title: str, entry: str, links: str) -> list[tuple[str, str]]:
+    """Return the names and texts of a section's entries, and of those that it links to."""
+    listed = re.findall(entry, found[title])
+    line = "".join(re.findall(rf"(?m)^{links}: (.+)$", found[title]))
+    for anchor, names in re.findall(r"\]\(#([\w-]+)\)(?: \((.+?)\))?", line):
+        group = re.findall(entry, found[anchor.replace("-", " ").capitalize()])
+        named = re.findall(r"`\**(.+?)`", names)
+        assert set(named) <= set(dict(group)), title
+        listed += [one for one in group if one[0] in named or not named]
+    return listed
+
+
 def test_the_reference_explains_exactly_its_options_under_each_command() -> None:
-    found = sections(PAGES["cli.md"]())
-    common = dict(re.findall(r"(?m)^- `(--[\w-]+)(.*)", found["Common options"]))
+    page, entry = PAGES["cli.md"](), r"(?m)^- `(--[\w-]+)[^`]*`: (?!see )(\S.*)"
+    found = sections(page)
     _, *commands = contexts(click.Context(cli, info_name="p2pfleet"))
     for context in commands:
-        options = (one for one in context.command.params if isinstance(one, click.Option))
-        if flags := {one.opts[0] for one in options if not one.hidden}:
-            name = context.command_path.removeprefix("p2pfleet ")
-            section = found[context.command_path]
-            listed = set(re.findall(r"(?m)^- `(--[\w-]+)[^`]*`: (?!see )\S", section))
-            assert listed | {x for x, text in common.items() if f"`{name}`" not in text} == flags
+        options = [one for one in context.command.params if isinstance(one, click.Option)]
+        shows_all = any("--help-all" in one.opts for one in options)
+        helps = {one.opts[0]: one.help for one in options if shows_all or not one.hidden}
+        listed = explained(found, context.command_path, entry, "Options")
+        assert sorted(flag for flag, _ in listed) == sorted(helps), context.command_path
+        for flag, text in listed:
+            assert text.replace("\\", "").startswith(" ".join(helps[flag].split())), flag
+    lines = re.findall(r"(?m)^- `--.*", page)
+    assert len(lines) == len(set(lines))
 
 
 def test_the_reference_explains_every_term_and_every_argument_of_the_client() -> None:
@@ -142,8 +157,9 @@ def test_the_reference_explains_every_term_and_every_argument_of_the_client() ->
     assert [word for word in api.Terms.__annotations__ if f"`{word}` (" not in found["Terms"]] == []
     for name, method in inspect.getmembers(api.Client, inspect.isroutine):
         if not name.startswith("_"):
-            listed = re.findall(r"(?m)^- `\**(\w+)`", found[f"Client.{name}"])
-            assert set(inspect.signature(method).parameters) - {"self"} <= set(listed), name
+            listed = explained(found, f"Client.{name}", r"(?m)^- `\**(\w+)`(.+)", "- Shared")
+            arguments = set(inspect.signature(method).parameters) - {"self"}
+            assert sorted(argument for argument, _ in listed) == sorted(arguments), name
 
 
 def test_the_index_links_every_page() -> None:
@@ -226,6 +242,6 @@ def test_the_documents_name_the_protocol_version_that_the_code_speaks() -> None:
     readme, transport = (prose(PROTOCOL / name) for name in ("README.md", "transport.md"))
     assert re.findall(r"This is version (\d+\.\d+)", readme + transport) == [version, version]
     assert f"**major** {PROTOCOL_VERSION}, **minor** {PROTOCOL_MINOR}." in transport
-    formats = re.search(r"\| wire protocol((?: \| [\d.]+)+)", prose(DOCS / "compatibility.md"))
+    formats = re.search(r"\| wire protocol((?: \| [\d.]+)+)", prose(PROTOCOL / "stored-formats.md"))
     assert formats
     assert formats[1].split()[-1] == version
