@@ -10,6 +10,7 @@ from click.testing import CliRunner
 
 from p2pfleet.cli.main import cli
 from p2pfleet.cli.manual import find, pages_in
+from p2pfleet.core.errors import P2pfleetError
 
 CHECKOUT = Path(__file__).parents[2]
 POLICY = (CHECKOUT / "docs/volunteering/policy.md").read_text("utf-8")
@@ -42,13 +43,18 @@ def test_the_list_has_each_page_with_its_title():
     ("name", "advice"),
     [
         ("instal", "Did you mean install"),
-        ("energy", "reference/energy or volunteering/energy"),
         ("../pyproject.toml", "lists the pages"),
     ],
 )
 def test_another_name_is_refused_with_the_remedy(name, advice):
     done = manual(name)
     assert (done.exit_code, advice in done.stderr) == (2, True)
+
+
+def test_a_name_that_ends_several_pages_is_refused_with_each():
+    with pytest.raises(P2pfleetError) as refused:
+        find("energy", ["install", "reference/energy", "volunteering/energy"])
+    assert "reference/energy or volunteering/energy" in str(refused.value.advice)
 
 
 def test_every_page_that_the_program_names_is_installed_with_it():

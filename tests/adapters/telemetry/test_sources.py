@@ -26,7 +26,7 @@ from p2pfleet.adapters.telemetry.tariffs import (
 from p2pfleet.core.model.energy import KINDS
 
 CHECKOUT = Path(__file__).parents[3]
-PAGE = "".join(page.read_text() for page in sorted(CHECKOUT.glob("docs/*/telemetry.md")))
+PAGE = (CHECKOUT / "docs" / "volunteering" / "telemetry.md").read_text()
 FIELDS = (CHECKOUT / "nodes" / "vehicle" / "sources.md").read_text()
 SOURCES = (
     MqttSource

@@ -1224,7 +1224,7 @@ def test_owners_are_told_of_every_preference_its_defaults_and_of_every_reason() 
         name: (_as_told(getattr(VEHICLE, name)), _as_told(getattr(HOME, name)))
         for name in Preferences.__struct_fields__
     }
-    reasons = (Path(__file__).parents[4] / "docs/reference/energy.md").read_text("utf-8")
+    reasons = text.partition("## Reasons for a pause")[2].partition("##")[0]
     assert [name for name in get_args(Code) if f"`{name}`" not in reasons] == []
 
 
