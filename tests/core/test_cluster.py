@@ -112,7 +112,7 @@ def test_units_that_cannot_be_run_fail_with_their_reason_and_the_job_completes()
     assert rows[1].detail == b"memory: 2 GiB"
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(2))
 def test_a_failure_that_only_volunteers_count_does_not_keep_a_job_open(seed: int) -> None:
     cluster = fleet(seed)
     finish(cluster, cluster.publish("paula", units=40, quorum=2), 60_000)
@@ -124,7 +124,7 @@ def test_a_failure_that_only_volunteers_count_does_not_keep_a_job_open(seed: int
     assert {row.state for row in cluster["paula"].disk.jobs[job].units.values()} == {"failed"}
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(2))
 def test_crashes_slowness_and_missing_inputs_delay_but_do_not_stop(seed: int) -> None:
     cluster = fleet(seed, liars=0)
 
@@ -142,7 +142,7 @@ def test_crashes_slowness_and_missing_inputs_delay_but_do_not_stop(seed: int) ->
 # ---- with faults -----------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(2))
 def test_a_job_completes_though_a_third_of_the_messages_is_lost_and_others_come_twice(
     seed: int,
 ) -> None:

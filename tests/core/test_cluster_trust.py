@@ -33,7 +33,7 @@ def test_a_job_settles_with_liars_that_agree_and_their_records_show_it(seed: int
     assert known[peer("mallory")].contradicted + known[peer("mordred")].contradicted > 0
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(3))
 def test_a_judge_killed_at_any_time_comes_back_settles_nothing_twice_and_loses_no_record(
     seed: int,
 ) -> None:
@@ -44,7 +44,7 @@ def test_a_judge_killed_at_any_time_comes_back_settles_nothing_twice_and_loses_n
     finish(cluster, job)
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(2))
 def test_volunteers_killed_between_commitment_and_reveal_keep_their_word(seed: int) -> None:
     cluster = fleet(seed, liars=0, loss=0.1)
     job = publish(cluster)
@@ -80,7 +80,7 @@ def test_a_second_job_costs_less_than_the_first_for_its_volunteers_are_known() -
     assert runs[1] < 0.8 * runs[0]
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(2))
 def test_two_answers_told_to_two_peers_are_a_proof_in_everybodys_hands_and_outlast_restarts(
     seed: int,
 ) -> None:

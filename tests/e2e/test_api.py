@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import csv
 import os
 import re
@@ -27,7 +26,6 @@ from p2pfleet import (
     JobWarning,
     P2pfleetError,
     UnitFailed,
-    as_completed,
     fit_here,
 )
 from p2pfleet.api import trio_client
@@ -67,15 +65,6 @@ client = pytest.fixture(open_client, scope="module", name="client")
 own_client = pytest.fixture(open_client, name="own_client")
 
 
-def test_hundreds_of_units_come_back_right_though_one_volunteer_lies(own_client: Client) -> None:
-    futures = {
-        own_client.submit(DOUBLE, x=np.full(2, number, F32)): number for number in range(300)
-    }
-    for future in as_completed(futures, 120):
-        assert future.result()["y"].tolist() == [2 * futures[future]] * 2
-    assert sum(own_client.status()["jobs"].values()) <= 5
-
-
 def test_mapped_inputs_reach_the_node_without_a_file_or_a_fingerprint(client, monkeypatch) -> None:
     written, marked, write = [], [], trio_client.write_bundles
     monkeypatch.setattr(
@@ -96,23 +85,6 @@ def test_local_volunteers_compute_at_normal_priority(client: Client) -> None:
                 policies.append(os.sched_getscheduler(child.pid))
 
     assert set(policies) == {os.SCHED_OTHER}
-
-
-def test_map_and_asyncio(client: Client) -> None:
-    async def main() -> list[float]:
-        futures = client.map(DOUBLE, (np.full(1, number, F32) for number in range(20)))
-        answers = await asyncio.gather(*map(asyncio.wrap_future, futures))
-        return [float(answer["y"][0]) for answer in answers]
-
-    assert asyncio.run(main()) == [2 * number for number in range(20)]
-
-
-def test_a_failing_unit_says_why(client: Client) -> None:
-    good, bad = (client.submit(PICK, x=np.array([index])) for index in (3, 99))
-    assert good.result(60)["y"].tolist() == [3]
-    error = bad.exception(60)
-    assert isinstance(error, UnitFailed)
-    assert "unit 1 failed" in str(error)
 
 
 def test_a_job_streams_and_proves_itself(

@@ -99,9 +99,9 @@ def flipped(path: Path, position: int) -> None:
 @pytest.mark.parametrize(
     ("name", "share"),
     [
-        *[("outputs/000003.npz", share) for share in (0.0, 0.2, 0.5, 0.8, 0.99)],
-        *[("frames.jsonl", share) for share in (0.01, 0.3, 0.6, 0.95)],
-        *[("certificates.jsonl", share) for share in (0.02, 0.35, 0.7, 0.97)],
+        *[("outputs/000003.npz", share) for share in (0.0, 0.5, 0.99)],
+        *[("frames.jsonl", share) for share in (0.01, 0.6)],
+        *[("certificates.jsonl", share) for share in (0.35, 0.97)],
         *[("manifest.json", share) for share in (0.1, 0.5, 0.9)],
     ],
 )

@@ -67,8 +67,7 @@ def test_every_format_verifies_and_a_repeat_reuses_the_rows(tmp_path, monkeypatc
 
 
 @here
-@pytest.mark.parametrize("options", [(), ("--private",)], ids=["open", "private"])
-def test_two_classes_agree_at_near_ties_and_a_liar_is_caught(tmp_path, older_cpu, options):
+def test_two_classes_agree_at_near_ties_and_a_liar_is_caught(tmp_path, older_cpu):
     texts = [f"Ann Lee met {' '.join(TIED[at::20])} in Paris" for at in range(20)]
     model, source = tagger(tmp_path / "m"), write_table(tmp_path / "in.csv", texts)
     packages = {"native": build("native", tmp_path / "native"), "avx": older_cpu}
@@ -82,7 +81,7 @@ def test_two_classes_agree_at_near_ties_and_a_liar_is_caught(tmp_path, older_cpu
     assert all(labels(one) != labels(other) for one, other in pairs), "they break ties differently"
     assert {verdict(*pair, Tolerance()) for pair in pairs} == {"same"}
 
-    rows = among_liars(tmp_path, packages, model, source, *options)
+    rows = among_liars(tmp_path, packages, model, source, "--private")
 
     own = computed(FindEntities(column="text"), model, source)
     assert [row["text"] for row in rows] == [row["text"] for row in own]

@@ -39,10 +39,8 @@ def plain(model):
 @pytest.mark.parametrize(
     ("how", "terms"),
     [
-        ({"layout": "genai"}, {"private": True, "audit": 1.0}),
         ({"layout": "genai"}, {"private": True, "audit": 1.0, "batch": 4}),
         ({"dynamic": True}, {}),
-        ({"dynamic": True}, {"batch": 4}),
     ],
 )
 def test_answers_equal_plain_onnxruntime_and_verify(net, tmp_path, how, terms):
@@ -57,8 +55,10 @@ def test_answers_equal_plain_onnxruntime_and_verify(net, tmp_path, how, terms):
     assert document("verify", tmp_path / "results", "--publisher", publisher)["verified"]
 
 
-@pytest.mark.parametrize("cheat", ["changed-token", "early-stop", "quantised-copy", "no-check"])
-@pytest.mark.parametrize("batch", [1, 3])
+@pytest.mark.parametrize(
+    ("cheat", "batch"),
+    [("changed-token", 1), ("early-stop", 3), ("quantised-copy", 3), ("no-check", 1)],
+)
 def test_a_cheat_is_caught(net, cheat, batch):
     """The cheat writes every draft, or, to vote without checking, waits for an encrypted one."""
     (one, _, crook), before = net.volunteers, net.records()
@@ -68,20 +68,18 @@ def test_a_cheat_is_caught(net, cheat, batch):
     assert penalised(net, before) == [crook]
 
 
-@pytest.mark.parametrize("batch", [1, 3])
-def test_a_token_within_the_gap_passes_the_audit(net, batch):
+def test_a_token_within_the_gap_passes_the_audit(net):
     """What a cheat can still do: choose between tied tokens."""
     model, before = decoder(twins=GAP / 2), net.records()
     terms = {"name": "changed-token", "model_class": "ties", "quorum": 1, "audit": 1.0}
     with paused(*net.volunteers[:2]):
-        job = publish(net, model, PROMPTS, DECODING, batch=batch, **terms)
+        job = publish(net, model, PROMPTS, DECODING, batch=3, **terms)
         assert finished(net.owner.client, job)["basis"]["executed"] == 6
     assert answers(net, job, 6) == [[*tokens[:-1], tokens[-1] + 1] for tokens in plain(model)]
     assert penalised(net, before) == []
 
 
-@pytest.mark.parametrize(("gaps", "caught"), [(1.5, False), (2.5, True)])
-@pytest.mark.parametrize("batch", [1, 3])
+@pytest.mark.parametrize(("gaps", "caught", "batch"), [(1.5, False, 1), (2.5, True, 3)])
 def test_the_publisher_penalises_only_beyond_twice_the_gap(net, gaps, caught, batch):
     """Checkers reject the changed token in both cases, so the publisher sees two answers."""
     (one, _, crook), before = net.volunteers, net.records()

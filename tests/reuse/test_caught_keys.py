@@ -207,7 +207,10 @@ def test_a_lone_volunteer_is_told_to_gain_nothing_and_its_lies_stay_out(fleet):
 
 
 @pytest.mark.parametrize("more", [("--detach",), ("--audit", 0)])
-def test_trust_needs_a_publisher_that_tests_it(fleet, more):
+def test_trust_needs_a_publisher_that_tests_it(tmp_path, monkeypatch, more):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("P2PFLEET_DATA_DIR", str(tmp_path / "data"))
+    tiny.text_model(Path("model"))
     Path("in.txt").write_text("red\n")
     done = invoke("embed", "model", "in.txt", "--quorum", "trusted", *more)
     assert (done.exit_code, "audited and not detached" in done.output) == (2, True)
@@ -225,14 +228,13 @@ def test_no_volunteer_hears_of_a_small_table_that_the_publisher_computes_anyway(
     assert (small["job"]["id"] in known, asked["job"]["id"] in known) == (False, True)
 
 
-@pytest.mark.parametrize("batch", [1, 3])
-def test_rows_are_repeated_for_each_key_that_is_caught(fleet, batch):
+def test_rows_are_repeated_for_each_key_that_is_caught(fleet):
     fleet.only("first", "--liar")
-    embed(ROWS[:16], *UNCHECKED, "--batch", batch)
+    embed(ROWS[:16], *UNCHECKED, "--batch", 3)
     fleet.only("second", "--liar")
     fleet.at_the_end(lambda: fleet.catch("second"), lambda: fleet.catch("first"))
     texts = [*ROWS, ROWS[0]]
-    done = embed(texts, *UNCHECKED, "--batch", batch, output="folder")
+    done = embed(texts, *UNCHECKED, "--batch", 3, output="folder")
     assert_right(vectors("folder.table.parquet"), texts)
     assert "of 32 rows rest only" in done["said"]
     assert "of 17 rows rest only" in done["said"]

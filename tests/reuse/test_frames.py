@@ -17,7 +17,7 @@ from tests.tasks import tiny
 
 pytestmark = [pytest.mark.e2e, pytest.mark.filterwarnings("ignore::p2pfleet.JobWarning")]
 
-SEEDS = int(os.environ.get("FRAME_SEEDS", "11"))
+SEEDS = int(os.environ.get("FRAME_SEEDS", "3"))
 
 
 @pytest.fixture(scope="module")

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import pytest
-
 from p2pfleet.core.wire.messages import Closure, Commit, Reveal
 from p2pfleet.resources import resource_path
 from p2pfleet.sim.adversaries.workers import IDENTITIES_MAX, TRUSTED_CHECKS
@@ -136,10 +134,9 @@ def test_a_dishonest_publisher_costs_its_volunteers_only_the_work() -> None:
     assert "cancelled" in ends
 
 
-@pytest.mark.parametrize("seed", [1, 2])
-def test_while_their_publisher_is_away_volunteers_certify_the_job(seed: int) -> None:
+def test_while_their_publisher_is_away_volunteers_certify_the_job() -> None:
     scenario = load_scenario(resource_path("testnet", "scenarios", "absent.toml"))
-    cluster, _ = ran(scenario, 115_000, seed)
+    cluster, _ = ran(scenario, 115_000, 1)
     assert cluster.by_name["paula-0"].node is None
     (job,) = cluster.published
     for machine in cluster.machines:

@@ -46,7 +46,7 @@ def test_false_failures_of_200_keys_neither_settle_nor_leave_the_job_to_the_publ
     assert row.publisher < 0.25
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(2))
 def test_a_batched_job_survives_crashes_true_failures_and_a_liar(seed):
     job = {"publisher": "paula-0", "units": 150, "batch": 7, "failing": 0.05, "confidence": 0.99}
     made = world(

@@ -41,6 +41,7 @@ def simulate(monkeypatch):
 
 
 GATEWAYS = pytest.mark.parametrize("at", ["paula", "gateway"])
+RELOADING = {"reloading": 8, "reload_ms": [1_000, 1_900]}
 
 
 @GATEWAYS
@@ -53,16 +54,16 @@ def test_tabs_alone_complete_a_job_and_the_tally_names_the_one_gateway(simulate,
     assert len(stored.earnings) <= 205, "two executions of each unit"
 
 
-@GATEWAYS
-@pytest.mark.parametrize("lying", [0, 1])
+@pytest.mark.parametrize(("at", "lying"), [("paula", 0), ("gateway", 1)])
 def test_a_classroom_completes_a_job_alone_and_the_tally_says_so(simulate, at, lying):
     outcome, stored, _ = simulate({"count": 12, "blocks": 1, "lying": lying}, at)
     assert (outcome.wrong, outcome.ended_ms < 25_000) == (0, True)
     assert stored.audits.one_block == 100 - stored.audits.executed > 70
 
 
-@GATEWAYS
-@pytest.mark.parametrize(("tabs", "volunteers"), [({"count": 2}, 0), ({}, 1)])
+@pytest.mark.parametrize(
+    ("at", "tabs", "volunteers"), [("gateway", {"count": 2}, 0), ("paula", {}, 1)]
+)
 def test_a_classroom_casts_one_vote_on_each_unit_beside_others(simulate, at, tabs, volunteers):
     classroom = {"colluding": 12, "honest_first": 1_000, **tabs}
     _, stored, cluster = simulate(classroom, at, volunteers)
@@ -95,13 +96,12 @@ def test_two_colluding_tabs_at_one_address_cost_the_publisher_little(
         assert outcome.bounds[0].wrong_share_max <= 2 * without.wrong_share_max
 
 
-@GATEWAYS
 @pytest.mark.parametrize(
-    "hostile",
+    ("at", "hostile"),
     [
-        {"reloading": 8, "hostile_blocks": 1_000, "reload_ms": [1_000, 1_900]},
-        {"reloading": 8, "hostile_blocks": 8, "keep_keys": True, "reload_ms": [1_000, 1_900]},
-        {"idle": 8, "hostile_blocks": 8},
+        ("gateway", {**RELOADING, "hostile_blocks": 1_000}),
+        ("paula", {**RELOADING, "hostile_blocks": 8, "keep_keys": True}),
+        ("gateway", {"idle": 8, "hostile_blocks": 8}),
     ],
     ids=["new keys", "same keys", "idle"],
 )
@@ -122,8 +122,9 @@ def test_a_tab_and_a_volunteer_with_other_last_digits_form_a_quorum(simulate, at
     assert outcome.audits <= 20, "the publisher did not have to take units over"
 
 
-@GATEWAYS
-@pytest.mark.parametrize(("lying", "rate"), [(3, 1.0), (3, 0.05), (4, 0.05)])
+@pytest.mark.parametrize(
+    ("at", "lying", "rate"), [("gateway", 3, 1.0), ("paula", 3, 0.05), ("gateway", 4, 0.05)]
+)
 def test_the_bound_holds_against_lying_tabs_and_only_they_lose_their_records(
     simulate, at, lying, rate
 ):

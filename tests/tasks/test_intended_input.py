@@ -36,12 +36,13 @@ CELLS = [
 ]
 
 
-@pytest.mark.parametrize(("value", "text"), CELLS, ids=[text for _, text in CELLS])
-def test_every_source_gives_a_cell_one_text(value, text):
-    rows = [{"cell": value}]
+@pytest.mark.parametrize("cells", [CELLS[:4], CELLS[4:10], CELLS[10:]])
+def test_every_source_gives_a_cell_one_text(cells):
+    rows = [{f"c{at}": value for at, (value, _) in enumerate(cells)}]
+    names, text = "|".join(f"{{{name}}}" for name in rows[0]), "|".join(one for _, one in cells)
     pd.DataFrame(rows).to_parquet("rows.parquet")
     for source in (rows, iter(rows), pd.DataFrame(rows), "rows.parquet"):
-        prepared = prepare(source, prompt="Is {cell}?")
+        prepared = prepare(source, prompt=f"Is {names}?")
         assert units(prepared) == [chat(f"user Is {text}?")]
         assert f"the first prompt is {f'Is {text}?'!r}" in prepared.notes
 

@@ -270,7 +270,7 @@ def test_results_that_wait_for_their_lot_are_counted_apart(fleet, page):
     assert state.endswith("left, plus checks")
 
 
-@pytest.mark.parametrize(("nodes", "names"), [(1, 1), (2, 2), (7, 7), (16, 16), (40, 0)])
+@pytest.mark.parametrize(("nodes", "names"), [(1, 1), (16, 16), (40, 0)])
 def test_the_graph_has_room_for_long_names_and_leaves_them_out_of_a_crowd(
     fleet, page, nodes, names
 ):

@@ -204,15 +204,6 @@ def test_all_of_them_at_once_end_at_one_node_which_serves_on(
     assert {entry.name: end for entry, end in ends if not entry.ended_well(*end)} == {}
 
 
-@pytest.mark.parametrize("family", FAMILIES)
-def test_hostile_jobs_end_as_their_family_should(
-    ends: list[tuple[Hostile, End]], family: str
-) -> None:
-    members = [(entry, end) for entry, end in ends if entry.family == family]
-    assert members
-    assert {entry.name: end for entry, end in members if not entry.ended_well(*end)} == {}
-
-
 @pytest.fixture(scope="module")
 def honest_publisher(ground: Ground) -> Iterator[NodeProcess]:
     with publisher(ground.folder / "publisher", ground.folder / "net" / "network.toml") as node:

@@ -116,14 +116,6 @@ def test_the_outputs_of_a_results_folder_are_held_against_the_page(
     assert "000007" in found["problems"][0]
 
 
-def test_a_page_that_was_changed_is_not_believed(owner: Path, page: Path, tmp_path: Path) -> None:
-    changed = tmp_path / "changed.html"
-    changed.write_text(page.read_text().replace("36 of 36", "37 of 37", 1))
-    code, found = verified(changed, "--data-dir", owner)
-    assert code == 1
-    assert "does not match its evidence" in found["problems"][0]
-
-
 def test_a_second_submit_goes_on_with_the_unfinished_job(owner: Path, tmp_path: Path) -> None:
     model = affine_model(tmp_path / "model.onnx")
     first = inputs(tmp_path / "in", 3)

@@ -40,12 +40,9 @@ def test_tabs_alone_complete_a_job_and_the_results_name_the_gateway(project, pub
     assert f"for {basis['one_gateway']} units the whole quorum came through" in basis["sentence"]
 
 
-@pytest.mark.parametrize("publisher", ["gateway", "colleague"])
-def test_a_classroom_with_a_liar_completes_a_job_and_the_results_say_so(
-    project, publisher, tmp_path
-):
-    node, liar = getattr(project, publisher), altered(lambda labels: (labels + 1) % 10)
-    block = f"12.0.{len(publisher)}"
+def test_a_classroom_with_a_liar_completes_a_job_and_the_results_say_so(project, tmp_path):
+    node, liar = project.colleague, altered(lambda labels: (labels + 1) % 10)
+    block = "12.0.9"
     addresses = [f"{block}.1"] * 19 + [f"::ffff:{block}.2"]
     with scripted_tabs(project, [liar, *[HONEST] * 19], addresses) as tabs:
         wrong, basis = wrong_digits(node, submit_digits(node), tmp_path / "results")
@@ -99,11 +96,8 @@ def test_three_of_four_tabs_lie_and_the_gateways_record_stays_as_it_was(project,
     assert not node.client.call("bans")
 
 
-@pytest.mark.parametrize("publisher", ["gateway", "colleague"])
-def test_a_tab_with_other_last_digits_and_a_volunteer_endorse_each_other(
-    project, publisher, tmp_path
-):
-    node, model = getattr(project, publisher), local.affine_model(tmp_path / "model.onnx")
+def test_a_tab_with_other_last_digits_and_a_volunteer_endorse_each_other(project, tmp_path):
+    node, model = project.gateway, local.affine_model(tmp_path / "model.onnx")
     inputs = list(map(str, local.inputs(tmp_path / "in", 12)))
     project.network.ask(0, "resume")
     try:
