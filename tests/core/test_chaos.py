@@ -14,6 +14,7 @@ from p2pfleet.sim.compute import Task
 from tests.core.cluster import Cluster
 from tests.core.cluster_machine import Machine
 from tests.support.core.fleet import check_ledger, check_records
+from tests.support.tiers import long_except
 
 FAULTS = ("wall", "killed", "crash", "input", None, None)
 
@@ -47,7 +48,7 @@ def calm(cluster: Cluster) -> None:
         cluster.happen(machine, ev.PermissionChanged(FREE))
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", long_except(range(10), 1, 2, 3))
 def test_after_chaos_every_unit_of_every_job_is_settled_once_and_right(seed: int) -> None:
     chance = random.Random(seed)
     cluster = Cluster(seed, loss=chance.choice((0.0, 0.1, 0.3)), doubled=0.1, snapshots=seed == 0)

@@ -14,8 +14,8 @@ from tests.sim.attacks import ATTACKS, WRONG_MAX, Attack, measure, scenario
     ("attack", "rate", "terms", "seeds"),
     [
         ("keys-2", 1.0, "default", 1),
-        ("keys-20", 0.1, "default", 8),
-        ("keys-200", 0.1, "confidence", 1),
+        pytest.param("keys-20", 0.1, "default", 8, marks=pytest.mark.long),
+        pytest.param("keys-200", 0.1, "confidence", 1, marks=pytest.mark.long),
         ("third-returning", 0.3, "default", 1),
         ("two-thirds", 1.0, "default", 1),
         ("fast-trusted", 0.3, "confidence", 2),
@@ -31,6 +31,7 @@ def test_without_the_sample_fresh_keys_exceed_the_target():
     assert fmean(simulate(made, seed).wrong / 200 for seed in range(2)) > WRONG_MAX[200]
 
 
+@pytest.mark.long
 def test_honest_volunteers_take_at_most_2_1_executions_a_unit():
     outcome = simulate(scenario(Attack(4, {}), 0, 2_000), 0)
     assert (outcome.violations, outcome.settled, outcome.audits) == ((), 2_000, 84)

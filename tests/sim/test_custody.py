@@ -33,6 +33,7 @@ def test_without_replica_repair_the_checker_reports_lost_blobs(
     assert {violation.checker for violation in outcome.violations} >= {"custody"}
 
 
+@pytest.mark.long
 def test_false_keepers_cause_lost_blobs_if_their_trial_period_never_ends(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -29,6 +29,7 @@ def broken(outcome):
     return not outcome.held or any(bound.missed for bound in outcome.bounds)
 
 
+@pytest.mark.long
 def test_every_kind_of_job_ends_with_a_true_bound_at_both_quorums():
     runs = [run(seed) for seed in range(2 * len(KINDS))]
     assert len({each.scenario.removesuffix(", own") for each in runs}) == 2 * len(set(KINDS))

@@ -79,6 +79,7 @@ def test_volunteers_compute_every_row_twice_and_share_model_and_inputs(pictures:
     assert 1 <= result.sent["model"] / PICTURES.model_bytes < 3
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("terms", [{"quorum": "trusted"}, {"quorum": None, "workers": True}])
 def test_trusted_volunteers_and_own_workers_compute_a_row_once(terms: Any) -> None:
     home, result = ended(replace(PICTURES, rows=2_000), replace(FOUR, **terms))
@@ -132,6 +133,7 @@ def test_the_laptop_alone_is_a_little_slower_than_its_cores(name: str) -> None:
     assert 0.8 < result.speed_up < 1
 
 
+@pytest.mark.long
 def test_a_lone_newcomer_shortens_a_job_of_prompts() -> None:
     workload = replace(WORKLOADS["smollm3"], rows=3_000, model_bytes=1_000, start_ms=0)
     setting = Setting(volunteers=1, slots=8, speeds=(1, 1), arrive_s=0, stay_s=0, shards=2)
@@ -151,6 +153,7 @@ def test_prompts_survive_churn_and_a_seed_gives_the_same_run() -> None:
     assert run(workload, setting, 2).seconds != result.seconds
 
 
+@pytest.mark.long
 def test_the_next_part_has_shards_for_volunteers_that_are_not_connected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -164,6 +167,7 @@ def test_the_next_part_has_shards_for_volunteers_that_are_not_connected(
     assert crowds[-1] == 7
 
 
+@pytest.mark.long
 def test_volunteers_beyond_the_neighbours_stay_out_of_an_upload_bound_job() -> None:
     workload = replace(PICTURES, rows=400, model_bytes=1_000, first_part_rows=None)
     home, result = ended(workload, replace(FOUR, volunteers=80, arrive_s=0))

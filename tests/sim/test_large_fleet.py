@@ -21,6 +21,7 @@ def trusted(workload, setting):
     return home
 
 
+@pytest.mark.long
 def test_a_host_keeps_volunteers_busy_while_the_publisher_sleeps():
     task = replace(PROMPTS, rows=16_000, first_part_rows=500)
     night = replace(GPUS, batch=50, shards=1, awake_s=60, asleep_s=400, own_cores=0)
@@ -30,11 +31,13 @@ def test_a_host_keeps_volunteers_busy_while_the_publisher_sleeps():
     assert hosted.settled == task.rows <= hosted.volunteer_rows < 1.1 * task.rows
 
 
+@pytest.mark.long
 def test_second_executions_do_not_cap_a_fast_fleet():
     task = replace(PROMPTS, rows=60_000, first_part_rows=None)
     assert trusted(task, replace(GPUS, slots=20, batch=64, shards=1)).run().speed_up > 100
 
 
+@pytest.mark.long
 def test_a_lone_fast_volunteer_does_not_wait_between_shards():
     task = replace(PROMPTS, rows=4_096, first_part_rows=None)
     home = trusted(task, replace(GPUS, volunteers=1, speeds=(100, 100), own_cores=0))

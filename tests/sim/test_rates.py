@@ -20,11 +20,11 @@ from p2pfleet.sim.scenario import Expectation, Scenario, is_simulation, load_sce
 from p2pfleet.sim.table_check import compare
 from p2pfleet.sim.table_job import TableTerms
 from p2pfleet.sim.table_rivals import Fleet
+from tests.support.tiers import long_except
 
 PATHS = sorted(resource_path("testnet", "scenarios").glob("*.toml"))
 SCENARIOS = {path.stem: load_scenario(path) for path in PATHS if is_simulation(path)}
 BOUNDED = [name for name, one in SCENARIOS.items() if one.expect.wrong_share_max is not None]
-ALWAYS = ("colluders", "on-off")
 
 ALL_WRONG = """
 [[machines]]
@@ -61,18 +61,17 @@ def exceeds(scenario: Scenario) -> bool:
     raise AssertionError("no verdict after seeds_min seeds")
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(n, marks=() if n in ALWAYS else pytest.mark.long) for n in BOUNDED]
-)
+@pytest.mark.parametrize("name", long_except(BOUNDED, "colluders"))
 def test_the_mean_share_of_wrong_results_is_within_the_bound(name: str) -> None:
     assert not exceeds(SCENARIOS[name])
 
 
-@pytest.mark.parametrize("name", ["forger", "on-off"])
+@pytest.mark.parametrize("name", long_except(["forger", "on-off"], "forger"))
 def test_without_audits_and_ringers_the_bound_is_exceeded(name: str) -> None:
     assert exceeds(with_terms(name, audit=0.0, ringers=0))
 
 
+@pytest.mark.long
 def test_without_audits_and_executions_of_disputes_colluders_exceed_the_bound(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -125,6 +124,7 @@ def test_the_command_judges_the_mean_over_its_seeds(
     assert document["held"] == (held is not False) == (not end.value.code)
 
 
+@pytest.mark.long
 def test_the_check_of_the_table_fails_for_an_on_off_cheat_without_audits() -> None:
     fleet = Fleet(peers=3, units=60, faulty_ppm=333_333, sabotage=1.0, history=40, on_off=True)
     without, audited = (

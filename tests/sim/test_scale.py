@@ -17,6 +17,7 @@ FLAT = 1.6
 """The tolerated growth: in a small job, a smaller network has fewer nodes to share the overhead."""
 
 
+@pytest.mark.long
 def test_a_unit_costs_the_same_in_a_network_four_times_as_large() -> None:
     told: list[str] = []
     small, large = scale((128, 32), 1, told.append, units_a_node=1)

@@ -17,6 +17,7 @@ from p2pfleet.sim.rates import wrong_rate
 from p2pfleet.sim.run import simulate
 from p2pfleet.sim.scenario import is_simulation, load_scenario
 from tests.sim.worlds import shipped
+from tests.support.tiers import long_except
 
 PATHS = sorted(resource_path("testnet", "scenarios").glob("*.toml"))
 SIMULATIONS = {path.stem: path for path in PATHS if is_simulation(path)}
@@ -26,9 +27,19 @@ FAILED_ONCE = [
     if not line.startswith("#")
 ]
 RUNS = sorted({(name, 1) for name in SIMULATIONS} | set(FAILED_ONCE))
+LONG = {
+    # Another test in CI runs the same scenario.
+    "absent", "colluders", "crook", "everyone", "job-flood", "publisher-leaves", "vanish",
+    # CI runs a regression seed.
+    "backup", "classes", "copiers", "sybils",
+    # Another test in CI has a smaller world of the same kind.
+    "churn", "colluders-confidence", "drive-off", "equivocators", "generation", "honest", "lossy",
+    "shards", "tabs",
+}  # fmt: skip
+IN_CI = [run for run in RUNS if run in FAILED_ONCE or run[0] not in LONG]
 
 
-@pytest.mark.parametrize(("name", "seed"), RUNS)
+@pytest.mark.parametrize(("name", "seed"), long_except(RUNS, *IN_CI))
 def test_a_shipped_scenario_meets_its_expectations(name: str, seed: int) -> None:
     scenario = load_scenario(SIMULATIONS[name])
     outcome = shipped(name, seed)
@@ -42,6 +53,7 @@ def test_a_shipped_scenario_meets_its_expectations(name: str, seed: int) -> None
     assert len(honest) < len(scenario.jobs) or outcome.settled + outcome.failed == outcome.units
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "terms"), [("squatter", {"lease_ms": 90_000}), ("staller", {"window_ms": 30_000})]
 )
@@ -56,6 +68,7 @@ def test_a_stalling_scenario_fails_if_units_are_held_longer(
     assert {violation.checker for violation in outcome.violations} == {"liveness"}
 
 
+@pytest.mark.long
 def test_the_failer_scenario_fails_if_the_publisher_believes_failure_reports(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -71,6 +84,7 @@ def test_the_failer_scenario_fails_if_the_publisher_believes_failure_reports(
     assert not outcome.held
 
 
+@pytest.mark.long
 def test_a_trace_does_not_depend_on_pythons_hash_seed(tmp_path: Path) -> None:
     files = []
     for hash_seed in ("1", "2"):

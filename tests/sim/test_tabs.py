@@ -11,6 +11,7 @@ from p2pfleet.core.wire.messages import Claim
 from p2pfleet.sim import run
 from p2pfleet.sim.scenario import parse_scenario
 from p2pfleet.sim.signatures import unseal
+from tests.support.tiers import long_except
 
 
 @pytest.fixture
@@ -80,7 +81,7 @@ def test_the_tally_of_a_classroom_outlasts_restarts_of_the_publisher(simulate):
     assert stored.audits.one_block >= 100 - stored.audits.executed > 70
 
 
-@GATEWAYS
+@pytest.mark.parametrize("at", long_except(["paula", "gateway"], "gateway"))
 @pytest.mark.parametrize(
     ("units", "honest", "seeds"), [(300, 8, 1), pytest.param(2_000, 32, 5, marks=pytest.mark.long)]
 )
@@ -169,6 +170,7 @@ def test_tabs_complete_jobs_with_shards_a_confidence_or_a_quorum_of_one(simulate
     assert len({peer for _, peer in stored.earnings}) > 8
 
 
+@pytest.mark.long
 def test_five_hundred_tabs_share_a_job(simulate):
     outcome, stored, _ = simulate({"count": 500, "unit_ms": [2_000, 4_000]}, units=1_000)
     assert len({peer for _, peer in stored.earnings}) == 500

@@ -17,6 +17,7 @@ from p2pfleet.tasks.sound.recordings import Recording, listen_warnings
 from p2pfleet.tasks.sources import BadItem
 from tests.sound.tiny import wav
 from tests.support.jobs.sound import needs_ffmpeg
+from tests.support.tiers import long_except
 
 pytestmark = needs_ffmpeg
 RATE, SECONDS = 8_000, 20
@@ -33,6 +34,8 @@ FORMATS = OWN | {
     "a.avi": VIDEO, "a.oga": "",
 }  # fmt: skip
 EXACT = "a.flac", "a.ogg", "a.opus", "a.webm", "a.ts", "a.mpg", "a.oga"
+COMMON = "a.wav", "a.flac", "a.ogg", "a.mp3"
+"""One format for each of our own readers. ffmpeg reads those that ``OWN`` lacks."""
 
 
 def replaced(data, count, new, share=0.3):
@@ -102,8 +105,10 @@ def test_an_undamaged_file_has_no_error(encoded, read, name):
     assert abs(delay(samples, 18)) < 0.06
 
 
-@pytest.mark.parametrize("kind", DAMAGE)
-@pytest.mark.parametrize("name", FORMATS)
+@pytest.mark.parametrize(
+    "kind", long_except(DAMAGE, "zeroed sectors", "missing sector", "truncated", "joined")
+)
+@pytest.mark.parametrize("name", long_except(FORMATS, *COMMON, "a.m4a", "a.ts"))
 def test_damage_is_reported_and_later_times_are_right_or_doubted(encoded, read, name, kind):
     samples, gaps, fault = read(name, DAMAGE[kind](encoded(name)))
     doubted = "may be shifted" in f"{list(map(str, gaps))} {fault}"
@@ -136,7 +141,7 @@ def test_times_after_damage_are_exact_where_frames_have_positions(encoded, read,
     assert 1 <= len(gaps) <= 3
 
 
-@pytest.mark.parametrize("share", [0, 0.3, 2])
+@pytest.mark.parametrize("share", long_except([0, 0.3, 2], 0.3))
 @pytest.mark.parametrize(
     ("name", "mark", "offset", "form"),
     [
@@ -157,14 +162,14 @@ def test_a_wrong_size_in_the_header_loses_nothing(encoded, read, name, mark, off
 
 
 @pytest.mark.parametrize("kind", ["missing sectors", "truncated"])
-@pytest.mark.parametrize("name", ["a.wav", "a.aiff", "a.flac", "a.ogg", "a.opus", "a.mp3"])
+@pytest.mark.parametrize("name", long_except([*COMMON, "a.aiff", "a.opus"], "a.wav", "a.mp3"))
 def test_long_metadata_hides_no_damage(encoded, read, name, kind):
     keys = "title", "artist", "comment", "copyright", "album"
     data = encoded(name, " ".join(f"-metadata {key}={'x' * 900}" for key in keys))
     assert any(read(name, DAMAGE[kind](data))[1:])
 
 
-@pytest.mark.parametrize("name", OWN)
+@pytest.mark.parametrize("name", long_except(OWN, *COMMON))
 def test_tags_and_padding_at_the_end_are_no_damage(encoded, read, name):
     for trailer in (b"TAG" + bytes(125), b"ID3\4\0\0\0\2\0\0" + b"x" * 2**15, bytes(2**15)):
         samples, gaps, fault = read(name, encoded(name) + trailer)
@@ -172,7 +177,7 @@ def test_tags_and_padding_at_the_end_are_no_damage(encoded, read, name):
         assert name == "a.w64" or abs(len(samples) / RATE - SECONDS) < 0.06
 
 
-@pytest.mark.parametrize("options", ["-ar 24000", "-ac 2"])
+@pytest.mark.parametrize("options", long_except(["-ar 24000", "-ac 2"], "-ar 24000"))
 @pytest.mark.parametrize("name", ["a.wav", *sorted(OWN.keys() - PCM.keys()), "a.aac", "a.ts"])
 def test_the_format_may_change_within_a_file(encoded, read, name, options):
     samples, _, fault = read(name, encoded(name) + encoded(name, options))
