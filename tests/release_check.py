@@ -26,6 +26,7 @@ CHOSEN = (
     # The installation
     "tests/packaging/test_from_a_link.py",
     "tests/packaging/test_release.py",
+    "tests/packaging/test_upgrade.py::test_a_node_in_a_terminal",
     "tests/packaging/test_upgrade.py::test_a_running_installation",
     "tests/packaging/test_upkeep.py",
 )

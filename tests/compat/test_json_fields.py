@@ -13,6 +13,7 @@ import pytest
 
 from tests.compat.json_fields import TRUSTED
 from tests.compat.releases import PREVIOUS
+from tests.support.tiers import long_except
 
 HERE = Path(__file__).parent
 GONE = ".config.patience: number"
@@ -53,12 +54,7 @@ def test_a_renamed_or_retyped_field_is_missing_and_one_in_an_empty_list_is_unsee
 
 @pytest.mark.e2e
 @pytest.mark.parametrize(
-    "group",
-    [
-        "quick",
-        "project",
-        *(pytest.param(x, marks=pytest.mark.long) for x in ("host", "tasks", "slow")),
-    ],
+    "group", long_except(["quick", "project", "host", "tasks", "slow"], "quick")
 )
 def test_no_released_field_is_missing(group: str, tmp_path: Path) -> None:
     path = os.pathsep.join([str(HERE.parents[1]), os.environ["PYTHONPATH"]])

@@ -168,6 +168,7 @@ def test_the_node_that_runs_in_the_folder_publishes(client: Client, tmp_path: Pa
     assert client.status()["pid"]
 
 
+@pytest.mark.long
 def test_without_volunteers_it_says_so(tmp_path: Path) -> None:
     network = tmp_path / "network.toml"
     nobody = f"/ip4/127.0.0.1/tcp/9/p2p/{PEER}"
@@ -181,6 +182,7 @@ def test_without_volunteers_it_says_so(tmp_path: Path) -> None:
             job.wait()
 
 
+@pytest.mark.long
 def test_one_local_volunteer_completes_a_job_and_a_higher_quorum_gets_a_warning() -> None:
     x = np.ones(2, F32)
     with Client.local(1) as alone:
@@ -226,6 +228,7 @@ def test_a_killed_interpreter_leaves_no_process() -> None:
     wait_until("and their children", lambda: not any(child.is_running() for child in children))
 
 
+@pytest.mark.long
 def test_a_script_that_forgets_to_close_ends_in_order() -> None:
     with interpreter("print('done', flush=True)") as python:
         output, errors = python.communicate(timeout=90)

@@ -33,6 +33,7 @@ def shown(machine, name=NAME, file="project.json"):
     return json.loads(machine.get(name, 443, f"/{file}")[2])["description"]
 
 
+@pytest.mark.long
 def test_a_host_gets_a_certificate_and_renews_it_without_a_restart(tmp_path):
     with hosted_internet(tmp_path, lifetime_s=20) as net:
         laptop, server, link = net.project()

@@ -60,6 +60,7 @@ def test_the_recovery_key_takes_the_project_back_also_for_a_member_that_was_offl
     assert (job["state"], job["open"], job["running"]) == ("active", job["units"], 0)
 
 
+@pytest.mark.long
 def test_a_closed_project_keeps_its_members_through_a_replacement(lab: Lab) -> None:
     owner = lab.start("--closed")
     online, offline = lab.join("online", lab.invite(owner)), lab.join("offline", lab.invite(owner))

@@ -13,6 +13,7 @@ from tests.e2e.local import affine_model, inputs, p2pfleet
 pytestmark = pytest.mark.e2e
 
 
+@pytest.mark.long
 def test_volunteers_without_a_name_are_listed_after_they_have_left(tmp_path: Path) -> None:
     job = affine_model(tmp_path / "model.onnx"), *inputs(tmp_path / "in", 6)
     with LocalProject(tmp_path) as project:

@@ -94,6 +94,7 @@ def embed(project, texts, *options):
     )  # fmt: skip
 
 
+@pytest.mark.long
 def test_a_short_command_leaves_exact_figures_on_the_page_without_a_caught_liar(project):
     embed(project, TEXTS[:300], "--purpose", "Search old letters")
 

@@ -184,6 +184,7 @@ def test_the_guides_nginx_configuration_works(project, tmp_path):
     assert document == (project.node.data_dir / "project.json").read_bytes()
 
 
+@pytest.mark.long
 def test_the_page_may_fail_and_ends_with_a_killed_node(project):
     node = project.node
     (first,) = page_processes(node)

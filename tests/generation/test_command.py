@@ -136,6 +136,7 @@ def test_the_client_answers_in_order_and_samples_by_seed(net, model, capsys):
     assert sampled[0][0].tokens != sampled[0][1].tokens
 
 
+@pytest.mark.long
 def test_volunteers_sample_each_request_as_it_asks_and_end_at_its_stop_string(net, model):
     tokens = expected(model, "Hello", 24)
     at = next(at for at in range(2, 20) if tokenizer().decode([tokens[at]]).isalnum())

@@ -99,7 +99,10 @@ def under(mask, prompt, version=1):
     return model.greedy(prompt, MASKED.max_tokens, masked.ENDS)
 
 
-@pytest.mark.parametrize("terms", [{"private": True, "batch": 3}, {"tolerance": False}])
+@pytest.mark.parametrize(
+    "terms",
+    [{"private": True, "batch": 3}, pytest.param({"tolerance": False}, marks=pytest.mark.long)],
+)
 def test_a_job_with_several_masks_gives_their_answers_and_verifies(net, tmp_path, terms):
     masks, before = [masked.JSON, masked.CHOSEN, None] * 2, net.records()
     job = publish(net, decoder(), PROMPTS, MASKED, masks, name="honest", audit=1.0, **terms)
@@ -119,8 +122,8 @@ def test_a_job_with_several_masks_gives_their_answers_and_verifies(net, tmp_path
     ("cheat", "mask"),
     [
         ("no-mask", masked.JSON),
-        ("quantised-copy-with-masks", masked.JSON),
-        ("false-probabilities", masked.CHOSEN),
+        pytest.param("quantised-copy-with-masks", masked.JSON, marks=pytest.mark.long),
+        pytest.param("false-probabilities", masked.CHOSEN, marks=pytest.mark.long),
     ],
 )
 def test_a_cheat_is_caught_under_a_mask(net, cheat, mask):

@@ -58,6 +58,7 @@ def test_volunteers_label_a_table_whose_file_verifies(net):  # noqa: F811
     assert not JARGON.search(cut)
 
 
+@pytest.mark.long
 def test_unlikely_choices_are_a_warning_wherever_the_results_are_saved(net):  # noqa: F811
     Path("in.txt").write_text("Hello\n")
     Path("c.txt").write_text("yes, sure\nnever\n")
@@ -70,6 +71,7 @@ def test_unlikely_choices_are_a_warning_wherever_the_results_are_saved(net):  # 
     assert 0 <= lines("out.jsonl")[0]["choices_share"] < 0.1
 
 
+@pytest.mark.long
 def test_a_job_whose_template_writes_the_time_is_resumed(net, model):  # noqa: F811
     write_model(model, '{{ strftime_now("%S.%f") }}' + TEMPLATE)
     Path("in.txt").write_text("Hello\n")

@@ -145,6 +145,7 @@ def test_long_rows_are_published_after_the_others_and_keep_their_places(tmp_path
         assert [wrong for agreed, wrong in net.records().values() if agreed] == [0]
 
 
+@pytest.mark.long
 @pytest.mark.e2e
 @pytest.mark.filterwarnings("ignore::p2pfleet.JobWarning")
 @pytest.mark.parametrize("word", ["pause", "cancel"])

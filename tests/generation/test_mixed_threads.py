@@ -14,6 +14,7 @@ from tests.support.generation.jobs import DECODING, PROMPTS, penalised, staged
 pytestmark = pytest.mark.e2e
 
 
+@pytest.mark.long
 def test_nobody_is_penalised_whoever_drafts_and_whoever_checks(tmp_path):
     model = decoder("genai", vocabulary=140_000)  # large enough for separate weights
     expected = [Plain(model).greedy(prompt, DECODING.max_tokens) for prompt in PROMPTS]

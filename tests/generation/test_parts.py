@@ -25,6 +25,7 @@ REQUESTS = {
 """Three parts, whose other rows are empty. Only the last has a mask and long answers."""
 
 
+@pytest.mark.long
 def test_parts_and_their_retry_give_the_answers_of_one_job(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("P2PFLEET_DATA_DIR", str(tmp_path / "home"))
@@ -72,6 +73,7 @@ def test_parts_and_their_retry_give_the_answers_of_one_job(tmp_path, monkeypatch
     assert found == [whole[row] for row in REQUESTS]
 
 
+@pytest.mark.long
 def test_the_first_part_makes_the_trial_for_all(tmp_path, monkeypatch):
     runs, run = [], GenerationTrial._run
     monkeypatch.setattr(GenerationTrial, "_run", lambda *given: (runs.append(1), run(*given))[1])

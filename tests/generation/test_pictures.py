@@ -221,6 +221,7 @@ def test_python_takes_pil_images_with_choices_and_with_a_schema(net, tmp_path):
     assert [type(one.parsed["a"]) for one in filled] == [bool] * 3
 
 
+@pytest.mark.long
 @pytest.mark.e2e
 def test_python_matches_the_answers_for_pages_to_their_rows(net, tmp_path):
     model, pages = write_seeing(tmp_path / "tiny"), [Image.fromarray(pixels(n)) for n in range(3)]

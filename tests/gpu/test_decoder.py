@@ -129,6 +129,7 @@ async def test_the_jobs_own_model_is_tried_first(store, tmp_path, script, cpu_ms
             await there.decoders(int4(tmp_path), replace(LIMITS, cpu_ms=cpu_ms))
 
 
+@pytest.mark.long
 @guarded(500)
 async def test_any_model_may_have_separate_weights(store, tmp_path):
     x = np.arange(128, dtype=np.float32)[None]

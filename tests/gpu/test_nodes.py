@@ -33,13 +33,14 @@ def net(tmp_path_factory):
         yield network
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "drafter"),
     [
         ("schema", "browser"),
         ("choices", "native"),
-        pytest.param("schema", "native", marks=pytest.mark.long),
-        pytest.param("choices", "browser", marks=pytest.mark.long),
+        ("schema", "native"),
+        ("choices", "browser"),
     ],
 )
 def test_a_browser_node_and_a_native_one_check_each_others_drafts(net, kind, drafter):
@@ -64,6 +65,7 @@ def test_killing_the_gpu_process_during_a_unit_loses_nothing(net):
     assert browser_of(net.browser)["units"] == units + len(TEXTS)
 
 
+@pytest.mark.long
 def test_a_gpu_with_faulty_attention_is_refused_and_casts_no_vote(tmp_path):
     with small_network(tmp_path / "net") as net:
         faulty = volunteer(net, script=changed_script(tmp_path, FAULTY_ATTENTION), gpu=True)

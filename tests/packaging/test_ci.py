@@ -13,6 +13,8 @@ from pathlib import Path
 import psutil
 import pytest
 
+from tests.support.tiers import long_except
+
 CHECKOUT = Path(__file__).parents[2]
 KEPT = "tests/bench/results/durations.json"
 
@@ -116,7 +118,7 @@ def test_trio_still_works():
 """
 
 
-@pytest.mark.parametrize("workers", ["0", "1"])
+@pytest.mark.parametrize("workers", long_except(["0", "1"], "1"))
 def test_a_test_that_hangs_fails_alone_and_leaves_no_process(suite: Path, workers: str) -> None:
     (suite / "tests" / "core" / "test_hanging.py").write_text(HANGING)
 
@@ -142,6 +144,7 @@ def test_draws(numbers):
 """
 
 
+@pytest.mark.long
 def test_hypothesis_draws_the_same_examples_unless_fresh_ones_are_asked_for(suite: Path) -> None:
     (suite / "tests" / "core" / "test_drawing.py").write_text(DRAWING)
     (suite / "constants.py").write_text(f"NUMBERS = {list(range(1000, 2000))}")
@@ -170,6 +173,7 @@ def test_a_group_prints_and_records_its_slowest_files(suite: Path) -> None:
     assert f"{record['files'][slow]} s  {slow}" in done.stdout
 
 
+@pytest.mark.long
 def test_limits_on_real_time_count_only_when_they_are_asked_for(suite: Path) -> None:
     (suite / "tests" / "core" / "test_late.py").write_text(
         "def test(latency):\n    latency(2, 1)\n"

@@ -56,6 +56,7 @@ def set_up_offline(user):
     set_up(user.folder, "publisher", NetworkFile(NetworkParameters("own")), {"offline": True})
 
 
+@pytest.mark.long
 def test_a_node_in_a_terminal_goes_back_then_forward_and_is_uninstalled(
     user, tmp_path, monkeypatch
 ):

@@ -189,6 +189,7 @@ def test_a_proven_volunteer_signs_alone_until_it_is_caught(fleet):
     assert "on probation" in [one["status"] for one in command("reputation")]
 
 
+@pytest.mark.long
 def test_a_lone_volunteer_is_told_to_gain_nothing_and_its_lies_stay_out(fleet):
     fleet.only("sleeper")
     embed(TEXTS[100:180], *TRUSTED, output="first.parquet")
@@ -228,6 +229,7 @@ def test_no_volunteer_hears_of_a_small_table_that_the_publisher_computes_anyway(
     assert (small["job"]["id"] in known, asked["job"]["id"] in known) == (False, True)
 
 
+@pytest.mark.long
 def test_rows_are_repeated_for_each_key_that_is_caught(fleet):
     fleet.only("first", "--liar")
     embed(ROWS[:16], *UNCHECKED, "--batch", 3)
@@ -269,6 +271,7 @@ def test_void_rows_are_errors_after_a_restart_and_never_reused(fleet):
     assert_right(vectors(), ROWS)
 
 
+@pytest.mark.long
 def test_rows_of_an_earlier_key_are_void_whichever_key_catches_their_voter(fleet):
     for name, rows in ("first", 16), ("second", 32), ("honest", 48):
         fleet.only(name, *["--liar"] * (name != "honest"))
@@ -301,6 +304,7 @@ def test_single_votes_for_an_earlier_key_stay_single(fleet):
     assert (strict["reused"], causes(strict)) == (80 - single, ["single"])
 
 
+@pytest.mark.long
 def test_the_same_command_takes_over_an_interrupted_repetition(fleet):
     def interrupt():
         raise P2pfleetError("interrupted.", code=ExitCode.INTERRUPTED)
@@ -322,6 +326,7 @@ def test_the_same_command_takes_over_an_interrupted_repetition(fleet):
     assert not Path("folder/retry").exists()
 
 
+@pytest.mark.long
 def test_a_detached_task_keeps_its_quorum_and_the_reverse_loses_nothing(fleet):
     fleet.only("honest")
     fleet.patch.setattr("p2pfleet.cli.jobs.custody.CustodyWait.done", lambda *_: True)
@@ -335,6 +340,7 @@ def test_a_detached_task_keeps_its_quorum_and_the_reverse_loses_nothing(fleet):
     assert ["or_own" in command("job", "show", one["job"]) for one in job["parts"]] == [False] * 2
 
 
+@pytest.mark.long
 def test_answers_of_a_private_task_are_generated_again(fleet):
     model = tiny_model.write_model(Path("tiny"))
     fleet.only("sleeper")
@@ -347,6 +353,7 @@ def test_answers_of_a_private_task_are_generated_again(fleet):
     assert any(len(job.get("parts", ())) == 2 for job in fleet.publisher.client.call("jobs"))
 
 
+@pytest.mark.long
 def test_a_changed_input_is_not_read_again(fleet):
     fleet.publisher.stop()
     fleet.patch.setattr("p2pfleet.publishing.node.parts.task_publisher.KEPT_INPUT_BYTES", 0)
@@ -355,6 +362,7 @@ def test_a_changed_input_is_not_read_again(fleet):
     assert embed(ROWS, *UNCHECKED, code=1)["rows"] == {"total": 48, "failed": 48}
 
 
+@pytest.mark.long
 def test_a_budget_is_not_exceeded_for_void_rows(fleet):
     fleet.only("liar", "--liar")
     fleet.at_the_end(lambda: fleet.catch("liar"))
@@ -363,6 +371,7 @@ def test_a_budget_is_not_exceeded_for_void_rows(fleet):
     assert "because of --budget" in done["said"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [list, iter])
 def test_deleted_inputs_are_read_again_and_those_of_an_iterator_are_kept(fleet, kind, capsys):
     fleet.publisher.stop()
@@ -379,6 +388,7 @@ def test_deleted_inputs_are_read_again_and_those_of_an_iterator_are_kept(fleet, 
     assert_one_series(events, 4)
 
 
+@pytest.mark.long
 def test_a_job_whose_snapshot_was_replaced_meanwhile_verifies(fleet):
     def outdated(*given, real=submitter.PublisherContext, **named):
         return real(*given, **named | {"snapshot": bytes(32)})
@@ -390,6 +400,7 @@ def test_a_job_whose_snapshot_was_replaced_meanwhile_verifies(fleet):
     verified(embed(ROWS[32:], *TRUSTED)["job"]["id"])
 
 
+@pytest.mark.long
 def test_the_jobs_of_map_share_their_start(fleet):
     fleet.publisher.stop()
     fleet.only("honest")

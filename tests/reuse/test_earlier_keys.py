@@ -66,6 +66,7 @@ def copies(done):
     return {part["job"] for part in done["job"]["parts"] if part["reused"]}
 
 
+@pytest.mark.long
 def test_a_project_keeps_its_volunteers_rows_through_a_replacement_and_a_recovery(
     lab, monkeypatch, capsys
 ):
@@ -169,6 +170,7 @@ def test_answers_of_an_earlier_key_keep_the_date_of_their_template(node, monkeyp
     assert generate(9) == (6, basis, answers)
 
 
+@pytest.mark.long
 def test_own_rows_of_an_earlier_key_stay_own(net, node):
     embed(TEXTS[:10], "--local")
     with paused(net):
@@ -199,6 +201,7 @@ def test_the_settled_rows_of_an_unfinished_task_are_reused(net, node, monkeypatc
     assert command("verify", "out.parquet")["basis"] == done["basis"]
 
 
+@pytest.mark.long
 def test_a_job_is_copied_once_and_its_copy_outlasts_the_subfolder(net, node):
     embed(TEXTS[:100])
     aside = renew(node)
@@ -221,6 +224,7 @@ def test_a_job_is_copied_once_and_its_copy_outlasts_the_subfolder(net, node):
     assert causes(embed(TEXTS[200:300])) == ["deleted"]
 
 
+@pytest.mark.long
 def test_commands_name_the_subfolder_of_a_job_that_peers_tell_the_new_key_of(net, node):
     def knows(client):
         return any(one["id"] == job for one in client.call("jobs"))
@@ -258,6 +262,7 @@ def test_a_new_key_does_not_replace_the_evidence_that_a_lost_one_signed(node):
         command("verify", results, "--publisher", done["publisher"])
 
 
+@pytest.mark.long
 def test_a_run_says_why_it_leaves_rows_of_an_earlier_key(lab, node):
     embed(TEXTS[:10], "--private", output="private.parquet")
     embed(TEXTS[10:20], output="other.parquet")

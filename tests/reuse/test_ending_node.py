@@ -109,7 +109,7 @@ def test_a_task_is_steered(moment):
     ("method", "moment"),
     [
         ("job", UNANSWERED),
-        ("find_rows", AFTER),
+        pytest.param("find_rows", AFTER, marks=long),
         pytest.param("submit_part", BEFORE, marks=long),
         pytest.param("submit_part", UNANSWERED, marks=long),
         pytest.param("submit_part", AFTER, marks=long),

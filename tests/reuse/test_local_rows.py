@@ -98,6 +98,7 @@ def test_a_whole_answer_is_reused_under_each_limit_that_it_fits(capsys):
     assert (done["reused"], equal) == (2, [1])
 
 
+@pytest.mark.long
 def test_a_template_keeps_its_date_until_anew(monkeypatch, capsys):
     def day(number):
         clock = Mock(now=lambda: datetime(2027, 3, number, 12, tzinfo=UTC))
@@ -116,6 +117,7 @@ def test_a_template_keeps_its_date_until_anew(monkeypatch, capsys):
     assert generate(PROMPTS[:6], "--max-tokens", 2)["reused"] == 5, "that input keeps its date"
 
 
+@pytest.mark.long
 def test_a_run_says_why_it_reuses_little_of_its_output():
     with Client.local() as client:
         client.embed("model", TEXTS[:3], column=None, output="out.parquet")

@@ -37,6 +37,7 @@ from tests.generation import tiny_model
 from tests.generation.tiny import decoder
 from tests.reuse.commands import command, invoke
 from tests.support.jobs.reuse import once_computed
+from tests.support.tiers import long_except
 from tests.support.waiting import wait_until
 from tests.tasks import tiny
 
@@ -318,11 +319,12 @@ def play(seed, node):
         week.check(week.rows)
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", long_except(range(SEEDS), 0))
 def test_the_same_command_completes_the_table(seed, node):
     play(seed, node)
 
 
+@pytest.mark.long
 def test_a_key_without_the_token_limit_is_noticed(node, monkeypatch):
     from p2pfleet.tasks.generate import units
 

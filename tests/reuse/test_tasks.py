@@ -67,6 +67,7 @@ def test_the_bound_assumes_that_the_table_has_all_wrong_rows():
     assert done["basis"]["wrong_share_max"] <= 0.1
 
 
+@pytest.mark.long
 def test_by_default_no_excerpt_of_a_sampled_table_has_a_wide_bound():
     whole = embed(TEXTS[:1000])["basis"]
     assert whole["rows"]["executed"] >= 300
@@ -82,6 +83,7 @@ def test_by_default_no_excerpt_of_a_sampled_table_has_a_wide_bound():
     assert command("verify", "few.parquet")["basis"] == few["basis"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("word", ["pause", "cancel"])
 def test_a_task_is_stopped_before_it_computes_reused_rows_again(node, monkeypatch, word):
     first, seen = embed(TEXTS[:1000])["job"]["id"], []
@@ -120,6 +122,7 @@ def test_stricter_terms_and_anew_compute_again():
     assert ("1 volunteer " in rule, "own machines" in rule) == (True, True)
 
 
+@pytest.mark.long
 def test_a_task_without_new_rows_is_a_job_like_any_other(node):
     first, texts = embed(TEXTS[:40], "--batch", 1)["job"]["id"], TEXTS[6:1:-1]
     done = embed(texts, output="folder")
@@ -197,6 +200,7 @@ def test_an_abandoned_job_is_continued_stopped_or_named(net, node):
     command("verify", "out.parquet")
 
 
+@pytest.mark.long
 def test_a_task_is_not_taken_for_one_that_reuses_half_of_its_rows(net):
     embed(TEXTS[:20])
     with paused(net):
@@ -211,6 +215,7 @@ def test_a_task_is_not_taken_for_one_that_reuses_half_of_its_rows(net):
     assert_right(vectors("other.parquet"), TEXTS[15:35])
 
 
+@pytest.mark.long
 def test_deleted_rows_that_are_published_are_counted_and_can_be_skipped(net):
     with paused(net):
         first = interrupted(TEXTS[:40])["job"]["id"]
@@ -224,6 +229,7 @@ def test_deleted_rows_that_are_published_are_counted_and_can_be_skipped(net):
     assert embed(TEXTS[:45])["reused"] == 33
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("rest", [TEXTS[:70], TEXTS[:70] + TEXTS[200:230]], ids=["cut", "changed"])
 def test_a_local_task_does_not_compute_the_rows_that_left_its_input(rest, monkeypatch):
     monkeypatch.delenv("P2PFLEET_DATA_DIR")
@@ -251,6 +257,7 @@ def test_a_replaced_local_task_keeps_its_finished_rows(monkeypatch):
     assert_right(vectors(), rest)
 
 
+@pytest.mark.long
 def test_the_rows_so_far_count_those_that_await_their_checks(net, monkeypatch):
     with paused(net):
         job = interrupted(TEXTS[:40])["job"]["id"]
@@ -297,6 +304,7 @@ def test_a_project_takes_only_its_rows_from_a_local_run_and_tells_no_peer(node, 
     assert not list(Path("data/submitted").iterdir())
 
 
+@pytest.mark.long
 def test_a_local_run_takes_what_this_machine_computed_for_a_project(net):
     embed(TEXTS[:10], "--audit", 0, "--quorum", 2)
     with paused(net):

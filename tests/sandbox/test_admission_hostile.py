@@ -16,6 +16,7 @@ from p2pfleet.core.model.job import PLAIN, Limits
 from p2pfleet.ports.sandbox import ExecutionFault
 from p2pfleet.sandbox import SandboxPool
 from tests.hostile import FAMILIES, HARMLESS_SAMPLES, HOSTILE, RUNS, Hostile, from_folder
+from tests.support.tiers import long_except
 
 from . import models
 from .guarded import guarded
@@ -65,7 +66,8 @@ async def wrong_ends(sandbox: SandboxPool, hostiles: Sequence[Hostile], threads:
     return wrong
 
 
-@pytest.mark.parametrize("threads", [1, 2])
+# In CI, e2e/jobs/test_hostile_models.py runs the same models with one thread.
+@pytest.mark.parametrize("threads", long_except([1, 2], 2))
 @pytest.mark.parametrize("family", FAMILIES)
 @guarded(300)
 async def test_a_class_of_hostile_models_ends_as_it_should_and_honest_work_goes_on(

@@ -77,6 +77,7 @@ def test_the_clients_return_rows_with_their_times(tmp_path):
     np.testing.assert_allclose(vectors["embedding"], [*right, [np.nan] * 6], atol=1e-5)
 
 
+@pytest.mark.long
 def test_window_is_the_length_of_a_sound_and_keeps_its_meaning_for_texts(tmp_path):
     wav(tmp_path / "in" / "a.wav", noise(7_000), 1_000)
     (tmp_path / "t.csv").write_text("text\nred cat\n")
@@ -100,6 +101,7 @@ def test_window_is_the_length_of_a_sound_and_keeps_its_meaning_for_texts(tmp_pat
     assert (seconds[0] != 3, seconds[1:]) == (True, [7, 3])
 
 
+@pytest.mark.long
 def test_a_long_recording_is_published_in_parts_and_gets_one_file_of_subtitles(tmp_path):
     model, file = tiny.whisper(tmp_path / "whisper"), wav(tmp_path / "in" / "a.flac", bursts(5_600))
     with local.running_testnet(tmp_path / "net", 2) as net:
@@ -123,6 +125,7 @@ def test_a_long_recording_is_published_in_parts_and_gets_one_file_of_subtitles(t
     ).split()
 
 
+@pytest.mark.long
 def test_a_local_job_leaves_its_text_and_errors_under_any_name(tmp_path):
     model, file = tiny.whisper(tmp_path / "whisper"), wav(tmp_path / "a.flac", bursts(20))
     file.write_bytes(file.read_bytes()[:-50_000])
@@ -165,6 +168,7 @@ def test_each_recording_is_accounted_for_and_doubtful_ones_are_named(tmp_path):
     assert any("listen to '=hum.wav'" in one and "39.7 s" in one for one in done["warnings"])
 
 
+@pytest.mark.long
 @here
 def test_near_ties_neither_stall_a_job_nor_lower_a_record(tmp_path, older_cpu):  # noqa: F811
     """Every word has a twin that differs in the last digits, so the classes often disagree."""
@@ -186,11 +190,10 @@ def test_near_ties_neither_stall_a_job_nor_lower_a_record(tmp_path, older_cpu): 
     assert len(differing) <= 16 * (1 if bound is None else bound)
 
 
+@pytest.mark.long
 @here
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    "name", ["random", "birds", pytest.param("whisper-tiny", marks=pytest.mark.long)]
-)
+@pytest.mark.parametrize("name", ["random", "birds", "whisper-tiny"])
 def test_two_classes_and_a_tab_complete_a_job_and_a_liar_is_caught(tmp_path, older_cpu, name):  # noqa: F811
     task, folder, words = Transcribe(), clips(tmp_path / "in", 8), ["transcribe"]
     lie = {"bundle.js": (LOOP, f"{LOOP} data[{2 * (name == 'birds')}] ^= 33;")}

@@ -85,8 +85,9 @@ def test_pictures_take_their_labels_from_their_folders(tmp_path):
     assert json.loads((trained.folder / "training.json").read_text())["accuracy"] == 1
 
 
+@pytest.mark.long
 @here
-@pytest.mark.parametrize("model", ["", pytest.param(MINILM, marks=pytest.mark.long)])
+@pytest.mark.parametrize("model", ["", MINILM])
 def test_two_classes_agree_on_private_rows_and_a_liar_is_caught(tmp_path, older_cpu, model):
     TABLE.to_csv(tmp_path / "in.csv", index=False)
     packages = {"native": build("native", tmp_path / "native"), "avx": older_cpu}

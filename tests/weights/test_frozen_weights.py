@@ -8,6 +8,7 @@ from onnx import helper
 
 from p2pfleet import SGD, Client, fit_here
 from tests.sandbox import models
+from tests.support.tiers import long_except
 from tests.training.steps import CONSTANTS, F32, FLOAT, INPUTS, NODES, OUTPUTS, line, zeros
 
 WIDTH = 1024
@@ -29,7 +30,9 @@ def with_frozen_layers(megabytes: int) -> bytes:
 
 
 @pytest.mark.e2e
-@pytest.mark.parametrize("megabytes", [10, 34], ids=["in the model", "beside the model"])
+@pytest.mark.parametrize(
+    "megabytes", long_except([10, 34], 10), ids=["in the model", "beside the model"]
+)
 def test_later_rounds_send_a_twentieth_of_the_frozen_weights_at_most(megabytes: int) -> None:
     step = with_frozen_layers(megabytes)
     data = {"wide": np.random.default_rng(1).standard_normal((8, WIDTH), F32), "y": line(8)["y"]}

@@ -62,7 +62,8 @@ def check_outputs(results: Path, model: Path, files: list[Path]) -> None:
         )
 
 
-@pytest.mark.parametrize("encoding", ["cp1252", pytest.param("utf-8-sig", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("encoding", ["cp1252", "utf-8-sig"])
 def test_embed_of_a_csv_from_excel_verifies_on_linux(
     net: Testnet, home: Path, encoding: str
 ) -> None:

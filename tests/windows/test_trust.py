@@ -31,7 +31,8 @@ energy = {based_on = "none"}
 """
 
 
-@pytest.mark.parametrize("name", ["tiny", pytest.param("smollm2", marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["tiny", "smollm2"])
 def test_only_a_trusted_key_generates(tmp_path: Path, home: Path, name: str) -> None:
     owner, tiny = Owner(tmp_path / "owner"), write_model(tmp_path / "tiny")
     model = [tiny] if name == "tiny" else [SMOLLM2, "--precision", "int4", "--yes"]

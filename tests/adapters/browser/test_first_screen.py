@@ -123,6 +123,7 @@ async def test_one_press_starts_without_storage_and_no_link_does(tmp_path: Path)
             await stays_idle(page.goto, link, referer=referer)
 
 
+@pytest.mark.long
 @guarded(300)
 async def test_a_started_tab_keeps_the_browser_and_a_phones_screen_awake() -> None:
     async with gateway(engine_folder=ENGINE) as there, threaded_browser() as browser:
@@ -152,6 +153,7 @@ async def test_a_started_tab_keeps_the_browser_and_a_phones_screen_awake() -> No
         assert not await browser.call(safari.evaluate, "crossOriginIsolated"), "it is no visitor"
 
 
+@pytest.mark.long
 @guarded(300)
 async def test_a_visitors_screen_stays_on_only_while_there_is_work(tmp_path: Path) -> None:
     async with project(tmp_path) as (there, url, browser):

@@ -102,6 +102,7 @@ def test_a_volunteers_dashboard_offers_nothing_that_only_publishers_can_use(proj
         page.goto("about:blank")
 
 
+@pytest.mark.long
 def test_the_dashboard_bans_and_unbans_a_block_and_a_volunteer(project, browser, page):
     addresses = ["11.0.0.1", "11.0.0.2", "2a00:1:2:3::4"]
     with (

@@ -34,6 +34,7 @@ def network(tmp_path, monkeypatch):
         made.down(Interruptions())
 
 
+@pytest.mark.long
 def test_a_car_drives_off_during_a_job_and_computes_again_when_parked(network, page, tmp_path):
     first, second, car, liar = (ControlClient(network.folder(number)) for number in range(4))
     peers = [node.peer for node in network.nodes]

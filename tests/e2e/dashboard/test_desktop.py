@@ -90,11 +90,10 @@ def said(desk):
     return re.compile(re.escape(desk.call("status")["state"]["sentence"]), re.IGNORECASE)
 
 
-@WIDTHS
-def test_each_limit_changes_the_running_node(desk, page, width):
+def test_each_limit_changes_the_running_node(desk, page):
     before, pid = desk.call("settings"), desk.call("ping")["pid"]
     cores = min(2, before["machine"]["cores"])
-    visit(page, f"{desk.url}#page=settings", width)
+    visit(page, f"{desk.url}#page=settings", 360)
 
     def choose(label, value, holds):
         page.get_by_label(label, exact=True).select_option(value)
@@ -117,11 +116,15 @@ def test_each_limit_changes_the_running_node(desk, page, width):
         page.get_by_label("Your name").fill(MARKUP)
         press(page, "Save name")
         wait_until("it is named", lambda: desk.call("status")["display_name"] == MARKUP)
-        check_layout(page, "settings")
+        for width in (1152, 360):
+            page.set_viewport_size({"width": width, "height": 800})
+            check_layout(page, "settings")
         page.get_by_role("link", name="Machine").click()
         expect(page.get_by_role("region", name="Now")).to_contain_text("of 250 MB")
         expect(page.get_by_role("heading", name=TITLE)).to_be_visible()
-        check_layout(page, "machine")
+        for width in (1152, 360):
+            page.set_viewport_size({"width": width, "height": 800})
+            check_layout(page, "machine")
         page.get_by_role("link", name="Change this limit").click()
         page.get_by_label("Only when I am away").uncheck()
         wait_until("it runs", lambda: not desk.call("status")["paused"])
@@ -356,6 +359,7 @@ def test_the_owner_invites_and_removes_a_member_who_cannot_do_so(desk, page, tmp
     assert {one["peer"] for one in desk.call("members") if not one["admitted"]} == {peer, key}
 
 
+@pytest.mark.long
 def test_projects_come_and_go_while_the_page_is_open(desk, page, tmp_path, monkeypatch):
     def projects():
         try:

@@ -85,6 +85,7 @@ def test_a_cars_screen_is_paired_computes_stops_on_a_drive_and_is_removed(
             page.goto("about:blank")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("only", [True, False])
 @guarded(300)
 async def test_the_nodes_own_browser_without_a_gpu_computes_only_if_nothing_else_may(

@@ -58,6 +58,7 @@ def buttons(page):
     return page.locator(".hero .buttons > button")
 
 
+@pytest.mark.long
 def test_a_task_is_paused_changed_and_resumed_and_gets_all_its_rows(project, page):
     job, main = detached_task(project)["id"], page.locator("main")
     with dashboard(project, page, f"page=job&job={job}"):

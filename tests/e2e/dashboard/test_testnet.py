@@ -116,6 +116,7 @@ def test_pause_finish_and_resume_reach_the_node(fleet, page):
     expect(page.get_by_role("region", name="Health checks")).to_contain_text("other checks")
 
 
+@pytest.mark.long
 def test_a_changed_preference_is_in_the_file_and_in_force(fleet, page):
     node, file = fleet.testnet.client(1), fleet.testnet.directory / "node-1" / "node.toml"
     stranger = fleet.testnet.client(0).call("ping")["peer"]
@@ -165,6 +166,7 @@ def test_a_changed_preference_is_in_the_file_and_in_force(fleet, page):
     assert not node.call("status")["paused"]
 
 
+@pytest.mark.long
 def test_a_limit_that_pauses_a_publisher_is_shown_and_lifted(fleet, page, tmp_path):
     home = tmp_path / "home"
     home.mkdir(mode=0o700)
@@ -300,6 +302,7 @@ def test_the_graph_has_room_for_long_names_and_leaves_them_out_of_a_crowd(
     expect(page.get_by_role("group", name="with 0 connections")).to_be_visible()
 
 
+@pytest.mark.long
 def test_a_job_is_cancelled_and_retried_from_the_page(fleet, page):
     with paused(fleet, 0, 1, LIAR):
         job = submit(fleet, "small", 2)
@@ -354,6 +357,7 @@ def test_requests_without_the_token_or_from_elsewhere_are_refused(fleet):
     assert up == {"own": 1, "0": 1, "1": 1, "2": 1}
 
 
+@pytest.mark.long
 def test_a_testnet_node_is_frozen_killed_and_restarted(fleet, page):
     node = fleet.testnet.client(LIAR)
     before = node.call("ping")

@@ -14,13 +14,14 @@ from p2pfleet.publishing.node.submit.no_volunteer_timeout import WITHHELD
 from p2pfleet.tasks.text.encoder import TextEncoder
 from tests.e2e.hosted_locally import LocalProject
 from tests.reuse.commands import TEXTS, assert_right, command, vectors
+from tests.support.tiers import long_except
 from tests.support.waiting import wait_until
 from tests.tasks import tiny
 
 pytestmark = pytest.mark.e2e
 
 
-@pytest.mark.parametrize("closed", [False, True], ids=["open", "closed"])
+@pytest.mark.parametrize("closed", long_except([False, True], False), ids=["open", "closed"])
 def test_all_parts_are_at_the_host_before_the_laptop_may_leave(tmp_path, monkeypatch, closed):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(TextEncoder, "window", 256)

@@ -21,6 +21,7 @@ from tests.e2e.local import NodeProcess, affine_model, own_jobs, p2pfleet, publi
 from tests.e2e.small_network import SmallNetwork, Volunteer, small_network
 from tests.hostile import FAMILIES, HARMLESS_SAMPLES, HOSTILE, LIMITS, RUNS, Hostile, from_folder
 from tests.support.e2e.jobs import FOLDER, TERMS, bundle_of
+from tests.support.tiers import long_except
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
@@ -210,7 +211,7 @@ def honest_publisher(ground: Ground) -> Iterator[NodeProcess]:
         yield node
 
 
-@pytest.mark.parametrize("family", FAMILIES)
+@pytest.mark.parametrize("family", long_except(FAMILIES, "external data", "chance", "time"))
 def test_the_publisher_hears_at_submit_what_is_wrong_with_its_model(
     honest_publisher: NodeProcess, tmp_path: Path, family: str
 ) -> None:

@@ -87,6 +87,7 @@ def test_a_worker_that_starts_after_the_laptop_has_left_can_open_the_task(projec
     assert_right(vectors(tmp_path / "out.parquet"), TEXTS)
 
 
+@pytest.mark.long
 @guarded()
 async def test_a_member_computes_in_its_own_browser(project, tmp_path, leave_linux, browser):
     job = project.owner(*embed(tmp_path, "--detach"))["job"]["id"]

@@ -17,6 +17,7 @@ def open_parts(node):
     return [job for job in node.client.call("jobs") if job["state"] == "active"]
 
 
+@pytest.mark.long
 def test_a_corrected_task_replaces_all_parts_and_ends_during_a_sleep(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     with LocalProject(tmp_path) as project:

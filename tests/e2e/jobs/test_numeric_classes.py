@@ -128,6 +128,7 @@ def test_honest_nodes_of_four_numeric_classes_agree_and_lose_no_reputation(
         assert verify_results(tmp_path / "exact").endorsed == 0
 
 
+@pytest.mark.long
 def test_without_volunteers_of_its_class_a_job_names_the_option_that_completes_it(
     packages: dict[str, Path], float_model: Path, tmp_path: Path
 ) -> None:

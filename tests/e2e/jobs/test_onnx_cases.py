@@ -101,6 +101,7 @@ def run_one(client: Client, case: Case) -> Outcome:
     return Outcome(case, deviation(case, result.outputs))
 
 
+@pytest.mark.long
 def test_certified_outputs_are_what_onnx_expects() -> None:
     """A sample; ``make long`` runs 200."""
     with Client.local(nodes=3) as client:

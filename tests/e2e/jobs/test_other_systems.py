@@ -10,6 +10,7 @@ import onnxruntime
 import pytest
 
 from tests.e2e.local import affine_model, running_testnet
+from tests.support.tiers import long_except
 
 pytestmark = pytest.mark.e2e
 
@@ -71,7 +72,7 @@ def python(code, folder, *arguments):
     return done.stdout.splitlines()
 
 
-@pytest.mark.parametrize("local", [False, True])
+@pytest.mark.parametrize("local", long_except([False, True], True))
 def test_publishing_needs_no_linux_call(tmp_path, local):
     session = onnxruntime.InferenceSession(affine_model(tmp_path / "model.onnx"))
     if local:  # it tracks its nodes without /proc and pidfds; they themselves run as on Linux

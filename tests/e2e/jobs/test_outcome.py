@@ -116,6 +116,7 @@ def test_the_outputs_of_a_results_folder_are_held_against_the_page(
     assert "000007" in found["problems"][0]
 
 
+@pytest.mark.long
 def test_a_second_submit_goes_on_with_the_unfinished_job(owner: Path, tmp_path: Path) -> None:
     model = affine_model(tmp_path / "model.onnx")
     first = inputs(tmp_path / "in", 3)

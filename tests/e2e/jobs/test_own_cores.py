@@ -70,6 +70,7 @@ def test_an_item_that_the_model_refuses_fails_alone_and_is_retried_here(tmp_path
     assert again.returncode == 1, again.stderr
 
 
+@pytest.mark.long
 def test_prompts_are_answered_without_volunteers(tmp_path, alone):
     write_model(tmp_path / "decoder")
     prompts, answers = tmp_path / "prompts.txt", tmp_path / "answers.jsonl"

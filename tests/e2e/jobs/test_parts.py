@@ -143,6 +143,7 @@ def test_a_late_fault_loses_no_work_and_leaves_nothing_that_looks_complete(
     packs.close()
 
 
+@pytest.mark.long
 def test_a_changed_input_adds_a_part_and_cancel_and_retry_cover_all_parts(
     net: Testnet, running: ControlClient
 ) -> None:
@@ -191,6 +192,7 @@ def ended_once(running: ControlClient, holds: Any) -> Iterator[None]:
             yield
 
 
+@pytest.mark.long
 def test_preparation_stops_one_part_ahead_of_two_open_jobs(
     net: Testnet, running: ControlClient
 ) -> None:
@@ -213,6 +215,7 @@ def test_preparation_stops_one_part_ahead_of_two_open_jobs(
     assert command("job", "cancel", job["id"])["state"] == "cancelled"
 
 
+@pytest.mark.long
 def test_the_command_cuts_a_long_folder_unless_an_option_needs_all_rows(net: Testnet) -> None:
     picture_model(Path("large"), side=224)
     Path("photos").mkdir()
@@ -240,6 +243,7 @@ def test_the_command_cuts_a_long_folder_unless_an_option_needs_all_rows(net: Tes
     assert (checked["parts"], checked["settled"], checked["voters"] > 0) == (2, 260, True)
 
 
+@pytest.mark.long
 def test_an_unfinished_job_with_all_rows_is_resumed_whole(
     net: Testnet, running: ControlClient
 ) -> None:

@@ -23,6 +23,7 @@ from p2pfleet.runtime.crypto.signing import Signer
 from tests.e2e.local import NodeProcess, affine_model, document, finished, node, p2pfleet
 from tests.e2e.small_network import LOOPBACK, SmallNetwork, small_network
 from tests.sandbox.models import model
+from tests.support.tiers import long_except
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.e2e
@@ -136,7 +137,7 @@ def test_an_input_that_onnxruntime_quotes_reaches_only_the_publisher(net, batch)
     assert (b"model: details are withheld" in seen) == (batch == 1)
 
 
-@pytest.mark.parametrize("lost", [False, True])
+@pytest.mark.parametrize("lost", long_except([False, True], True))
 def test_units_wait_for_their_publisher_which_needs_no_more_than_its_identity(
     net: SmallNetwork, lost: bool
 ) -> None:

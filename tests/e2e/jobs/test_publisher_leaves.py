@@ -63,6 +63,7 @@ def detached(net: Testnet, work: Path, data: Path, name: str) -> str:
     return job
 
 
+@pytest.mark.long
 def test_a_publisher_that_detaches_has_its_large_packs_copied_at_once(
     net: Testnet, tmp_path: Path
 ) -> None:
@@ -127,6 +128,7 @@ def test_two_volunteers_die_while_the_publisher_is_away_and_nothing_is_lost(
     check(work, tmp_path / "OUT", data)
 
 
+@pytest.mark.long
 def test_the_identity_alone_finds_the_job_again(net: Testnet, work: Path, tmp_path: Path) -> None:
     data, fresh = tmp_path / "data", tmp_path / "fresh"
     job = detached(net, work, data, "forgotten")

@@ -30,6 +30,7 @@ within_s = 240
 """
 
 
+@pytest.mark.long
 def test_a_job_of_two_shards_settles_on_eight_processes(tmp_path: Path) -> None:
     scenario = tmp_path / "two-shards.toml"
     scenario.write_text(SCENARIO)

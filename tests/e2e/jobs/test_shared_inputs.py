@@ -13,6 +13,7 @@ pytestmark = pytest.mark.e2e
 WORDS = 40_000
 
 
+@pytest.mark.long
 def test_three_votes_cost_the_publisher_about_one_upload_also_in_a_private_job() -> None:
     graph = helper.make_graph(
         [helper.make_node("ReduceMax", ["x"], ["y"])],

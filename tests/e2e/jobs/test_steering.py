@@ -52,6 +52,7 @@ def test_a_task_of_several_parts_is_paused_changed_and_resumed(fleet):
     assert_right(vectors(), ROWS)
 
 
+@pytest.mark.long
 def test_the_same_command_with_other_terms_continues_and_a_trial_stops_nothing(fleet, monkeypatch):
     with monkeypatch.context() as patch:  # it leaves like a detached task, but has an output
         patch.setattr("p2pfleet.cli.jobs.publication._Publication._wait", _leave)

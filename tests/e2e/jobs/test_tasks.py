@@ -114,6 +114,7 @@ def test_a_private_job_and_its_retry_give_a_file_that_verifies(net: Testnet) -> 
     assert "retry/ is missing" in p2pfleet("verify", "a.csv").stdout
 
 
+@pytest.mark.long
 def test_a_detached_job_gives_the_same_table_later_without_a_node(net: Testnet) -> None:
     done = succeed(*EMBED, "--no-normalize", "--network", net.network, "--detach")
     job = done.stdout.strip()
@@ -158,6 +159,7 @@ def test_local_needs_no_set_up_survives_ctrl_c_and_says_how_to_delete_what_it_ke
             assert str(temporary) not in " ".join(process.cmdline())
 
 
+@pytest.mark.long
 def test_local_with_a_quorum_is_computed_by_volunteers() -> None:
     options = ("--no-normalize", "--local", "--quorum", "2", "--output", "v.parquet", "--json")
     job = json.loads(succeed(*EMBED, *options).stdout)["job"]

@@ -292,6 +292,7 @@ def test_the_owners_ban_reaches_a_colleague_through_the_host_while_the_owner_sle
         assert len(project.owner("project", "unban", banned)["hosts_waiting"]) == 1
 
 
+@pytest.mark.long
 def test_a_host_with_a_new_key_serves_the_waiting_results_and_then_deletes_them(tmp_path):
     model, files = job_files(tmp_path)
     with LocalProject(tmp_path) as project:

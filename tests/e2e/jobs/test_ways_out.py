@@ -13,6 +13,7 @@ from collections.abc import Callable
 from contextlib import closing
 from contextvars import Context
 from functools import cache
+from itertools import product
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NamedTuple
@@ -36,6 +37,7 @@ from tests.e2e.local import publisher, running_testnet
 from tests.generation import tiny_model as decoder
 from tests.sound import tiny as sound
 from tests.support.e2e.jobs import poison
+from tests.support.tiers import long_except
 from tests.tasks import tiny
 
 pytestmark = pytest.mark.e2e
@@ -145,13 +147,22 @@ def home(tmp_path_factory):
         yield node
 
 
-@pytest.fixture(scope="module", params=[embed, classify, rerank, generate, transcribe])
+TASKS = {one.__name__: one for one in (embed, classify, rerank, generate, transcribe)}
+WAYS = "whole", "parts", "retried", "reused"
+IN_CI = (
+    ("embed", "retried"), ("classify", "reused"), ("rerank", "whole"), ("generate", "parts"),
+    ("transcribe", "whole"),
+)  # fmt: skip
+"""Each task and each way in, at least once."""
+
+
+@pytest.fixture
 def task(request, tmp_path_factory):
     model = tmp_path_factory.mktemp("task") / "model"
-    return request.param.__name__, model, request.param(model)
+    return request.param, model, TASKS[request.param](model)
 
 
-@pytest.fixture(params=["whole", "parts", "retried", "reused"])
+@pytest.fixture
 def way_in(request, home, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("P2PFLEET_DATA_DIR", str(home.data_dir))
@@ -195,6 +206,9 @@ def from_csv(name, cell):
     return (cell[1:] if cell[:2] in ("'=", "'+", "'-", "'@", "'\t", "'\r") else cell) or None
 
 
+@pytest.mark.parametrize(
+    ("task", "way_in"), long_except(product(TASKS, WAYS), *IN_CI), indirect=True
+)
 def test_every_way_out_agrees(task, way_in, home, monkeypatch):
     kind, model, case = task
     table = pa.table({"id": range(ROWS), "query": ["cat"] * ROWS, "item": case.items})

@@ -66,6 +66,7 @@ def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Routers]:
     assert not tag.in_hosts()
 
 
+@pytest.mark.long
 def test_two_behind_symmetric_routers_do_a_job_through_a_relay(place: Routers) -> None:
     place.open("symmetric-1", "symmetric-2")
     one, other = place.hidden.values()

@@ -59,6 +59,7 @@ def doctor(machine: Machine, *variables: str) -> dict[str, Any]:
     return {one["check"]: one for one in json.loads(done.stdout)["checks"]}
 
 
+@pytest.mark.long
 def test_a_copy_and_a_latecomer_are_told_and_each_recovers_with_one_command(machine: Any) -> None:
     owner, original, copy, late = map(machine, ("owner", "original", "copy", "late"))
     invitation = owner.type("network", "new", "lab", "--no-upnp", "--uses", "1", *QUIET)
@@ -86,6 +87,7 @@ def test_a_copy_and_a_latecomer_are_told_and_each_recovers_with_one_command(mach
     wait_until("the original meets the others", lambda: status(nodes[0])["peers"] == 3)
 
 
+@pytest.mark.long
 def test_doctor_tells_a_network_that_allows_only_a_proxy_from_a_node_that_is_down(
     machine: Any,
 ) -> None:

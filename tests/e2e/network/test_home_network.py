@@ -142,6 +142,7 @@ def test_a_closed_project_opens_no_port_unless_it_is_asked_to(
     assert {host for host, _ in street.daemon.mappings().values()} == {asking.host.ip}
 
 
+@pytest.mark.long
 def test_a_mapping_avoids_a_neighbours_port_is_renewed_and_outlives_a_reboot_of_the_router(
     street: Street,
 ) -> None:

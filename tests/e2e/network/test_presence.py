@@ -76,6 +76,7 @@ def status(node: NodeProcess) -> Any:
     return node.client.call("status")
 
 
+@pytest.mark.long
 def test_a_car_leaves_on_a_mobile_connection_and_returns_with_its_results(
     tmp_path: Path, stack: ExitStack, monkeypatch: pytest.MonkeyPatch
 ) -> None:

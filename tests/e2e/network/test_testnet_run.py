@@ -95,6 +95,7 @@ def test_a_third_that_lies_and_agrees_settles_nothing_wrong_and_ends_below_every
     assert kept == {"network", "publisher", "results-0"}
 
 
+@pytest.mark.long
 def test_where_single_votes_of_liars_count_the_run_says_what_went_wrong(nothing_left: Path) -> None:
     scenario = nothing_left / "most-lie.toml"
     scenario.write_text(SMALL)

@@ -84,6 +84,7 @@ class OnItsOwnDisk(NodeProcess):
             file.unlink()
 
 
+@pytest.mark.long
 def test_a_full_disk_pauses_the_node_with_the_reason_and_it_resumes_by_itself(
     tmp_path: Path,
 ) -> None:

@@ -14,6 +14,7 @@ from tests.support.waiting import wait_until
 pytestmark = pytest.mark.e2e
 
 
+@pytest.mark.long
 def test_a_game_that_starts_in_mid_unit_ends_the_work_until_it_is_over(tmp_path: Path) -> None:
     game = copy_of_sleep(tmp_path, "A Long Game.exe")
     model = affine_model(tmp_path / "model.onnx", layers=60, width=512)

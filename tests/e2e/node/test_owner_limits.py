@@ -136,6 +136,7 @@ def test_a_pause_freezes_within_a_second_and_others_finish_the_unit(
     assert paused.status()["paused"] is False
 
 
+@pytest.mark.long
 def test_a_resumed_child_goes_on_where_it_stood(net: SmallNetwork, tmp_path: Path) -> None:
     net.volunteer()
     job, paused, child = begin(net, long_unit(tmp_path), lease_s=30)

@@ -63,6 +63,7 @@ def busy(volunteer):
     return found
 
 
+@pytest.mark.long
 def test_two_projects_have_one_set_of_limits_and_are_left_one_by_one(tmp_path):
     model = affine_model(tmp_path / "model.onnx", layers=300, width=256)
     (data,) = inputs(tmp_path / "in", 1, rows=64 * 4000, width=256)

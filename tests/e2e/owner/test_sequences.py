@@ -18,7 +18,7 @@ from tests.e2e.owner.sequence import SEEDS, draw, play
 pytestmark = pytest.mark.e2e
 
 IN_CI = (20,)
-"""A restored backup. Other tests in CI pause a task, and give a host a new key."""
+"""A restored backup. Another test in CI pauses a task."""
 
 
 @pytest.fixture(scope="module")

@@ -64,6 +64,7 @@ def spoiling(change):
     return compute
 
 
+@pytest.mark.long
 def test_honest_tabs_get_the_bound_of_as_many_single_items(own_birds, tmp_path):
     bound, wrong = embed(own_birds, HONEST, 1)
     assert (wrong, bound.rows, bound.wrong, bound.wrong_share_max) == (0, 2_100, 0, 0.0096)
@@ -85,12 +86,14 @@ def test_a_lie_on_one_large_unit_is_found(birds):
     assert (wrong, bound.wrong, bound.rows) == (0, 1, 2_100)
 
 
+@pytest.mark.long
 def test_an_output_with_one_vector_is_computed_again(birds):
     short = spoiling(lambda one: replace(one, shape=(1, 4), data=one.data[:16]))
     bound, wrong = embed(birds, short, 3)
     assert (wrong, bound.wrong, bound.rows) == (0, 1, 2_100)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("terms", "most"), [({}, 0.01), ({"max_wrong": 0.05}, 0.05)])
 def test_a_map_of_several_jobs_has_one_bound_and_one_budget(birds, monkeypatch, terms, most):
     monkeypatch.setattr("p2pfleet.api.submit_batcher.UNITS_MAX", 400)

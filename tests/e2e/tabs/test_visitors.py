@@ -148,6 +148,7 @@ def test_a_publisher_elsewhere_and_the_tabs_learn_that_a_job_does_not_suit(proje
             node.client.call("cancel", job=one)
 
 
+@pytest.mark.long
 def test_the_units_of_a_frozen_and_of_a_failing_tab_move_on(project, tmp_path):
     def freezing(model, inputs):
         tabs[0].frozen = True

@@ -424,6 +424,7 @@ async def test_the_error_for_an_absent_large_blob_names_the_peers_that_were_aske
 # ---- beside a host -------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("neighbour", ["serves", "stalls", "lies", "is not named"])
 @trio_test(60)
 async def test_a_host_sends_only_what_a_neighbour_does_not(
@@ -447,6 +448,7 @@ async def test_a_host_sends_only_what_a_neighbour_does_not(
         assert bool(other.bulk.given_bytes) == (neighbour in ("serves", "lies"))
 
 
+@pytest.mark.long
 def test_neighbours_that_begin_together_take_different_pieces_from_the_host() -> None:
     peers, shares = [PeerId(bytes([number]) * 32) for number in range(5)], []
     for me in peers:
