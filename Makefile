@@ -121,15 +121,17 @@ format: $(VENV)/.stamp
 
 # Four groups; each test is in one. `make test` runs QUICK, and `make test-rest` runs SIMULATED (it
 # only computes), WAITING (it often waits for processes and timers) and whatever no list names.
-QUICK := $(addprefix tests/,e2e/test_main_job.py api cli config convert core docs evidence \
-    local node publishing runtime spec system tables tasks testnet training \
-    adapters/meter adapters/store adapters/telemetry)
+QUICK := $(addprefix tests/,e2e/test_main_job.py api cli config core docs evidence local node \
+    publishing runtime spec system tables tasks testnet training adapters/meter adapters/store)
 SIMULATED := $(addprefix tests/,sim conformance properties core/test_chaos.py core/test_cluster.py \
-    sound/test_damage.py)
+    core/test_cluster_trust.py sound/test_damage.py)
 WAITING := $(addprefix tests/,e2e reuse windows adapters/network interop adapters/store/test_store_crash.py \
     cli/dev/test_testnet.py cli/jobs/test_interrupt_prompt.py node/test_in_browser.py \
     node/tabs/test_browser_on_demand.py native_gpu/test_nodes.py native_gpu/test_commands.py \
-    cli/node/test_containers.py)
+    cli/node/test_containers.py cli/node/test_car_setup.py adapters/telemetry api/test_client.py \
+    node/tabs/test_devices.py publishing/node/results/test_eviction.py tasks/labels \
+    $(patsubst %,tasks/test_%.py,formats input_state parts pdf_texts prompt_pictures prompts \
+    several_tables thinking))
 # In each process that imports numpy, OpenBLAS's idle threads would spin on the others' cores.
 PYTEST = env OPENBLAS_NUM_THREADS=1 $(BIN)/python -m pytest -m 'not long and not soak'
 # File by file, so that a file's network starts once. tests/conftest.py puts the slowest first.
@@ -155,7 +157,7 @@ test-rest: $(VENV)/.stamp
 	{ nice -n 19 $(PYTEST) --group simulated -n 2 --dist worksteal $(SIMULATED) $(ARGS) \
 	    || [ $$? -eq 5 ]; } >build/simulated.log 2>&1 & simulated=$$!; \
 	$(BIN)/python -m tests.fetch && \
-	$(call group,waiting -n 3 $(BY_FILE) $(WAITING) --ignore=tests/e2e/test_main_job.py); \
+	$(call group,waiting -n 4 $(BY_FILE) $(WAITING) --ignore=tests/e2e/test_main_job.py); \
 	tests=$$?; wait $$simulated; simulated=$$?; cat build/simulated.log; \
 	[ $$simulated -eq 0 ] && [ $$tests -eq 0 ]
 	$(call group,rest -n 3 $(BY_FILE) $(call ignoring,$(QUICK) $(SIMULATED) $(WAITING)))

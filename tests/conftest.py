@@ -61,6 +61,9 @@ os.environ["PYTHONPATH"] = os.pathsep.join(
 QUICK = ("core", "properties", "spec", "adapters", "models", "sandbox", "tables")
 SLOW = ("packaging", "e2e")
 
+FORKING = (TESTS / "e2e", TESTS / "reuse")
+"""Folders whose files share one fork server."""
+
 KEPT = pytest.StashKey[Path]()
 
 
@@ -150,13 +153,13 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None]:
-    """End the fork server of ``tests/e2e`` before other tests, which count child processes."""
+    """End the fork server of ``FORKING`` before other tests, which count child processes."""
     try:
         return (yield)
     finally:
         local = sys.modules.get("tests.e2e.local")
         needed = nextitem and (
-            nextitem.path == item.path or nextitem.path.is_relative_to(TESTS / "e2e")
+            nextitem.path == item.path or any(map(nextitem.path.is_relative_to, FORKING))
         )
         if local is not None and not needed:
             local.STARTER.end()
