@@ -1,4 +1,4 @@
-"""A toy back end: onnxruntime in a thread of the node (``docs/adding-a-back-end.md``)."""
+"""A toy back end: onnxruntime in a thread of the node (``docs/reference/extending.md``)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A task is one module: the toy task of docs/adding-a-task.md, and a guard for the package."""
+"""A task is one module: the toy task of docs/reference/extending.md, and a guard against more."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.jobs.task_inputs import PACKAGE, tasks_of_the_package
 from tests.tasks.tiny import TABLE, _save, info, node, text_model, tokens_of
 
 TOY = Path(__file__).with_name("toy_task.py")
-PAGE = Path(__file__).parents[2] / "docs" / "adding-a-task.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "extending.md"
 # A task has a command, and a method in each client, whose return value api/tasks.py builds.
 FRONT_ENDS = {
     "cli/main.py",
@@ -52,7 +52,7 @@ def test_the_documented_command_runs_the_toy_task_from_a_table_to_a_file(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("P2PFLEET_DATA_DIR", str(tmp_path / "data"))
-    monkeypatch.setenv("PYTHONPATH", str(PAGE.parents[3]))
+    monkeypatch.setenv("PYTHONPATH", str(TOY.parents[2]))
     bag_of_words(tmp_path / "classifier")
     Path("pairs.csv").write_text(
         "id,answer,question\n1,cat,red\n2,dog blue,red\n3,dog,green green\n4,too,many,cells\n"
