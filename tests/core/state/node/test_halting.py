@@ -9,7 +9,7 @@ from p2pfleet.core.state.node import collecting
 from p2pfleet.core.wire import messages as ms
 from tests.core.bench import Bench, commits, entries, execute, executed_units, only, working
 from tests.core.judge_bench import attend
-from tests.core.samples import ALICE, BOB, CAROL, GOOD, PAULA, Poll, digest
+from tests.core.samples import ALICE, BOB, CAROL, GOOD, OUTPUT_BYTES, PAULA, Poll, digest
 from tests.support.core.hosts import HOST, described, hosting, meet, member, opened
 
 TENTH = Trust(audit_ppm=100_000)
@@ -197,3 +197,15 @@ def test_without_a_host_the_job_waits_for_one_of_its_volunteers():
     bench.tell(ev.HaltRequested(job))
     bench.wait(60_000)
     assert bench.node.jobs[job].collection.obstacle == collecting.NO_VOLUNTEER
+
+
+@pytest.mark.parametrize(("units", "state"), [(1, "completed"), (2, "cancelled")])
+def test_a_result_of_the_publisher_that_is_not_signed_yet_counts_at_the_halt(units, state):
+    bench = Bench(PAULA, slots=0)
+    job = bench.publish(units=units)
+    bench.tell(ev.OwnCoresSet(job, 1, 1_000))
+    unit, *_ = executed_units(bench.tell(ev.JobOpened(job)))
+    bench.tell(ev.UnitExecuted(job, unit, GOOD, OUTPUT_BYTES, 100))
+    assert bench.state(unit) == "open"
+    bench.tell(ev.HaltRequested(job))
+    assert (bench.node.ended[job].state, bench.node.ended[job].counts) == (state, {"settled": 1})

@@ -165,7 +165,8 @@ def _collect(node: NodeState, job: Job, now: Millis) -> list[Effect]:
         return []
     effects = collecting.advance(node, job, now)
     if collecting.is_complete(node, job, now):
-        return effects + job.flush(node.me, node.incarnation) + close(node, job, False, now)
+        # Its own queued votes go first and bring another round: they may complete the job.
+        return effects + (job.flush(node.me, node.incarnation) or close(node, job, False, now))
     if job.collection.obstacle:  # it may stay open for days, and the next job samples after it
         effects += continue_series(node, job, now)
     return effects
