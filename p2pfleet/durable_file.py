@@ -1,7 +1,5 @@
 """Create files and folders crash-safely: write, sync, then rename."""
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Check for optional packages, and name the command that installs a missing one."""
 
-from __future__ import annotations
-
 import importlib
 from importlib.util import find_spec
 

@@ -4,8 +4,6 @@ The wheel has both under ``p2pfleet/_data/``; an editable install uses its check
 importable package, because other projects install packages with these names.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pfleet.core.errors import P2pfleetError

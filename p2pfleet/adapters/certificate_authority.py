@@ -1,7 +1,5 @@
 """Get a certificate from an ACME authority (RFC 8555), through certbot's ``acme`` library."""
 
-from __future__ import annotations
-
 import ipaddress
 import time
 from collections.abc import Callable, Iterator

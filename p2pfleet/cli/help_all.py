@@ -1,7 +1,5 @@
 """``--help-all``, for commands whose ``--help`` shows only what most people need."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Final
 

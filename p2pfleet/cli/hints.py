@@ -1,7 +1,5 @@
 """Make the commands that p2pfleet suggests select the data folder that the user named."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

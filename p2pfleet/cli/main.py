@@ -4,8 +4,6 @@ Command modules are imported on demand and import heavy dependencies lazily, so 
 status`` starts quickly.
 """
 
-from __future__ import annotations
-
 import gc
 import importlib
 import os

@@ -1,7 +1,5 @@
 """``manual``: show the pages that were installed with the program."""
 
-from __future__ import annotations
-
 import difflib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Options and argument parsers shared by several commands."""
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Names, reasons and software versions come from untrusted peers, so control chara
 before anything reaches a terminal.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """The ``profile`` command: show or change what kind of node this machine is."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Say what is at stake in an own job: its files, the results that others hold, and its expiry."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Sequence

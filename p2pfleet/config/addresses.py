@@ -1,7 +1,5 @@
 """Validate the listen, announce and bootstrap multiaddresses in a configuration."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The ``devices_*`` keys, ``gpu*`` and ``browser`` of ``node.toml``: the owner's tabs and GPUs."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

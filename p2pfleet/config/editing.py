@@ -1,7 +1,5 @@
 """Change the owner's main preferences in ``node.toml``, keeping its comments and layout."""
 
-from __future__ import annotations
-
 import re
 import secrets
 import stat

@@ -1,7 +1,5 @@
 """The ``[energy]`` section of ``node.toml`` (see ``docs/volunteering/policy.md``)."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Annotated, Any, Literal

@@ -1,7 +1,5 @@
 """The cores and the memory that a volunteer gets when its owner has not chosen any."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

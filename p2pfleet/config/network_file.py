@@ -1,7 +1,5 @@
 """Read and write ``network.toml``: parameters, bootstrap addresses and owner-signed data."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import Path

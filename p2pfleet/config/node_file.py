@@ -1,7 +1,5 @@
 """Load ``node.toml`` and apply command-line overrides."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ A setting is the owner's own if the old profile does not have it with that value
 as in ``slots`` and ``energy.daily_mb``; any other section, such as ``telemetry``, is one setting.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The ``page_*`` keys of ``node.toml``: where and how the project's public page is served."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

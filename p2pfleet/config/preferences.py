@@ -1,7 +1,5 @@
 """Load the owner's energy and meter preferences without a network or an identity."""
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Sequence
 from pathlib import Path

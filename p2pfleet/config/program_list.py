@@ -1,7 +1,5 @@
 """Change the list of programs for which work pauses, ``pause_for_programs`` in ``node.toml``."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path

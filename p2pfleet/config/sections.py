@@ -1,7 +1,5 @@
 """Convert a TOML section to a typed struct, collecting all errors in it."""
 
-from __future__ import annotations
-
 import typing
 from collections.abc import Mapping
 from typing import Any

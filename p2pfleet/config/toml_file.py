@@ -1,7 +1,5 @@
 """Read and validate TOML files with line numbers in errors, and write files atomically."""
 
-from __future__ import annotations
-
 import codecs
 import difflib
 import json

@@ -1,7 +1,5 @@
 """The ``[work]`` section of ``node.toml`` (see ``docs/volunteering/work.md``)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Any, Literal
 

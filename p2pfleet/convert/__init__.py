@@ -6,8 +6,6 @@ answers of the model's own library, which ``proof`` compares with ours. ``conver
 steps and caches the result. ``published`` applies the same proof to a repository's own ONNX file.
 """
 
-from __future__ import annotations
-
 from p2pfleet.convert.conversion import find_model
 from p2pfleet.convert.environment import Converter
 

@@ -1,7 +1,5 @@
 """Merge a LoRA adapter into the weights of its base model, by running ``merger.py``."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tell from a model's configuration which kinds of model it can be, or why no task takes it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any, NamedTuple

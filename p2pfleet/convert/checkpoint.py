@@ -5,8 +5,6 @@ classes is refused here, and only the files that are listed here reach the expor
 is accepted if it is left from before transformers had the same classes; its code is not used.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress

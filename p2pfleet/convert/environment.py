@@ -1,7 +1,5 @@
 """The converter's own Python environment: install it on first use, and run commands in it."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Estimate what a model needs from its list of files and config.json, before any download."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping, Sequence

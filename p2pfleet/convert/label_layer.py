@@ -3,8 +3,6 @@
 The labels are embedded once, on the publisher, so volunteers run only the picture encoder.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import struct

@@ -1,7 +1,5 @@
 """Load a model in this process as volunteers would, to check it."""
 
-from __future__ import annotations
-
 import mmap
 import tempfile
 from collections.abc import Mapping

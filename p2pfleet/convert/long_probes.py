@@ -1,7 +1,5 @@
 """Run the long probes of ``miniature.py`` through the volunteers' decoding loop."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

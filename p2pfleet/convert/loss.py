@@ -1,7 +1,5 @@
 """Measure how far rounded weights move a language model's predictions for a test text."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Round the weights of a float32 decoder that is already in ONNX format."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from math import prod

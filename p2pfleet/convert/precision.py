@@ -1,7 +1,5 @@
 """The precisions of a language model's weights: their names, their sizes, and their loss."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Literal, get_args

@@ -4,8 +4,6 @@ The command stops only if going on is of no use: this machine cannot hold the mo
 online can and the user has yet to choose a precision. A project without volunteers gets a warning.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Check a published ONNX file against the safetensors weights beside it, as a conversion is."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import shutil

@@ -4,8 +4,6 @@ Activations stay in float32, so every processor gives the same logits up to roun
 converter's environment also imports this module, so it imports nothing of p2pfleet.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Refuse a checkpoint by its settings alone, before its weights are downloaded."""
 
-from __future__ import annotations
-
 from p2pfleet.convert.checkpoint import Checkpoint
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.models import ModelSource

@@ -1,7 +1,5 @@
 """Fetch the files of a checkpoint into the folder that an exporter reads."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Find the weights that rounding has left in float32, such as stacked experts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import prod
 from pathlib import Path

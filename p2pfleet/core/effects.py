@@ -4,8 +4,6 @@ A :class:`Write` is durable before any later effect of the same or a later event
 nothing is announced before it is stored.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from p2pfleet.core.errors import Verdict

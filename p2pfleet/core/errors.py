@@ -6,8 +6,6 @@
   :class:`Malformed`, which their caller turns into ``Reject``.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 import shlex

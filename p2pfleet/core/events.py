@@ -1,7 +1,5 @@
 """Events: the inputs of the core. The runtime has validated each of them."""
 
-from __future__ import annotations
-
 import msgspec
 
 from p2pfleet.core.effects import Earning, KeyGiven, OwnSeed, RecordRow, ReputationUpdate, UnitRow

@@ -1,7 +1,5 @@
 """Map messages and signed bodies to events, for the runtime and the simulator alike."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from p2pfleet.core import events as ev

@@ -1,7 +1,5 @@
 """The input and result types of the doctor's checks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Probe and measure this machine's GPU, in a browser that is started for that."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

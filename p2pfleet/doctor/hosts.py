@@ -1,7 +1,5 @@
 """Check a project's hosts for its owner or a publisher, with or without a running node."""
 
-from __future__ import annotations
-
 import trio
 
 from p2pfleet.core.errors import P2pfleetError

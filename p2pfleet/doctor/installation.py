@@ -1,7 +1,5 @@
 """Checks of the installation: versions, crashes, the agreement, and data folder permissions."""
 
-from __future__ import annotations
-
 import platform
 import re
 import time

@@ -3,8 +3,6 @@
 A command in Terminal has it by itself, so the check can only compare itself with the running node.
 """
 
-from __future__ import annotations
-
 from p2pfleet.doctor.finding import CheckContext, Finding
 from p2pfleet.system.local_network import ADVICE, SETTING, is_restricted
 

@@ -1,7 +1,5 @@
 """Checks of the host: clock, disk, memory, cores, file descriptors and energy meter."""
 
-from __future__ import annotations
-
 import shutil
 
 from p2pfleet.config.node_file import DISK_MB

@@ -1,7 +1,5 @@
 """Checks that a folder has a project, an identity of its own, and a place in a closed network."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Checks of connectivity: bootstrap addresses, connected peers and inbound reachability."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from functools import partial

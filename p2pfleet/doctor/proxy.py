@@ -4,8 +4,6 @@ The check contacts the configured proxy only, sends it no credentials, and asks 
 the project's bootstrap addresses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from urllib.request import proxy_bypass

@@ -1,7 +1,5 @@
 """Checks of telemetry: the configured sources, and the age of the readings the policy needs."""
 
-from __future__ import annotations
-
 from p2pfleet.core.model.amounts import duration
 from p2pfleet.core.rules.energy.missing_sensors import lacking
 from p2pfleet.doctor.finding import CheckContext, Finding, Level

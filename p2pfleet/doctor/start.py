@@ -1,7 +1,5 @@
 """Try what ``run`` does before a node is up, with the same code but without changing anything."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Awaitable, Callable

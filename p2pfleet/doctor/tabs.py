@@ -1,7 +1,5 @@
 """Check the owner's browser tabs: paired devices, and this machine's browser."""
 
-from __future__ import annotations
-
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.errors import P2pfleetError, suggest
 from p2pfleet.core.rules.consent import version_at_least

@@ -3,8 +3,6 @@
 Everything here computes, so call it in a thread.
 """
 
-from __future__ import annotations
-
 import zlib
 
 import numpy as np

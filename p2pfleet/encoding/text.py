@@ -1,7 +1,5 @@
 """Find the encoding of a text that a user has saved."""
 
-from __future__ import annotations
-
 import codecs
 import json
 

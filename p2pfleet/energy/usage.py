@@ -3,8 +3,6 @@
 Figures from different methods are never added up, so measurements and estimates stay separate.
 """
 
-from __future__ import annotations
-
 import datetime
 from collections.abc import Iterable, Sequence
 from typing import Any, Final

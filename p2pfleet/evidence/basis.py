@@ -1,7 +1,5 @@
 """The ``basis`` in ``report.json``: the publisher's audit tally and the error bound it gives."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Annotated, Any
 

@@ -4,8 +4,6 @@ A node trusts what it has stored, because it verified that on arrival. Here ever
 checked again. The functions read all frames or units of a job: call them in a thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Names and types come from the model. Models may declare shapes wrongly, so a sha
 if settled outputs confirm it.
 """
 
-from __future__ import annotations
-
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator

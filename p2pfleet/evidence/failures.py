@@ -1,7 +1,5 @@
 """Describe a failed item by the file or rows that it came from."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -5,8 +5,6 @@ folder's signed report has the hashes of the file, in its field ``file``. An HTM
 such an archive too, without the tags.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import zipfile

@@ -1,7 +1,5 @@
 """Check the file or folder that results are to go to, before the job is run."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

@@ -1,7 +1,5 @@
 """Put new results into a results folder in place of earlier ones, never mixed with them."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import secrets

@@ -4,8 +4,6 @@ A unit is a batch of items. A plain unit is a batch of one whose output is the i
 ``Batching.split`` and ``Batching.join`` hide that difference.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple, cast
 

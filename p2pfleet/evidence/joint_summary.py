@@ -1,7 +1,5 @@
 """Merge the summaries of a job's parts and retries."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ Problems are collected so that they can be reported together; :class:`P2pfleetEr
 if the folder cannot be read as results at all. ``verify`` checks the certificates.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

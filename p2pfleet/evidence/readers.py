@@ -3,8 +3,6 @@
 A claim counts as a reading, whether or not the input was fetched, so the counts are upper bounds.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Verify a file of credit receipts: one signed receipt per line (``protocol/credit.md``)."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Collection, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Describe a job in its user's terms: rows, prompts or pictures, and not units."""
 
-from __future__ import annotations
-
 from p2pfleet.core.errors import option
 from p2pfleet.ports.replies.jobs import JobView
 

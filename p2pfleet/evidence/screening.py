@@ -1,7 +1,5 @@
 """Turn a malformed item into a failure of that item (``protocol/results.md``)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import prod
 from typing import cast

@@ -5,8 +5,6 @@ the publisher's node and a reader of the results folder compute the same summary
 items: a vote for a batch is a vote for each item in it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

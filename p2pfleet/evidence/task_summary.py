@@ -1,7 +1,5 @@
 """The one summary of a job that all commands and pages show. They count nothing themselves."""
 
-from __future__ import annotations
-
 from p2pfleet.evidence.row_text import ROW, counted
 from p2pfleet.ports.replies.jobs import JobView, Summary, cores_here, with_retries
 

@@ -1,7 +1,5 @@
 """Find the files in a results folder that the publisher's signature does not cover."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterator
 from pathlib import Path, PurePosixPath

@@ -4,8 +4,6 @@ A certificate lists every such vote as ``against``. In a job with a tolerance, r
 in their bytes too, and only the publisher's own execution of a unit leaves a record of which are.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Literal
 

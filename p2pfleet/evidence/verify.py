@@ -4,8 +4,6 @@ This needs no network, clock or store. Anyone can create a consistent folder wit
 caller must know the publisher and require its signature (``Verification.signed``).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress

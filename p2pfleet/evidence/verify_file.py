@@ -1,7 +1,5 @@
 """Verify a results file offline, row by row, against the evidence that was saved beside it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

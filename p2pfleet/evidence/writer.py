@@ -14,8 +14,6 @@ retry/               the results folder of the job that retried this one's unans
 parts/2/             the evidence of a task's second job, whose outputs are in outputs/ too
 """
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ A command locks its folder while it runs. Whoever tries that lock holds the lock
 folder, so a look at a folder is never mistaken for its use.
 """
 
-from __future__ import annotations
-
 import glob
 import itertools
 import os

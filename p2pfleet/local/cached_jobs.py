@@ -1,7 +1,5 @@
 """Stop and remove the jobs that earlier runs have left in a kept folder."""
 
-from __future__ import annotations
-
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.local.cache import KeptFolder
 from p2pfleet.ports.control import Link

@@ -1,7 +1,5 @@
 """Make a testnet's node a car, move it, and read where it is."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Final, TypedDict

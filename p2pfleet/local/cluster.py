@@ -5,8 +5,6 @@
 all even if the starting command dies.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import secrets

@@ -4,8 +4,6 @@ Signals are handled here and not by trio, so that the process can exit even if t
 stuck. A node that does not close in time is abandoned; its state is already on disk.
 """
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Awaitable, Callable, Iterator

@@ -7,8 +7,6 @@ The server is ``python -m p2pfleet.local.fork_server DESCRIPTOR [MODULE...]``. I
 parent; the nodes keep running.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import importlib

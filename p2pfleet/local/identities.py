@@ -5,8 +5,6 @@ nodes the one with the smaller id dials, and the other sees only an inbound conn
 descending order, each node dials those before it, and the last one finds them all in the DHT.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 from collections.abc import Iterable

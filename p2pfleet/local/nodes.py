@@ -1,7 +1,5 @@
 """Size and configure the nodes of ``--local`` and ``Client.local()``."""
 
-from __future__ import annotations
-
 import math
 
 from p2pfleet.config.node_file import NODE_FILE

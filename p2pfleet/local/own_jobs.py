@@ -1,7 +1,5 @@
 """List the jobs that a data folder has published, with or without a node."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing, suppress
 from pathlib import Path

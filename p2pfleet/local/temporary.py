@@ -1,7 +1,5 @@
 """A local network in a temporary folder, for ``Client.local`` and the demo."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """``testnet.json``: the nodes of a local network, their roles and their processes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path

@@ -6,8 +6,6 @@ side files in, removes ZipMap and rewrites tied embeddings; ``store_model`` also
 neither ``onnx`` nor ``onnxruntime``, only a bounded reader of the protobuf wire format.
 """
 
-from __future__ import annotations
-
 from p2pfleet.models.layout import ModelSource, NotOnnx, Repository
 from p2pfleet.models.reading import model_files, read_model, read_parts
 from p2pfleet.models.resolving import hub_spec, open_repository, resolve_model

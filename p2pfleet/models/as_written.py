@@ -4,8 +4,6 @@ The choice is part of the model's bytes. Every node therefore computes a job ali
 release has published it, and a model that needs no change keeps its hash and its volunteers.
 """
 
-from __future__ import annotations
-
 import mmap
 from collections.abc import Sequence
 from contextlib import suppress

@@ -5,8 +5,6 @@ only if its files have the same inode, size, modification time and change time. 
 small values are also stored in the data folder, for later commands of the same build.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import threading

@@ -1,7 +1,5 @@
 """List and hash the files of an ONNX model, through the cache."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Replace and add nodes in the main graph of an ONNX file, without parsing its tensors."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from typing import Any, NamedTuple

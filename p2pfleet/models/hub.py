@@ -1,7 +1,5 @@
 """Download a model from the Hugging Face Hub into the hub's own cache."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Collection

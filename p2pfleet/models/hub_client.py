@@ -3,8 +3,6 @@
 transformers 4 needs a version below 1, which uses requests. Later versions use httpx or httpx2.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Explain why the Hugging Face Hub did not deliver a file."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

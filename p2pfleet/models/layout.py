@@ -1,7 +1,5 @@
 """The layout of a model repository: which file is the model, and where its companions are."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Collection, Sequence

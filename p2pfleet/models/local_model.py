@@ -3,8 +3,6 @@
 There is no sandbox: use it only for models that the user made or trusts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from p2pfleet.core.model.job import MAX_BLOB_BYTES

@@ -1,7 +1,5 @@
 """Read the configuration of a LoRA adapter, and find its base model."""
 
-from __future__ import annotations
-
 import os
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Present files of several repositories, or of a subfolder, as one repository."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

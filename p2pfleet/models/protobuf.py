@@ -4,8 +4,6 @@ A field that is not rewritten is never parsed or copied. A generated parser woul
 up to a hundred times the size of a hostile file.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

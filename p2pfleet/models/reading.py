@@ -1,7 +1,5 @@
 """Read an ONNX file and normalise it for publishing."""
 
-from __future__ import annotations
-
 import io
 import stat
 from collections.abc import Sequence

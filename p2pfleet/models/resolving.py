@@ -1,7 +1,5 @@
 """Turn what the user names as a model into a file on this machine."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterator

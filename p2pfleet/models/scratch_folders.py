@@ -1,7 +1,5 @@
 """Keep the models that tasks write while an offline node runs, so that later tasks reuse them."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager

@@ -5,8 +5,6 @@ visible file in the model's folder, and either come from the same hub repository
 as this model's weights (:meth:`SideFiles._why_foreign`).
 """
 
-from __future__ import annotations
-
 import mimetypes
 import os
 import re

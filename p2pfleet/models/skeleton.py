@@ -3,8 +3,6 @@
 Parsing and serialising them with ``onnx`` would take several times the model's size in memory.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 from collections.abc import Callable, Iterable

@@ -4,8 +4,6 @@ onnxruntime would fold the Transpose when it loads the model, but volunteers cap
 constants. Gathering columns of ``W`` and transposing only those gives the same values.
 """
 
-from __future__ import annotations
-
 from math import prod
 
 from p2pfleet.models.editor import (

@@ -4,8 +4,6 @@ The large initialisers are laid end to end, and that sequence is cut into blobs.
 in memory at a time.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 from collections.abc import Callable, Collection, Iterator, Sequence

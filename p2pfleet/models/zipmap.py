@@ -4,8 +4,6 @@ Converters end a classifier with ZipMap, which turns the probabilities into a li
 It becomes an Identity. Text class labels become their positions. Output names stay the same.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 from p2pfleet.models.editor import (

@@ -1,7 +1,5 @@
 """Describe what a configured machine can do for a project, and its two choices: trust and GPU."""
 
-from __future__ import annotations
-
 from collections.abc import Set
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The control socket's methods for a project's volunteers and their bans."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import Counter

@@ -5,8 +5,6 @@ thread straight to the log's descriptor. It uses the log's own, because Windows 
 that is open twice.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import logging
 import os

@@ -1,7 +1,5 @@
 """Resolve the data folder from the command's options, set it up, and bind it to a network."""
 
-from __future__ import annotations
-
 import functools
 import json
 import os

@@ -1,7 +1,5 @@
 """Apply the disk quota. It covers a volunteer's databases and logs, but not the node's own jobs."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from functools import lru_cache

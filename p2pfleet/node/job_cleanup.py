@@ -4,8 +4,6 @@ Removal first marks the job in the store, in one transaction, then deletes its n
 blobs. A removal interrupted by a crash is completed at the next start.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import sys

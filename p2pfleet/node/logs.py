@@ -1,7 +1,5 @@
 """Logging setup: log destinations, levels and escaping of control characters."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

@@ -4,8 +4,6 @@ These are the sandbox, the cores and the memory, the owner's tabs, the energy me
 the settings.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import AsyncIterator, Callable

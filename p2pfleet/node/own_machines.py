@@ -1,7 +1,5 @@
 """Status reports exchanged only between the machines that an owner has paired."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from typing import Final, cast

@@ -4,8 +4,6 @@
 Each publisher is one empty file in the default data folder, named after its peer id.
 """
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

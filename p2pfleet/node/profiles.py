@@ -1,7 +1,5 @@
 """Change a data folder's profile. Its identity, projects and the owner's own settings stay."""
 
-from __future__ import annotations
-
 import secrets
 import tempfile
 import time

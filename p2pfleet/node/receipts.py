@@ -1,7 +1,5 @@
 """Sum and export a node's credit receipts. Each publisher issues its own, so totals stay apart."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path

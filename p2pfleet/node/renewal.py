@@ -4,8 +4,6 @@ A new key waits in ``identity.next`` until the folder is locked, so it can be ma
 and an interrupted replacement is finished at the next start.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import closing, suppress
 from pathlib import Path

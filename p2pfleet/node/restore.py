@@ -4,8 +4,6 @@ A record that fails verification (corrupt, or from an older protocol) is logged 
 never prevents the start.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Container, Iterable, Mapping
 from contextlib import suppress

@@ -7,8 +7,6 @@ annotations, rejects unknown ones, and converts the reply to JSON types. Two for
 * A positional-only parameter receives all parameters of the request as one value.
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path

@@ -4,8 +4,6 @@ They are inside the data folder, because a node running as a service may share n
 the client. Folders left by a killed client are deleted when the next one is created.
 """
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from collections.abc import Iterator

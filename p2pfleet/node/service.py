@@ -3,8 +3,6 @@
 Several of them must stay compatible between releases: see ``STABLE_METHODS`` of the control client.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter

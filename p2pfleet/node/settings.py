@@ -1,7 +1,5 @@
 """Change preferences of the running node: validate them, save them in ``node.toml``, apply them."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Collection, Mapping, Sequence

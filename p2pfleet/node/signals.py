@@ -1,7 +1,5 @@
 """SIGINT and SIGTERM handling for synchronous code, with uninterruptible sections."""
 
-from __future__ import annotations
-
 import signal
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Build telemetry sources and the Home Assistant device from the sections of ``node.toml``."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Record what a volunteer did in the last 24 hours: computing, idle or paused, and why."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final, Literal, Protocol, TypedDict
 

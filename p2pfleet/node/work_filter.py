@@ -4,8 +4,6 @@ Changes apply immediately, are stored in the data folder, and override ``node.to
 reset.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Collection
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The blob ports: transfer between peers, and storage on disk."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The control port: links to a node, and methods that decode their replies."""
 
-from __future__ import annotations
-
 from functools import cached_property
 from typing import Any, Protocol, cast, get_args
 

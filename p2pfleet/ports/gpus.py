@@ -1,7 +1,5 @@
 """The port for native GPUs: devices of PyTorch, which run trusted decoders without a sandbox."""
 
-from __future__ import annotations
-
 from typing import NamedTuple, Protocol
 
 from p2pfleet.core.model.job import Limits, RunOptions

@@ -1,7 +1,5 @@
 """The energy meter and energy ledger ports."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

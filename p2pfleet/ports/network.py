@@ -1,7 +1,5 @@
 """The network port: connections, messages, gossip and DHT records."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Final, Literal, Protocol
 

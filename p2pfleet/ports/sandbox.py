@@ -1,7 +1,5 @@
 """The sandbox port: what a back end states, and how it loads a model and executes units."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection, Hashable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import BinaryIO, Protocol, TypedDict

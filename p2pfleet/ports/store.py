@@ -1,7 +1,5 @@
 """The store port: durable state of jobs, frames and reputations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """The port for browser tabs that execute models (``protocol/tabs.md``). A tab may lie."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple, Protocol
 

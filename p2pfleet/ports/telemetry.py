@@ -1,7 +1,5 @@
 """The telemetry port: sensor readings for the energy policy."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 import msgspec

@@ -1,7 +1,5 @@
 """The traffic port: count a node's bytes against the owner's daily limit, and reserve them."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 

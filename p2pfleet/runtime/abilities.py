@@ -3,8 +3,6 @@
 The project's page, ``join``, ``status`` and the dashboard all show these sentences.
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal, NamedTuple
 
 from p2pfleet.config.devices import BROWSER_MB, TAB_MB

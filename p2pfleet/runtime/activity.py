@@ -1,7 +1,5 @@
 """Decide what a machine is doing, and why. ``status``, the log and the dashboard all show this."""
 
-from __future__ import annotations
-
 import logging
 import math
 import re

@@ -1,7 +1,5 @@
 """Summarize the evidence for a job's settled results (``protocol/audits.md``)."""
 
-from __future__ import annotations
-
 from msgspec.structs import asdict, replace
 
 from p2pfleet.core.model.audit import AuditTally

@@ -1,7 +1,5 @@
 """The system's wall clock and monotonic clock."""
 
-from __future__ import annotations
-
 import logging
 import os
 import time

@@ -4,8 +4,6 @@ A task that cannot write reports it here and waits. Until writes succeed again, 
 owner is shown the reason. Data that a retry could still save is not discarded.
 """
 
-from __future__ import annotations
-
 import logging
 import shutil
 from collections.abc import Awaitable, Callable

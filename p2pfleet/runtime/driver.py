@@ -10,8 +10,6 @@ A host is the exception while its disk takes no writes. Members reach each other
 stays connected, takes no frames, and keeps its few other writes in memory until there is room.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Awaitable, Callable, Iterable, Sequence

@@ -4,8 +4,6 @@ Waiting messages are verified as a batch, a large one in a worker thread. Each p
 preserved.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 

@@ -1,7 +1,5 @@
 """Ask the connected volunteers and gateways for offers, for an estimate or a waiting job."""
 
-from __future__ import annotations
-
 import trio
 
 from p2pfleet.core.events import OffersWanted

@@ -1,7 +1,5 @@
 """Rate limits on each publisher's announcements and each peer's messages."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Hashable
 

@@ -5,8 +5,6 @@ A recording is a ring of two segments. Each starts with the core's full state, f
 length.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections.abc import Iterator, Sequence

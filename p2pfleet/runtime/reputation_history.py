@@ -1,7 +1,5 @@
 """Reconstruct each peer's reputation score over time, and its changes, from stored verdicts."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from p2pfleet.core.model.ids import JobId, PeerId, peer_text

@@ -1,7 +1,5 @@
 """Name the kinds of messages by which a node counts its traffic."""
 
-from __future__ import annotations
-
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.wire.messages import Deliver, Message
 

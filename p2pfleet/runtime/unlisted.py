@@ -1,7 +1,5 @@
 """Discard what unlisted publishers signed before it is forwarded, handled or recorded."""
 
-from __future__ import annotations
-
 from p2pfleet.core import events as ev
 from p2pfleet.core.model.ids import JobId, PeerId
 from p2pfleet.core.state.node.job_registry import JOBS_MAX

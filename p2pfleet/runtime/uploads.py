@@ -1,7 +1,5 @@
 """Measure a publisher's uploads: how much of each job's model has left, and the line's rate."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

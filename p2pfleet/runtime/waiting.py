@@ -1,7 +1,5 @@
 """Explain why a job waits for volunteers: their counts by cause, and the remedies."""
 
-from __future__ import annotations
-
 from p2pfleet.core.errors import option
 from p2pfleet.core.model.job import Limits
 from p2pfleet.core.rules.tabs import GENERATES, UNCHECKED

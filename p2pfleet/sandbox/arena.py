@@ -4,8 +4,6 @@ The node uses only ``pread`` and ``pwrite``. They copy, so data cannot change af
 they release the GIL; and a child cannot make them fault.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The resource limits and settings of a sandbox child."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -4,8 +4,6 @@ The model is parsed in this process: use this only for the publisher's own model
 has admitted.
 """
 
-from __future__ import annotations
-
 from p2pfleet.ports.sandbox import DeclaredOutput
 from p2pfleet.sandbox.inside.admission.onnx_graph import Reader
 from p2pfleet.sandbox.inside.admission.onnx_tensor import DTYPE_NAMES

@@ -1,7 +1,5 @@
 """Make a testnet's node lie or dawdle, by wrapping its sandbox."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any

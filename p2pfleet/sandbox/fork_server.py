@@ -1,7 +1,5 @@
 """Client of the fork server: start it, request children and stop it."""
 
-from __future__ import annotations
-
 import array
 import logging
 import os

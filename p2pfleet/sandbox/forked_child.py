@@ -1,7 +1,5 @@
 """The transport to a sandboxed child: a socket for messages, an arena for large bundles."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

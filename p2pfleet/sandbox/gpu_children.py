@@ -3,8 +3,6 @@
 They run in a Python that has PyTorch, which the node itself never imports.
 """
 
-from __future__ import annotations
-
 import os
 from functools import partial
 from pathlib import Path

@@ -8,8 +8,6 @@
 MDWE and newer Landlock versions do not affect the grade: the filter forbids the same things.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Annotated

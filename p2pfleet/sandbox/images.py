@@ -1,7 +1,5 @@
 """Images: the packed weights that a family of children shares (``inside/merging.py``)."""
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Hashable

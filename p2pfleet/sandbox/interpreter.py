@@ -1,7 +1,5 @@
 """The command, environment and error output of the interpreter that runs ``inside``."""
 
-from __future__ import annotations
-
 import errno
 import importlib.util
 import os

@@ -1,7 +1,5 @@
 """The node's handle on one child, over any transport; implements ``SandboxJob``."""
 
-from __future__ import annotations
-
 import logging
 import math
 import signal

@@ -5,8 +5,6 @@ onnxruntime reserves more than it touches. Linux records only the peak of the wh
 (``VmPeak``), so the other mappings are subtracted from it.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The portable transport to a child: two pipes, as ``inside/alone.py`` describes."""
 
-from __future__ import annotations
-
 import subprocess
 from contextlib import suppress
 from pathlib import Path

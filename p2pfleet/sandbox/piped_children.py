@@ -1,7 +1,5 @@
 """Start ordinary child processes, give them their models, and collect them."""
 
-from __future__ import annotations
-
 import subprocess
 import tempfile
 from collections.abc import Awaitable, Callable

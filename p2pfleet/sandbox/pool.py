@@ -1,7 +1,5 @@
 """The Linux back end: a fork server and its locked-down children."""
 
-from __future__ import annotations
-
 import io
 import logging
 import os

@@ -5,8 +5,6 @@ models differ between numeric classes by several per cent. The model is parsed i
 this only for the publisher's own models.
 """
 
-from __future__ import annotations
-
 from p2pfleet.sandbox.inside.admission.onnx_graph import Reader
 from p2pfleet.sandbox.inside.admission.protobuf import Wire
 from p2pfleet.sandbox.inside.admission.quantisation import quantises

@@ -5,8 +5,6 @@ decoding loop for such a tab. Its children cannot import onnxruntime, so no call
 execute a model.
 """
 
-from __future__ import annotations
-
 import os
 
 import trio

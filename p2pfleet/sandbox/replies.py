@@ -1,7 +1,5 @@
 """Decode and validate a child's replies, all of which are untrusted."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Literal
 

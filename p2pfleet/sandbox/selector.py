@@ -1,7 +1,5 @@
 """Choose the back ends for strangers' models and for the node's own."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 

@@ -5,8 +5,6 @@ and reach the network. Each job still gets its own process, the same admission r
 options, validated replies, and limits on wall time, CPU time and memory. Children share no weights.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 from typing import Annotated, Final

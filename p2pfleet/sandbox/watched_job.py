@@ -4,8 +4,6 @@ Where the kernel has such limits, the child sets them itself (``inside/alone.py`
 tighter, and so come first.
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from typing import Final

@@ -1,7 +1,5 @@
 """The weights of large models in read-only memory, one copy for all children of a node."""
 
-from __future__ import annotations
-
 import hashlib
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Find the installed service of either kind, and wait for its node."""
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress

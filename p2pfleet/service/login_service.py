@@ -1,7 +1,5 @@
 """The service without systemd, as on Windows and macOS: a login item starts the supervisor."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

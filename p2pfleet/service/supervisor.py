@@ -7,8 +7,6 @@ a log. So both start the supervisor, with the service's folder as its argument.
 It runs the node of the data folder that ``TARGET`` names, until that file is gone.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

@@ -1,7 +1,5 @@
 """Install, control and remove the systemd unit of the system or of this user."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

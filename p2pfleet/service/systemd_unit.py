@@ -1,7 +1,5 @@
 """Derive a systemd unit for one installation and data folder from a profile's unit."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

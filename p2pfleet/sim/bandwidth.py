@@ -5,8 +5,6 @@ sender's uplink and the receiver's downlink have carried it. Messages are short,
 in order, and transfers get the time that is left.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections import Counter

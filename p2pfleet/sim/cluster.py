@@ -1,7 +1,5 @@
 """Build a scenario's machines and network, and schedule its jobs and faults."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from p2pfleet.core import events as ev

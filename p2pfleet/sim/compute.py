@@ -4,8 +4,6 @@ An output is represented by its digest; :func:`output_of` supplies stand-in byte
 machine without the output on disk can neither commit to it nor check commitments to it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

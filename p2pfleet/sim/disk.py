@@ -3,8 +3,6 @@
 As in the real store, a batch of writes is one atomic transaction.
 """
 
-from __future__ import annotations
-
 import copy
 from collections.abc import Iterator, Sequence
 from typing import Any, assert_never

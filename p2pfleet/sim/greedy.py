@@ -1,7 +1,5 @@
 """A volunteer that claims whatever it can, without regard for the others' assignments."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from p2pfleet.core.state.node.node import Node

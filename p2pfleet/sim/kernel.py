@@ -5,8 +5,6 @@ were scheduled. The simulation never depends on a real clock, the global random 
 iteration order of a set.
 """
 
-from __future__ import annotations
-
 import gc
 import heapq
 import random

@@ -4,8 +4,6 @@ Pending events are handled as one batch. Its writes become durable in one transa
 are its other effects performed. A crash in between loses both.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence

@@ -5,8 +5,6 @@ is exempt from that order and a share ``loss`` is dropped. Messages in flight ar
 breaks; greetings are lost only in that case. Bandwidth is unlimited unless machines have ``lines``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol

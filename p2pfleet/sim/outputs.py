@@ -1,7 +1,5 @@
 """The contents of simulated outputs: wrong rows, wrong and failed items, and generated tokens."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Check what takes many runs to judge: the mean share of wrong results, and the printed bound."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

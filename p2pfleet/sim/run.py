@@ -1,7 +1,5 @@
 """Run one scenario with one seed, apply the checkers, and return the outcome."""
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Sequence
 

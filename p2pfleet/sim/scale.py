@@ -9,8 +9,6 @@ A unit is a batch of items. The publisher has four cores, each as fast as a volu
 Links have no bandwidth, and everybody has the inputs; :mod:`p2pfleet.sim.home` simulates bytes.
 """
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ The TOML is parsed strictly, and all errors are reported at once. Unknown keys a
 are limited to bound a run's resources.
 """
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path

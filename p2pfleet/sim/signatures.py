@@ -4,8 +4,6 @@ Anyone could forge them, but no simulated adversary does. The other checks (cano
 signer named in the body) are the same as on a real node.
 """
 
-from __future__ import annotations
-
 import hashlib
 from functools import lru_cache
 from typing import Any

@@ -1,7 +1,5 @@
 """The event log of one unit across all machines (``p2pfleet sim --story``)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from p2pfleet.core import effects as ef

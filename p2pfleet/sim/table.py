@@ -4,8 +4,6 @@
 underlying model is ``table_job``.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Iterator

@@ -5,8 +5,6 @@ A cell passes if every checker holds and the mean share of wrong settled results
 the replicas that concurrent claims add, so the two are not expected to be equal.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Sequence

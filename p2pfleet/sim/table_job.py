@@ -6,8 +6,6 @@ settled with their lot. Only such an execution exposes a peer. Its unsettled vot
 withdrawn, and it returns as a newcomer.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections import deque

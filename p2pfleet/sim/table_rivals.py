@@ -1,7 +1,5 @@
 """Baselines for the credibility table: majority voting and adaptive replication."""
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Its verdicts equal those of ``p2pfleet.core.rules.credibility``, which supplies 
 record and decides whenever rounding could matter.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

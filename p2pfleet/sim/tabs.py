@@ -1,7 +1,5 @@
 """The browser tabs that visit a simulated gateway. See ``TabPlan`` for what they do."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The trace hash of a run: the same seed, scenario and code give the same hash."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from typing import Any

@@ -4,8 +4,6 @@ This module has the system's kind, its cores and memory, and listening sockets.
 In a container or a systemd service, the limits of the control group apply, not the host's totals.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import socket

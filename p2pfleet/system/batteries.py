@@ -1,7 +1,5 @@
 """Read the machine's batteries, for both the energy meter and the energy policy."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ The channel is a pair of pipes (``--remote-debugging-pipe``). No other process c
 and the browser exits when it closes, so the browser ends with this process, however that ends.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import logging

@@ -1,7 +1,5 @@
 """Monotonic clocks with and without the time that the machine sleeps, and the time zone."""
 
-from __future__ import annotations
-
 import ctypes
 import sys
 import time

@@ -1,7 +1,5 @@
 """The command line and the terminal: arguments, quoting, encodings and standard input."""
 
-from __future__ import annotations
-
 import ctypes
 import glob
 import io

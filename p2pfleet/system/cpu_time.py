@@ -4,8 +4,6 @@ Linux adds an ended child's time to its parent's. Windows does not, and macOS sh
 parent, so there each descendant is tracked from the first reading that sees it.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -7,8 +7,6 @@ readable before the process is reaped, and its owner (``F_SETOWN``) is the proce
 Pythons that are built for old systems, as conda's are, lack these calls in ``os`` and ``signal``.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import select

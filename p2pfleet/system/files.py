@@ -1,7 +1,5 @@
 """Open, read, sync, rename, lock and protect files in the same way on every system."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

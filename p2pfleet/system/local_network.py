@@ -5,8 +5,6 @@ Commands started from Terminal or over SSH are exempt, but the service, a launch
 No call tells whether a process has it: connections fail with "No route to host".
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import platform

@@ -1,7 +1,5 @@
 """Name the process and the machine that hold a data folder's lock."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 from pathlib import Path

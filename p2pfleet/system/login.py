@@ -3,8 +3,6 @@
 None needs an administrator. The tools' messages are localised, so only exit codes are used.
 """
 
-from __future__ import annotations
-
 import os
 import plistlib
 import re

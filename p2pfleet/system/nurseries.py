@@ -1,7 +1,5 @@
 """Nurseries that raise a task's error as itself, so that callers can catch it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 

@@ -1,7 +1,5 @@
 """Start, find, limit and end processes."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

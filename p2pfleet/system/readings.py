@@ -4,8 +4,6 @@ Linux reports these, the temperature and the energy counters in files, which are
 where ``KERNEL_FILES`` is set. Nothing here needs an administrator or sends a packet.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

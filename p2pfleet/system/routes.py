@@ -4,8 +4,6 @@ The default routes come from the routing table. Asking for the route to some pub
 name a VPN's tunnel instead of the LAN, and would fail on a LAN without a gateway.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 import struct

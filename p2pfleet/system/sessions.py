@@ -4,8 +4,6 @@ Process ids are reused, so a process is signalled only if its id, start time and
 On Windows, which has no sessions, the descendants of a process stand for its session.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

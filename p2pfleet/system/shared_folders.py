@@ -1,7 +1,5 @@
 """Recognise folders that other machines may use too."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

@@ -1,7 +1,5 @@
 """The signals that stop a process, an alarm, and signals to other processes."""
 
-from __future__ import annotations
-
 import _thread
 import os
 import signal

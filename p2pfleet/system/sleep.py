@@ -4,8 +4,6 @@ Every hold belongs to a thread or a pipe, so the system ends it if this process 
 not use wakepy, which asks only some desktops' session buses, and never logind.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import selectors

@@ -1,7 +1,5 @@
 """The options of TCP sockets that differ between systems, and the causes of their errors."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from typing import Any

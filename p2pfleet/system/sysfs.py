@@ -1,7 +1,5 @@
 """Read one-line kernel files, which may disappear at any time."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Windows' handles, access control lists, locks, job objects and power throttling."""
 
-from __future__ import annotations
-
 import sys
 
 assert sys.platform == "win32"

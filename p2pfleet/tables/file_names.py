@@ -1,7 +1,5 @@
 """Read the names of table files. Commands import this at their start, so it loads no library."""
 
-from __future__ import annotations
-
 import re
 
 

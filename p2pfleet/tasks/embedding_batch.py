@@ -1,7 +1,5 @@
 """Read an OpenAI batch file for ``/v1/embeddings``, and write its responses."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Add pre- and post-processing nodes to a published ONNX graph, in that graph's own opset."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from math import prod

@@ -1,7 +1,5 @@
 """Tell from its first rows whether an input has texts or pictures, for a model that takes both."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Iterator, Sequence, Sized

@@ -1,7 +1,5 @@
 """Give every pass over a task's input the same state of it, and say what has changed since."""
 
-from __future__ import annotations
-
 import json
 import os
 import zlib

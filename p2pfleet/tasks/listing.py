@@ -1,7 +1,5 @@
 """Find the files of a task's input: either a file for each row, or several tables."""
 
-from __future__ import annotations
-
 import glob
 import json
 import os

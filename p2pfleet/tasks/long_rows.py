@@ -4,8 +4,6 @@ A job has one memory limit, which is fitted to its longest row. One long row wou
 volunteers from all the others, or leave them fewer slots.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from statistics import median_low

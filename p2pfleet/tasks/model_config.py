@@ -1,7 +1,5 @@
 """Read the JSON files that are published beside a model."""
 
-from __future__ import annotations
-
 import base64
 import json
 import zlib

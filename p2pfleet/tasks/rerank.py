@@ -1,7 +1,5 @@
 """The task ``rerank``: score pairs of a query and a passage with a cross-encoder."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any

@@ -4,8 +4,6 @@ A key is the hash of what the model gets for the row, so it covers every option 
 of the preparation without listing any. Keys are compared only between tasks with one ``ModelKey``.
 """
 
-from __future__ import annotations
-
 import hashlib
 import sqlite3
 from collections import Counter

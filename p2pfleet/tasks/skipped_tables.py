@@ -1,7 +1,5 @@
 """Notice the tables of an input that would be left out or misread."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from contextlib import suppress

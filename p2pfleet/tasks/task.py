@@ -1,7 +1,5 @@
 """Define the task protocol, register tasks by kind, and prepare one."""
 
-from __future__ import annotations
-
 import os
 import pkgutil
 from collections.abc import Callable, Mapping

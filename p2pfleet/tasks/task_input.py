@@ -1,7 +1,5 @@
 """A task's input as a whole: its size, how much of it was read, and a sample of it."""
 
-from __future__ import annotations
-
 import os
 import random
 import time

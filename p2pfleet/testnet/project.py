@@ -1,7 +1,5 @@
 """Make a local network a project, for the demo."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

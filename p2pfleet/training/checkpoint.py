@@ -4,8 +4,6 @@ Parameters are stored under their own names, and the state needed to resume unde
 ``fit.``. The file is replaced atomically and includes a hash of its contents.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os

@@ -1,7 +1,5 @@
 """Optimizers: SGD with momentum, and Adam."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Deterministic assignment of data rows to units, and of units to rounds."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import numpy as np

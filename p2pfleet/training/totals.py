@@ -6,8 +6,6 @@ the round's data, and a unit uses its share of them in place of its own. The mea
 then the loss of the whole round, even if it has several denominators or a unit's own is zero.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from itertools import starmap
 from typing import NamedTuple

@@ -5,8 +5,6 @@ instead of once per unit, and can pass them on to other volunteers. A trailer na
 weights, which are the same bytes in every round (``protocol/weights.md``).
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 

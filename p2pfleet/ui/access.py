@@ -4,8 +4,6 @@ Browsers send a cookie to every port of a host, and so to the servers of other u
 therefore keeps the token in its origin's storage, and adds it to each request itself.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import secrets

@@ -1,7 +1,5 @@
 """The dashboard's routes. GET reads a page's views; only POST changes anything."""
 
-from __future__ import annotations
-
 import html
 import math
 import time

@@ -1,7 +1,5 @@
 """Fetch the certificate of one unit for the Network page."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Prepare a job's results or report as a file that the browser then fetches once."""
 
-from __future__ import annotations
-
 import secrets
 import shutil
 import threading

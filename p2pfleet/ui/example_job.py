@@ -1,7 +1,5 @@
 """Publish an example job on a testnet, from a node that the dashboard starts if none runs."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """The nodes that one dashboard shows: those of a data folder's projects, and of a testnet."""
 
-from __future__ import annotations
-
 import functools
 import threading
 from contextlib import suppress

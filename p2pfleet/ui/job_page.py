@@ -3,8 +3,6 @@
 A view that costs the node time per unit is refreshed at an interval that grows with the job.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

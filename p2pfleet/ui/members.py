@@ -1,7 +1,5 @@
 """The member list of a closed network, and its owner's actions on it."""
 
-from __future__ import annotations
-
 import threading
 import time
 from functools import partial

@@ -1,7 +1,5 @@
 """The nodes' views as Prometheus metrics (``docs/reference/dashboard.md``)."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any, Final

@@ -3,8 +3,6 @@
 The numbers after each method are the seconds for which its answer is cached.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """Change a machine's profile from the dashboard, by the command that also records consent."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

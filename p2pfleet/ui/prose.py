@@ -1,7 +1,5 @@
 """Turn a project's Markdown into a tree of elements, since the dashboard's page parses no HTML."""
 
-from __future__ import annotations
-
 import functools
 import re
 from html import unescape

@@ -1,7 +1,5 @@
 """Read one node over its control socket, with a cache that bounds what open pages cost it."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

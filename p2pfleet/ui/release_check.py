@@ -1,7 +1,5 @@
 """Ask the installation's source for a newer release, once a day, while a page is open."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

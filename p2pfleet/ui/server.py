@@ -1,7 +1,5 @@
 """Serve the dashboard with Hypercorn's trio worker, in a background thread."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

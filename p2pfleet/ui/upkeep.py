@@ -4,8 +4,6 @@ One command runs at a time, detached, so that it finishes even if the dashboard 
 name no source or path: an upgrade installs what the preceding check found and the page showed.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import tempfile

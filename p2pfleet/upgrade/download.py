@@ -1,7 +1,5 @@
 """Fetch the source tree of an upgrade, and identify it without running any of it."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os

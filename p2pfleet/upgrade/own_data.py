@@ -1,7 +1,5 @@
 """List the folders that ``uninstall`` may delete, and what in them cannot be replaced."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Find and stop an installation's processes, nodes and services."""
 
-from __future__ import annotations
-
 import os
 import re
 import time

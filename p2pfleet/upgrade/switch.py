@@ -4,8 +4,6 @@ The order is: stop the nodes, save their data, rename the pointer, and watch the
 lets another process finish or undo that. Going back only renames files, so it works on a full disk.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

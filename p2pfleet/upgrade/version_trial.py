@@ -1,7 +1,5 @@
 """Try this version before it replaces another, without touching the network or any data."""
 
-from __future__ import annotations
-
 import sqlite3
 import subprocess
 import sys

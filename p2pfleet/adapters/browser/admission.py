@@ -1,7 +1,5 @@
 """Decide whether a job suits tabs, and admit its model in the node's own sandbox."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import Final
 

@@ -1,7 +1,5 @@
 """One model in one tab. Implements ``SandboxJob``, and checks all that goes in and comes out."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Sequence

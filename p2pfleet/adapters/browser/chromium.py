@@ -1,7 +1,5 @@
 """Run Edge, Chrome or Chromium without a window, for tabs on this machine."""
 
-from __future__ import annotations
-
 import json
 import logging
 import math

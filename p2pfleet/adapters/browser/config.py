@@ -1,7 +1,5 @@
 """Configure a server of tabs: the details that it announces, and its limits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Generate text with a model on a tab's GPU and the decoding loop in a child process."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Final

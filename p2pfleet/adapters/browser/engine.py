@@ -1,7 +1,5 @@
 """Download onnxruntime-web from the npm registry on first use, and keep its files compressed."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import io

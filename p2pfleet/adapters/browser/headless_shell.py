@@ -3,8 +3,6 @@
 It has no updater of its own. Google publishes no hashes for it, so the download relies on HTTPS.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import shutil

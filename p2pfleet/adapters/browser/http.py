@@ -4,8 +4,6 @@ Strangers reach it, so it limits each address before TLS and reads no byte that 
 Hypercorn, which serves the dashboard, allows neither (``protocol/decisions/0092``).
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 import ssl

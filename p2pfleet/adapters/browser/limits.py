@@ -1,7 +1,5 @@
 """Count connections, tabs, buffered bytes and traffic, in all and for each party."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager

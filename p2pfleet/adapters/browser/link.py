@@ -3,8 +3,6 @@
 Nothing is buffered beyond one read, one short text and the payload that the caller asks for.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Callable, Iterator

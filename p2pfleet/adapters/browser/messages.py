@@ -1,7 +1,5 @@
 """The messages that a tab may send (``protocol/tab-connection.md``)."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

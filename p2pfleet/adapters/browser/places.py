@@ -1,7 +1,5 @@
 """Share the places for tabs between address blocks (``protocol/tab-connection.md``)."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Serve the tab's page, its script and engine, and its WebSocket."""
 
-from __future__ import annotations
-
 import logging
 import socket
 import ssl

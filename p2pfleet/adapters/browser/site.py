@@ -1,7 +1,5 @@
 """The files of a tab: its page, the modules of its script, and the engine."""
 
-from __future__ import annotations
-
 import base64
 import gzip
 import hashlib

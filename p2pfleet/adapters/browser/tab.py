@@ -1,7 +1,5 @@
 """A connected tab: its requests and replies, and whether it is alive. Implements ``Tab``."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import dataclass, field
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Blocking client of the control socket; needs no event loop."""
 
-from __future__ import annotations
-
 import socket
 from pathlib import Path
 from typing import Any

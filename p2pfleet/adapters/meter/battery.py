@@ -3,8 +3,6 @@
 On mains power the same files report the charging rate, not the machine's consumption.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pfleet.system import readings

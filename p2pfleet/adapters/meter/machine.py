@@ -3,8 +3,6 @@
 Every source is sampled every time, so a fallback has a baseline when a better source fails.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable

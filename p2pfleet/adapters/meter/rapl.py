@@ -4,8 +4,6 @@ Only package domains are summed: they include cores and graphics, and ``psys`` i
 systems restrict the counters to root, and virtual machines have none.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

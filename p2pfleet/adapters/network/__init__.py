@@ -3,8 +3,6 @@
 libp2p takes over a second of CPU to import, so only :func:`open_network` imports it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial

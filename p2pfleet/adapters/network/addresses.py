@@ -1,7 +1,5 @@
 """Parse configured multiaddresses and choose the ones that this node advertises."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import socket

@@ -1,8 +1,6 @@
 """Build the parts of a node's network, connect them to each other, and run them."""
 
 # ruff: noqa: PLW0108  (the lambdas refer to parts that are built later)
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, suppress

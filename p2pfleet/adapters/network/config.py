@@ -1,7 +1,5 @@
 """Network settings, including the limits that protect a node from untrusted peers."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

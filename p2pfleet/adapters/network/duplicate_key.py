@@ -6,8 +6,6 @@ handshakes with that address. Either way the proof is fresh and made with the no
 no other peer can forge or replay it (``protocol/identity.md``).
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import secrets

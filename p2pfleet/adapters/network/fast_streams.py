@@ -5,8 +5,6 @@ but costs a scheduler pass. It also sends the greeting and the protocol name in 
 trips.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

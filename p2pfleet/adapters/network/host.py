@@ -1,7 +1,5 @@
 """The ``Network`` port, on the parts that ``assembly`` builds."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 

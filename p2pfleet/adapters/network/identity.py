@@ -1,7 +1,5 @@
 """Convert between the core's peer ids (public keys) and libp2p's (identity multihashes)."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from libp2p.peer.id import ID

@@ -1,7 +1,5 @@
 """List this machine's interface addresses and watch them for changes."""
 
-from __future__ import annotations
-
 import ipaddress
 import logging
 import socket

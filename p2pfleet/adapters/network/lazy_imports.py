@@ -1,7 +1,5 @@
 """Defer or replace the imports of libp2p that a node does not use."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

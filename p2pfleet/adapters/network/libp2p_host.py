@@ -1,7 +1,5 @@
 """Build a libp2p host with its automatic connection management disabled."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Run a host in a context manager, with a bounded shutdown on every exit path."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

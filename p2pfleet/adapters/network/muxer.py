@@ -12,8 +12,6 @@ pings. A watched peer is pinged after ``beat_s`` of silence and dropped after ``
 peers are pinged after ``ping_every_s``.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import random

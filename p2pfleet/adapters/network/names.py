@@ -1,7 +1,5 @@
 """Resolve the host names and ``/dnsaddr`` records in multiaddresses."""
 
-from __future__ import annotations
-
 import logging
 import re
 import socket

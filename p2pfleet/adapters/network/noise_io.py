@@ -4,8 +4,6 @@ py-libp2p writes each message separately and reads it in four steps: length and 
 lock that costs a scheduler pass.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from libp2p.io.trio import TrioTCPStream

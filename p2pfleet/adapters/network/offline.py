@@ -1,7 +1,5 @@
 """The network port of a node without peers. It opens no socket and needs no libp2p."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 
 import trio

@@ -4,8 +4,6 @@ The origin is that of the dial which made the connection. A peer that several so
 therefore attributed to the one whose address was used, and to none of them if it dialled first.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any

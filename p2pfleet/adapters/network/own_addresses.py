@@ -1,7 +1,5 @@
 """The addresses that a node listens on, and those that it advertises."""
 
-from __future__ import annotations
-
 import logging
 import socket
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A listed peer, authenticated by the connection, opens a stream and reads one mes
 other peers are reset without a reply.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any

@@ -4,8 +4,6 @@ They are direct connections whose address ends in ``/ws``. An accepted one has p
 reverse proxy hides the client's.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence

@@ -6,8 +6,6 @@ all listed names when a node starts. Tests are named relative to ``tests/adapter
 ``test_patches.py`` keeps the lists complete.
 """
 
-from __future__ import annotations
-
 from pkgutil import resolve_name
 
 from p2pfleet.core.errors import P2pfleetError

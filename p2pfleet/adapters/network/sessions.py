@@ -8,8 +8,6 @@ Delivery is in order. If a stream fails on a live connection, the last write is 
 stream: a message may arrive twice, but is lost only with the connection.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 Each message is prefixed with its length (4 bytes, big-endian).
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

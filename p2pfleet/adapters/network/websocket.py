@@ -1,7 +1,5 @@
 """A byte stream in the binary messages of a WebSocket, and both sides of its opening handshake."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, suppress

@@ -1,7 +1,5 @@
 """Save a node's bans in a small file, which is safe to delete."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path

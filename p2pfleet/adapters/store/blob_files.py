@@ -4,8 +4,6 @@ A blob is written under ``temporary/``, synced and renamed, and then its folder 
 that has a CID as its name is therefore complete.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import logging

@@ -1,7 +1,5 @@
 """Open the data folder: owner-only permissions, a layout version and an exclusive lock."""
 
-from __future__ import annotations
-
 import logging
 import os
 import shutil

@@ -8,8 +8,6 @@ There the index is kept in this process's memory, and other processes read a cop
 The same holds for a database that was opened while its disk had no room for that file.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -1,7 +1,5 @@
 """Store energy use: daily totals forever, per job for a year, per unit for a month."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """The file ``figures.sqlite``: statements of work, and the amounts behind receipts."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

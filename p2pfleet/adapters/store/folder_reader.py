@@ -1,7 +1,5 @@
 """Read the jobs and blobs of another data folder, whether or not its node is running."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing

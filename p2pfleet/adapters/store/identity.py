@@ -7,8 +7,6 @@ A data folder gets a key unasked only once. After that a missing file is a loss,
 knows whether to restore the key or to give up what it owned.
 """
 
-from __future__ import annotations
-
 import base64
 import errno
 import logging

@@ -6,8 +6,6 @@ cannot demand more. The plaintext is MessagePack: seed, network file, admission 
 and export time.
 """
 
-from __future__ import annotations
-
 import base64
 import os
 import textwrap

@@ -1,7 +1,5 @@
 """Delete the rows of other publishers' ended jobs, so that a flood cannot grow the store."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Sequence
 from typing import Final

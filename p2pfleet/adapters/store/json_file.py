@@ -1,7 +1,5 @@
 """A small JSON file in the data folder, read at start-up and replaced as a whole."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The base class of the stores whose file most nodes never need."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 

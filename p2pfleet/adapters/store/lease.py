@@ -6,8 +6,6 @@ rename one name, one succeeds. A holder whose token keeps its name for ``EXPIRY_
 No clocks of different machines are compared.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import secrets

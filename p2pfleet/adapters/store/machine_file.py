@@ -1,7 +1,5 @@
 """Save the list of the owner's other machines and their last status."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path

@@ -11,8 +11,6 @@ Members are keyed by hash, so each insert would write a different page. New memb
 *unsorted*, as one row per pack and a copy in memory, and are inserted about ten thousand at a time.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from functools import cache

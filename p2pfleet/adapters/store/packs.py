@@ -5,8 +5,6 @@ at start-up) and ``packs.sqlite`` (see ``pack_index``). A file is renamed before
 and deleted after its row is removed; opening repairs what a crash left in between.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import math

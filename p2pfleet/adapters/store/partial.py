@@ -1,7 +1,5 @@
 """A blob being downloaded, sequentially or in pieces. It is stored once its hash matches."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Callable

@@ -5,8 +5,6 @@ killed process thus never leaves a marker without its piece. A power cut can; th
 its hash check and is fetched again.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import threading

@@ -3,8 +3,6 @@
 Deleting the file cancels the last manual order, such as a pause, and resets today's energy count.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pfleet.adapters.store.json_file import JsonFile

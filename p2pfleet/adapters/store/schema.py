@@ -3,8 +3,6 @@
 Never change a released migration; append a new one.
 """
 
-from __future__ import annotations
-
 from p2pfleet.adapters.store.database import DatabaseKind, Migration, statements
 
 _AMOUNT = """

@@ -1,7 +1,5 @@
 """The store: jobs, frames, ledgers, trust records and addresses in one SQLite file."""
 
-from __future__ import annotations
-
 import json
 import logging
 import sqlite3

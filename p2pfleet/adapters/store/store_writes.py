@@ -1,7 +1,5 @@
 """Apply writes to the store's tables, with one function per kind of write."""
 
-from __future__ import annotations
-
 import itertools
 import sqlite3
 import time

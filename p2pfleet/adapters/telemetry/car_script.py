@@ -1,7 +1,5 @@
 """The script of a testnet's car: its day, and the last order that it was given."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final, Literal
 

@@ -4,8 +4,6 @@ Only set-up uses wildcards. Each stands for one level of a car's name, and every
 fixed topic that tells no place, so a search cannot receive a location.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from typing import Final, NamedTuple

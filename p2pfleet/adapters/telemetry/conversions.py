@@ -3,8 +3,6 @@
 The last part of a sensor's name is its unit, and determines which conversions apply.
 """
 
-from __future__ import annotations
-
 import re
 
 from p2pfleet.core.model.energy import KINDS

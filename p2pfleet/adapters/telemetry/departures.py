@@ -1,7 +1,5 @@
 """Parse a car's departure time from telemetry."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from p2pfleet.adapters.telemetry.payloads import number

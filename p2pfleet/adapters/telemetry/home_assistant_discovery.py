@@ -4,8 +4,6 @@ One retained message describes the device, another holds its state, and the last
 offline. The caller keeps a random device name, which reveals neither peer id nor host name.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import secrets

@@ -1,7 +1,5 @@
 """Normalize tariff data into sorted, non-overlapping intervals."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from p2pfleet.core.model.energy import KINDS, Stretch

@@ -3,8 +3,6 @@
 Nothing needs root. The source's state reports values that cannot be determined.
 """
 
-from __future__ import annotations
-
 import functools
 import time
 from collections.abc import Callable

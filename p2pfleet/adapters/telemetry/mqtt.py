@@ -4,8 +4,6 @@ A source subscribes to exact topics only, never publishes to them and never wake
 ``alive`` only after a sign of life from the source.
 """
 
-from __future__ import annotations
-
 import functools
 import logging
 import re

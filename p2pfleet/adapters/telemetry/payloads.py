@@ -1,7 +1,5 @@
 """Parse sensor values from numbers, text and JSON. Unreadable values count as unknown."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

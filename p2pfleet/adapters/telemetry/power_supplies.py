@@ -1,7 +1,5 @@
 """Sum up the machine's batteries for the energy policy."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

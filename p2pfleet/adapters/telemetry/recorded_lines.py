@@ -11,8 +11,6 @@ Each line has ``utc_ms`` (milliseconds since 1970) and any of:
 Nothing else is allowed: no topics, names or locations.
 """
 
-from __future__ import annotations
-
 import codecs
 from collections.abc import Iterable, Iterator
 from pathlib import Path

@@ -4,8 +4,6 @@ Only sensors, liveness, tariffs and departures are written, never source names, 
 The files stay on this machine.
 """
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

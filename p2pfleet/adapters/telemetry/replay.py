@@ -1,7 +1,5 @@
 """Replay a recorded day as a telemetry source, faster than real time."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from pathlib import Path

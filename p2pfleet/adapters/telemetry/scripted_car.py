@@ -5,8 +5,6 @@ node runs. The node's energy policy hears it like any other source, and keeps it
 Those wait a minute before work resumes, so the policy gets a fast clock, as in a replay.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Read passwords and tokens from dedicated files, never from arguments or configuration."""
 
-from __future__ import annotations
-
 import codecs
 import os
 import stat

@@ -1,7 +1,5 @@
 """The owner's weekly table of prices and carbon intensities, by weekday and local hour."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Annotated, Any
 from zoneinfo import ZoneInfo

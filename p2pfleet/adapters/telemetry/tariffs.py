@@ -3,8 +3,6 @@
 A service is polled about once an hour, and never by a node without a price or carbon limit.
 """
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 A wildcard would bring everything that a car publishes into this process, including its route.
 """
 
-from __future__ import annotations
-
 import re
 
 MAX_TOPIC_CHARS = 200

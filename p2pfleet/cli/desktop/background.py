@@ -1,7 +1,5 @@
 """The last step of an interactive ``join``: offer to run the node as a service."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -5,8 +5,6 @@ a file left by a crash never leads the browser to another program's port. Instal
 this module and its argument, so later releases must keep both.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

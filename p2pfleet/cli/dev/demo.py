@@ -1,7 +1,5 @@
 """``demo``: run a job end to end on a local network of real processes, despite mishaps."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 import time

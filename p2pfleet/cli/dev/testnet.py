@@ -1,7 +1,5 @@
 """``testnet``: run a test network of real node processes on this machine."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any

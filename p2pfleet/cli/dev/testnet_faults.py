@@ -1,7 +1,5 @@
 """``testnet drive``, ``park``, ``kill`` and ``restart``: take one node away, or bring it back."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Describe a testnet's nodes, for ``--json`` and as a table."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """``unit``: show the certificate of a job's work unit, or run the unit locally for debugging."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 import click

@@ -1,7 +1,5 @@
 """The ``doctor`` command: run all checks and print the findings with their remedies."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Test this machine's native GPUs, and report them in lines that can be pasted into a report."""
 
-from __future__ import annotations
-
 import platform
 from pathlib import Path
 from typing import Final

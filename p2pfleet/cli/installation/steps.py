@@ -4,8 +4,6 @@ The arguments are ``PREFIX switch NAME``, ``PREFIX finish NAME`` or ``PREFIX sto
 of other releases call the last two, so they must stay as they are.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The ``uninstall`` command: stop everything, and remove the program and perhaps its data."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

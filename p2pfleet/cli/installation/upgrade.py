@@ -3,8 +3,6 @@
 The source is the installation's or the user's. Nothing here reads a project's description.
 """
 
-from __future__ import annotations
-
 import atexit
 import os
 import subprocess

@@ -5,8 +5,6 @@ collecting is skipped or impossible, it says how many rows are at stake. A termi
 and a script goes on.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Collection, Sequence
 from contextlib import asynccontextmanager, suppress

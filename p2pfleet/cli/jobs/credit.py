@@ -1,7 +1,5 @@
 """The ``credit`` command: show credit by publisher, and export or verify its receipts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """Wait until a host or enough volunteers store a job's data that its publisher can go offline."""
 
-from __future__ import annotations
-
 import time
 
 from p2pfleet.cli.jobs.waiting import warn_of_hosts

@@ -1,7 +1,5 @@
 """``job``: list, inspect and watch jobs."""
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime
 

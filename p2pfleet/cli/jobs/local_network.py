@@ -5,8 +5,6 @@ started only for options that concern them. Tasks with the same model share a ca
 they reuse rows. The folder of ``submit`` is kept only until its results are saved.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Save the results of a ``--local`` command that was interrupted or cannot write its output."""
 
-from __future__ import annotations
-
 import os
 import re
 import tempfile

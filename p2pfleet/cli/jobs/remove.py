@@ -1,7 +1,5 @@
 """``job remove``: delete finished jobs from the data folder."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import click

@@ -1,7 +1,5 @@
 """``job report``: write a job's outcome as one HTML page, e.g. for a paper's appendix."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """``job results``: write the results of a job to a folder or a file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

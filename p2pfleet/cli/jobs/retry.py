@@ -1,7 +1,5 @@
 """``job retry``: republish the units of a job that have no result, optionally with new limits."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Summarize a task, or a job on a table, in rows."""
 
-from __future__ import annotations
-
 from p2pfleet.cli.jobs.saving import Saved
 from p2pfleet.core.model.bound_words import worded
 from p2pfleet.evidence.row_text import ROW, counted, is_all_checked, one_signature_text

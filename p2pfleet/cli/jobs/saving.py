@@ -1,7 +1,5 @@
 """Write a job's results to a folder or to one file, over a client link."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field

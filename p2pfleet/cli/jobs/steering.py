@@ -1,7 +1,5 @@
 """``job cancel``, ``pause``, ``resume`` and ``set``: steer a job, and keep its finished rows."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Format a job's facts, contributors, disputed results and timeline for the terminal."""
 
-from __future__ import annotations
-
 from p2pfleet.cli.output import table
 from p2pfleet.core.model.amounts import duration
 from p2pfleet.evidence.report.markup import moment, span

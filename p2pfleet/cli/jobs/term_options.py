@@ -1,7 +1,5 @@
 """The options of the commands that publish a job, derived from the request's terms."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from copy import copy

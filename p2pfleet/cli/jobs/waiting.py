@@ -1,7 +1,5 @@
 """Poll a job over a client link until it ends, and describe the outcome."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The ``network`` commands that create, show and update a network file."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The commands that start and enlarge a closed network: ``new``, ``invite`` and ``join``."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

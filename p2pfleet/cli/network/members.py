@@ -1,7 +1,5 @@
 """The ``network members`` commands: list, add and remove the members of a closed network."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

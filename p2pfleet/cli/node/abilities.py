@@ -1,7 +1,5 @@
 """Print which work a machine can do, and ask the questions about trust and the GPU."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """The ``agreement`` command: show the terms of volunteering, and ask for consent to them."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The terminal's dialogue for setting up a car. ``node/car/`` makes the decisions."""
 
-from __future__ import annotations
-
 import textwrap
 import threading
 import time

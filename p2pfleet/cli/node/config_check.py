@@ -1,7 +1,5 @@
 """The ``config check`` command: validate the configuration and show its effective values."""
 
-from __future__ import annotations
-
 import click
 import msgspec
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Describe the effective settings of a node in words, for ``config check``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Lay out the consent screen for a terminal of 80 columns, and ask its question."""
 
-from __future__ import annotations
-
 import textwrap
 import unicodedata
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Commands that query or control a running node: status, pause and peers."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

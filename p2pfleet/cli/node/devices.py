@@ -1,7 +1,5 @@
 """The ``devices`` commands: pair a phone or a car's screen, list and remove them."""
 
-from __future__ import annotations
-
 import io
 import sys
 import time

@@ -1,7 +1,5 @@
 """The ``energy`` command: energy use and cost, with the method behind each figure."""
 
-from __future__ import annotations
-
 import csv
 import sys
 import time

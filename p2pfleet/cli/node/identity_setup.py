@@ -1,7 +1,5 @@
 """Create a data folder's identity, reporting progress while its puzzle is solved."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from p2pfleet.cli.output import Output

@@ -1,7 +1,5 @@
 """The ``init`` command: create a data folder with an identity and a configuration."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The ``machines`` commands: the status of all of an owner's machines in one table."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

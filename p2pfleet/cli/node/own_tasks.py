@@ -1,7 +1,5 @@
 """The part of ``status`` about the data folder's own unfinished tasks, with or without a node."""
 
-from __future__ import annotations
-
 import time
 from typing import Any, NamedTuple
 

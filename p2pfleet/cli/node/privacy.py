@@ -1,7 +1,5 @@
 """The ``privacy`` command: what leaves this machine, to whom, why, and how to turn it off."""
 
-from __future__ import annotations
-
 import shutil
 import textwrap
 from collections.abc import Mapping

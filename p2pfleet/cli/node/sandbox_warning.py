@@ -1,7 +1,5 @@
 """Warn before consent that this machine would run no stranger's job, and offer a browser."""
 
-from __future__ import annotations
-
 import click
 
 from p2pfleet.cli.output import Output

@@ -1,7 +1,5 @@
 """The ``service`` commands, which run a node in the background."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

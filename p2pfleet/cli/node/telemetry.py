@@ -1,7 +1,5 @@
 """The ``telemetry`` commands: set up a car's source, and watch the running node's sources."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Apply commands to the workers in a data folder, on whichever machines those run."""
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The commands that show who computes for a project, and that ban and unban them."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from functools import partial

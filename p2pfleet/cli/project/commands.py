@@ -1,7 +1,5 @@
 """The ``project`` command group."""
 
-from __future__ import annotations
-
 import click
 
 from p2pfleet.cli.project.bans import ban, bans, unban, volunteers

@@ -1,7 +1,5 @@
 """The commands that create, change and show a project: ``new``, ``update`` and ``show``."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """``project host``: set this machine up as a project's host."""
 
-from __future__ import annotations
-
 import getpass
 import re
 import socket

@@ -1,7 +1,5 @@
 """The ``join`` command: verify a project, ask for consent, and set this machine up for it."""
 
-from __future__ import annotations
-
 import os
 import sys
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The questions of ``join`` before anything is changed: sandbox, consent, GPU and trust."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final

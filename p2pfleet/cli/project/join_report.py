@@ -1,7 +1,5 @@
 """Print the result of ``join``: the project, warnings, and the commands that come next."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The option ``--keep-before`` of ``project recover``: read it, and say what it keeps."""
 
-from __future__ import annotations
-
 import re
 import time
 from contextlib import suppress

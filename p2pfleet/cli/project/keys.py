@@ -1,7 +1,5 @@
 """The commands for a project's keys: ``replace-key``, ``add-recovery`` and ``recover``."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Give the page on the owner's own machine a certificate, as a host gets one."""
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 import click

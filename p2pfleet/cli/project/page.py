@@ -1,7 +1,5 @@
 """``project serve`` and ``project export``: the project's public page."""
 
-from __future__ import annotations
-
 import gc
 import ipaddress
 import json

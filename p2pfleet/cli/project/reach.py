@@ -1,7 +1,5 @@
 """Tell a project's owner whether volunteers can reach it, and how a change reaches them."""
 
-from __future__ import annotations
-
 import ipaddress
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The ``reputation`` command: show a publisher's records of its volunteers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 import click

@@ -1,7 +1,5 @@
 """The command ``project require``, which stops the machines that have an unsafe version."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from importlib import metadata

@@ -1,7 +1,5 @@
 """The commands of a machine that helps several projects: ``list``, ``share`` and ``leave``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The ``--source`` option: where a project's page sends visitors for the program."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """Read the texts of a project from its owner, and lay them out for a terminal."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The ``--visitors`` option of ``project new`` and ``update``, and what it costs the owner."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

@@ -1,7 +1,5 @@
 """Take a volunteer's name off the page of a project that it leaves, and say what stays."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """``cache``: list and delete the folders of ``--local`` and ``Client.local``."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime

@@ -4,8 +4,6 @@ An exporter cannot trace the decoding loop, so the graph is built from the weigh
 environment imports this package by itself, so it imports nothing else of p2pfleet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Build an ONNX graph with loops from Python expressions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import count
 from pathlib import Path

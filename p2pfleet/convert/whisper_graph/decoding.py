@@ -1,7 +1,5 @@
 """Decode one pass greedily, by the rules of transformers with timestamps."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Whisper's encoder and decoder."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ Times are in ticks of 20 ms, as Whisper's timestamps are. All arithmetic is on i
 tokens give the same passes on every processor.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

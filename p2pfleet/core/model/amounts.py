@@ -3,8 +3,6 @@
 An amount is a number of rows or, for sound, of milliseconds. Different kinds do not add up.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Mapping
 from typing import Final, Literal
 

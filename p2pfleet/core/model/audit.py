@@ -1,7 +1,5 @@
 """The counts of a publisher's own executions in one job (``protocol/audits.md``)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

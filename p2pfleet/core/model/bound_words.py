@@ -1,7 +1,5 @@
 """Word an error bound for its reader, by filling in the ``template`` of a basis."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from string import Template
 from typing import Any

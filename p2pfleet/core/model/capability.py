@@ -1,7 +1,5 @@
 """Sandbox capabilities, probed at start-up, shown to the owner and signed for peers."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Literal
 

@@ -1,7 +1,5 @@
 """The owner's work filter: the configured lists, plus the changes made while the node runs."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 import msgspec

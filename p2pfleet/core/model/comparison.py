@@ -4,8 +4,6 @@ They are part of a job's manifest and are applied by ``core/rules/comparison.py`
 (``protocol/comparison.md``). They are integers because the canonical encoding has no floats.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

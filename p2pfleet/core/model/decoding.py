@@ -1,7 +1,5 @@
 """Define the decoding settings of a generation job (``protocol/generation.md``)."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta

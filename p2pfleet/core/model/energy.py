@@ -7,8 +7,6 @@ Specification (COVESA), in lower case, and end with their unit.
 treats an impossible value as missing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import Annotated, Any, Literal, NamedTuple

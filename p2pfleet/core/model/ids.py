@@ -5,8 +5,6 @@ identity multihash of the protobuf-framed key). A ``Cid`` is a binary CIDv1 (raw
 its text is multibase base32.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 from collections.abc import Iterable

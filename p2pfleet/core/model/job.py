@@ -1,7 +1,5 @@
 """The terms of a job, which its publisher signs, and its unit table."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

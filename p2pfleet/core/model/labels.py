@@ -1,7 +1,5 @@
 """Labels that describe a job's purpose. The publisher sets them; they cannot be verified."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 from msgspec import Meta

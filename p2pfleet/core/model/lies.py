@@ -1,7 +1,5 @@
 """Record the wrong answers that a gateway caught from an address block (``protocol/tabs.md``)."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

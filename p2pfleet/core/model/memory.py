@@ -1,7 +1,5 @@
 """Account for the memory of sandbox children that share weights (``protocol/weights.md``)."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Hashable, Iterable
 from typing import Final, NamedTuple
 

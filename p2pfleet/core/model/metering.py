@@ -4,8 +4,6 @@ Energy is counted in whole microjoules (``_uj``), because a unit may use less th
 shares of units must sum to the total. One kWh is 3.6 million joules.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Literal
 

@@ -1,7 +1,5 @@
 """Needs: what a job uses that not every volunteer accepts (``protocol/offers.md``)."""
 
-from __future__ import annotations
-
 from collections.abc import Set
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """A network: the normative parameters that define its id, and how to reach it."""
 
-from __future__ import annotations
-
 import base64
 import re
 from typing import Annotated

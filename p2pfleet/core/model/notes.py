@@ -1,7 +1,5 @@
 """Notes for the user. Code selects them by kind and fields, never by their wording."""
 
-from __future__ import annotations
-
 from typing import Any, Final, Self
 
 REMARK: Final = "remark"

@@ -1,7 +1,5 @@
 """The permission that tells the core whether it may take and run units."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

@@ -6,8 +6,6 @@ zero bits. Only the key is transmitted, one hash verifies it, and the work canno
 another network.
 """
 
-from __future__ import annotations
-
 from p2pfleet.core.model.ids import NetworkId, PeerId, sha256
 from p2pfleet.core.model.network import NetworkTerms
 

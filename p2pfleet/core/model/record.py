@@ -1,7 +1,5 @@
 """A peer's reputation record, for one publisher and one model class."""
 
-from __future__ import annotations
-
 import msgspec
 
 MILLI = 1_000

@@ -3,8 +3,6 @@
 Only the publisher knows the layout. It is not part of any message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import accumulate, chain, groupby, pairwise, repeat, starmap
 

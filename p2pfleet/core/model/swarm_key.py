@@ -3,8 +3,6 @@
 The format is that of libp2p private networks, so other implementations can read the same file.
 """
 
-from __future__ import annotations
-
 from p2pfleet.core.errors import Malformed
 
 SWARM_KEY_BYTES = 32

@@ -1,7 +1,5 @@
 """Parse times of day and weekdays as people write them in ``node.toml``."""
 
-from __future__ import annotations
-
 import re
 
 WEEKDAYS = ("Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday")

@@ -1,7 +1,5 @@
 """Validation of manifests, closures, frames and peer records (``protocol/jobs.md``)."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 from p2pfleet.core.errors import ACCEPT, Ignore, Malformed, Reject, Verdict

@@ -8,8 +8,6 @@ B/e of them through: 1/(e n) of a lot of n blocks, whatever its number of keys.
 Here ``units`` are what the user counts: rows in a task or a table, and otherwise items.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from math import isqrt
 

@@ -10,8 +10,6 @@ times. A confidence rule uses the joint credibility of ``credibility.reaches``; 
 the trust snapshot count for a result at most as often as known voters do.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from bisect import bisect_left

@@ -5,8 +5,6 @@ Volunteers are ranked for each run of units by a hash of the job's salt, the run
 starts with the runs for which its own rank is lowest.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from functools import lru_cache, partial

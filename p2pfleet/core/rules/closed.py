@@ -4,8 +4,6 @@ Members are the keys on the owner's list, plus the peers admitted by an invitati
 uses left. Existing members attest when they saw each admission.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 

@@ -6,8 +6,6 @@ whose hash is sent with the commitments. Revealing the seed opens the whole batc
 can be opened in two ways.
 """
 
-from __future__ import annotations
-
 import hashlib
 
 from p2pfleet.core.model.ids import JobId, NetworkId, PeerId

@@ -5,8 +5,6 @@ elements of one output. It uses exact arithmetic, so all nodes and verifiers tha
 two maxima agree, on any CPU.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Rules for whether a node agrees to run a publisher's job (``protocol/volunteers.md``)."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from p2pfleet.core.errors import ACCEPT, Ignore, Reject, Verdict

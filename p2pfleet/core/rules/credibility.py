@@ -9,8 +9,6 @@ every machine and in every language, even at the threshold.
 the accepted error, in billionths. ``checks`` is k, the number of checks that a peer has passed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from fractions import Fraction
 

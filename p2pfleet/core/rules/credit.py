@@ -8,8 +8,6 @@ The bonus follows Folding@home's quick return bonus, ``base * max(1, sqrt(k * de
 elapsed))``, in integers, with k = 3/4 and a cap.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from math import isqrt
 

@@ -4,8 +4,6 @@ There is no coordinator: the eligible peers with the lowest hash ranks keep a bl
 can compute the ranks. A peer that is absent, refuses or has no room is skipped after a delay.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from functools import lru_cache

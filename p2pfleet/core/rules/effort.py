@@ -1,7 +1,5 @@
 """A job's execution budget, deadline and priority (``protocol/jobs.md``, *Effort*)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

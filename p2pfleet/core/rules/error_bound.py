@@ -5,8 +5,6 @@ wrong, or that the publisher cannot execute, is a *miss*. The *exposure* of some
 the negative logarithm of the probability that none of them is drawn.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from decimal import ROUND_CEILING, ROUND_FLOOR, Context, Decimal

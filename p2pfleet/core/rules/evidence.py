@@ -5,8 +5,6 @@ answers for one unit in the same attempt and incarnation, or a reveal that contr
 commitment. Two commitments alone prove nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from p2pfleet.core.model.ids import Digest

@@ -3,8 +3,6 @@
 Released nodes refuse a description with a further field, but skip an address that they cannot dial.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Validation and ordering of jobs records (``protocol/custody.md``)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from p2pfleet.core.errors import ACCEPT, Ignore, Reject, Verdict

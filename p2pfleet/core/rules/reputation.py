@@ -29,8 +29,6 @@ A peer that lies rarely may never be caught. The audit sample bounds the share o
 (``rules/audit.py``); reputation does not. ``protocol/reputation.md`` has the details.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from typing import Final, Literal, NamedTuple
 

@@ -3,8 +3,6 @@
 A description is signed and stored, so it takes no further field.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 from functools import lru_cache

@@ -5,8 +5,6 @@ rendezvous hashing (Thaler and Ravishankar, 1998), so one that joins or leaves m
 unless a shard becomes overfull or deserted.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache

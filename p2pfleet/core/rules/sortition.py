@@ -9,8 +9,6 @@ A receiver measures elapsed time from when it first saw the job, so an early cla
 ``Ignore``, never ``Reject``.
 """
 
-from __future__ import annotations
-
 import hashlib
 from functools import lru_cache
 

@@ -4,8 +4,6 @@ To limit what it discloses, the figure is rounded to the E6 series (IEC 60063), 
 of ten. The rounding error is at most a fifth, and averages out over many volunteers.
 """
 
-from __future__ import annotations
-
 from p2pfleet.core.errors import ACCEPT, Ignore, Reject, Verdict
 from p2pfleet.core.wire.messages import SPENT_STEPS, Manifest
 

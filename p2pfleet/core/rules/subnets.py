@@ -6,8 +6,6 @@ attack, without preventing it. It is not part of certificates, because only dire
 can see an address.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable
 

@@ -3,8 +3,6 @@
 Each check returns a clause that follows "because", or an empty string if it finds no obstacle.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

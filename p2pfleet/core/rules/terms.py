@@ -1,7 +1,5 @@
 """Default job terms, shared by ``submit`` and the simulator."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import lru_cache
 from math import isqrt, sqrt

@@ -5,8 +5,6 @@ A record is four bytes of length, big-endian, and an item's bundle. If the top b
 set, the item failed and the record holds the reason.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from struct import Struct
 

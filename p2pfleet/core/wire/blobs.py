@@ -1,7 +1,5 @@
 """Blob transfer messages, for libp2p streams and for admission to the bulk channel."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -5,8 +5,6 @@ bytes. Input that would re-encode differently is rejected, so a hash of the byte
 value. Bounds are declared on the types and checked during decoding.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any
 

@@ -5,8 +5,6 @@ libp2p's (written ``<protocol>/<Message>``), and a test fails if one is missing.
 field, describe here what it discloses about its sender, in words for the node's owner.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The bundles of a generation job's units, and drafts (``protocol/generation.md``)."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from typing import NamedTuple

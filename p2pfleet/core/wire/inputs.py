@@ -1,7 +1,5 @@
 """Ask another node for the inputs of units (``protocol/inputs.md``)."""
 
-from __future__ import annotations
-
 from typing import Annotated, Final
 
 from msgspec import Meta

@@ -6,8 +6,6 @@ covers the bytes as sent. A *stream message* passes between two connected peers,
 authenticates its sender.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Protocol names, topics, DHT keys and message size limits."""
 
-from __future__ import annotations
-
 from p2pfleet.core.model.ids import NetworkId, sha256
 
 # The range of supported major versions, and the minor version of the newest.

@@ -1,7 +1,5 @@
 """Status reports between the machines of one owner (``protocol/own-machines.md``)."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta

@@ -1,7 +1,5 @@
 """Unit tables of ordinary and encrypted jobs, with and without needs and options."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from p2pfleet.core.model.job import (

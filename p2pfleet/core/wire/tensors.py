@@ -5,8 +5,6 @@ model's inputs or outputs. ``data`` is in C order, little-endian. A result's dig
 of its bundle, so it covers names, dtypes, shapes and every byte.
 """
 
-from __future__ import annotations
-
 from math import prod
 from typing import Annotated, Literal
 

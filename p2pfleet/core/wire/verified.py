@@ -4,8 +4,6 @@ Only the runtime's verification creates them, and the store when it restores byt
 verified before it wrote them. The core accepts signed bodies in no other form.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any
 

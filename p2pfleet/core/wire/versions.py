@@ -5,8 +5,6 @@ fields, which older readers skip (``protocol/transport.md``). The goodbye messag
 elements of a greeting are the same in all versions.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, get_args
 
 import msgspec

@@ -1,7 +1,5 @@
 """The last bytes of a task's model say where its weights are (``protocol/weights.md``)."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

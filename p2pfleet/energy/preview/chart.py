@@ -4,8 +4,6 @@ Blue marks computing and pale orange pauses. They differ in lightness and are sa
 colour blindness (palette: M. Okabe and K. Ito, "Color Universal Design").
 """
 
-from __future__ import annotations
-
 import datetime
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence

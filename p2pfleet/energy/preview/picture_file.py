@@ -1,7 +1,5 @@
 """Save a chart as SVG, or as PNG through an installed SVG converter."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import tempfile

@@ -4,8 +4,6 @@ Each line is fed at its recorded time to the state machine that a running node u
 fire in between. The node's own energy use is recomputed, since it would have run at other hours.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final, Literal, NamedTuple
 

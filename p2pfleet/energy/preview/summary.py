@@ -1,7 +1,5 @@
 """Summarise a policy preview as JSON and as one line, with its assumptions."""
 
-from __future__ import annotations
-
 import datetime
 import os
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Build the HTML report of a results folder; verify a report's evidence and text."""
 
-from __future__ import annotations
-
 import io
 import re
 from pathlib import Path

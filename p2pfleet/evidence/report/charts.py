@@ -3,8 +3,6 @@
 They are 480 units wide so that their text is readable on a phone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@ If the archive is too large, the page gives the hash of the folder's ``report.js
 contains the hashes of the other files.
 """
 
-from __future__ import annotations
-
 import base64
 import io
 import re

@@ -1,7 +1,5 @@
 """Collect a report's data from the verified evidence and the publisher's notes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal
 

@@ -1,7 +1,5 @@
 """The basis as format 2 reports word it, which ``verify`` must reproduce byte for byte."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Escape untrusted text for HTML and SVG, and format numbers and times."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from html import escape
 from typing import Final

@@ -3,8 +3,6 @@
 The page has no scripts and makes no requests. Untrusted text goes through :func:`markup.shown`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import islice

@@ -2,8 +2,6 @@
 Ito, "Color Universal Design"), and their meaning is also given in words.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 STYLE: Final = """

@@ -1,7 +1,5 @@
 """Prepare a text decoder for a job with drafts (``protocol/generation.md``, *Prepared models*)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 

@@ -5,8 +5,6 @@ nothing: linear, YaRN and Llama 3 do not depend on the text's length, and dynami
 the context.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Give a decoder its masks and, if it suits, tree attention (``protocol/generation.md``)."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from p2pfleet.models.editor import (

@@ -5,8 +5,6 @@ whole cache several times for every token. Stacking the queries that share a hea
 matrix gives the same products without a copy.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 

@@ -3,8 +3,6 @@
 See ``protocol/generation.md``, *States in a tree*.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """The agreement's terms for a car: when it computes, and its battery, range and cost."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from p2pfleet.config.node_file import NodeConfig

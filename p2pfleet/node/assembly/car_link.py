@@ -1,7 +1,5 @@
 """Tie the connections of a testnet's node to its scripted car."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Build one network's core, network, executor and driver, on a shared ``Machine``."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass

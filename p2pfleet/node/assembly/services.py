@@ -1,7 +1,5 @@
 """Build the services that answer a node's control methods."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, NamedTuple
 

@@ -4,8 +4,6 @@ A saved password or certificate belongs to the broker and the user that it was g
 other host, port, TLS setting or user it is left out.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Keep the readings of a trial, put them into words, and judge them by the energy policy."""
 
-from __future__ import annotations
-
 import time
 
 from p2pfleet.adapters.store import PolicyStateFile

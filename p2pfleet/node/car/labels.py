@@ -1,7 +1,5 @@
 """Label the values that sources report, for set-up and for ``telemetry watch``."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from p2pfleet.core.rules.energy.messages import number

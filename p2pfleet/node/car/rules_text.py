@@ -1,7 +1,5 @@
 """Put a car's rules into words, and find those that its sources cannot serve."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Save a car's source and the owner's decisions in ``node.toml``."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Mapping

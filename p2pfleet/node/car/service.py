@@ -1,7 +1,5 @@
 """The control socket's methods for setting up a car."""
 
-from __future__ import annotations
-
 import logging
 from typing import Final
 

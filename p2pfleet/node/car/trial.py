@@ -1,7 +1,5 @@
 """Try a car's source before it is saved: connect, find the car, and listen to what it reports."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Mapping

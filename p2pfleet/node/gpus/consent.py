@@ -3,8 +3,6 @@
 Consent to the browser's GPU does not count here, since that leaves every model in a sandbox.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from msgspec.structs import replace

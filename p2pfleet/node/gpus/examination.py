@@ -1,7 +1,5 @@
 """Put each native GPU through the trial of a job, with a small built-in model."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ Each stops the work at once. The job's view is ``collecting`` until its results 
 checked, and then tells what could not be.
 """
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from dataclasses import dataclass
 

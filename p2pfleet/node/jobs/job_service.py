@@ -1,7 +1,5 @@
 """The control socket's methods for jobs: publish, follow, fetch results and remove."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The methods that describe jobs. They need only a core and a store, and change neither."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import suppress
 from functools import lru_cache

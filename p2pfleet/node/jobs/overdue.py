@@ -4,8 +4,6 @@ Such a job ends once the node has run with it for the job's lifetime (``protocol
 this file, lying peers could keep it for ever on a machine that restarts every day.
 """
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """The control methods on the owner's choices: whose work to do, whom to trust, and the settings."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import trio

@@ -1,7 +1,5 @@
 """The control methods on the owner's paired machines and devices."""
 
-from __future__ import annotations
-
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.rpc import rpc
 from p2pfleet.node.service import NodeService

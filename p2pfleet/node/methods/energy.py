@@ -1,7 +1,5 @@
 """The control methods that pause and resume the machine, and report its use of energy."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Annotated
 

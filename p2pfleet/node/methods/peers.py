@@ -1,7 +1,5 @@
 """The control methods on peers: connections, members, reputations and credit."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Literal
 

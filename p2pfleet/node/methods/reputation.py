@@ -1,7 +1,5 @@
 """The control methods on reputations. They need only a core and a store."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 

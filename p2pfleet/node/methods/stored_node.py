@@ -5,8 +5,6 @@ restored from a copy of the store, and whose effects are dropped. It takes no lo
 and computes nothing, so a node may start in the folder at any time.
 """
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Wait out a node that starts or stops, such as that of a command whose task has just ended."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Sequence

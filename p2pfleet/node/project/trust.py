@@ -3,8 +3,6 @@
 Trust is stored with the project in which it was given, and holds for that key on the whole machine.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Declare the properties and capabilities of the browser back end."""
 
-from __future__ import annotations
-
 import secrets
 from typing import Final
 

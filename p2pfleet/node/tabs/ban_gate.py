@@ -1,7 +1,5 @@
 """Keep the tabs of banned address blocks out, and know which block each visitor's key came from."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager

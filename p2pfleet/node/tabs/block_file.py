@@ -1,7 +1,5 @@
 """Keep a gateway's memory of address blocks across restarts (``protocol/tabs.md``)."""
 
-from __future__ import annotations
-
 import logging
 import secrets
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Describe what a tab or a GPU does, for ``status``, ``devices`` and ``doctor``."""
 
-from __future__ import annotations
-
 import time
 
 from p2pfleet.core.model.amounts import duration

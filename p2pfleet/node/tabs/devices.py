@@ -1,7 +1,5 @@
 """Pair the owner's devices, and listen for their tabs while there are any."""
 
-from __future__ import annotations
-
 import ipaddress
 import logging
 import math

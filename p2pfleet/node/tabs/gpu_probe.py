@@ -3,8 +3,6 @@
 The probe is a small generation job, so it takes the same path as a real one.
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import AsyncIterator, Sequence

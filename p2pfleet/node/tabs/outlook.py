@@ -1,7 +1,5 @@
 """Choose the notice that a visitor's idle tab shows, and the download that its page announces."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterator
 from typing import Final, NamedTuple
 

@@ -4,8 +4,6 @@ It has one tab for the GPU, or one for each slot where it is the only sandbox (`
 It runs only while a job has work for it or its GPU is probed, and restarts after an update.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import shutil

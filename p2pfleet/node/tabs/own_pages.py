@@ -1,7 +1,5 @@
 """Start a browser on this machine, with tabs that only this process can reach."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Put the owner's tabs under the machine's limits, and tell each why it has no work."""
 
-from __future__ import annotations
-
 from p2pfleet.ports.replies.sandbox import TabView
 from p2pfleet.runtime.executor.tab_slots import TabSlot, TabSlots
 from p2pfleet.runtime.power.controller import PowerController

@@ -1,7 +1,5 @@
 """One-time pairing codes, and the list of paired devices with the hashes of their secrets."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import secrets

@@ -1,7 +1,5 @@
 """Build the decoder that tests a GPU. It has the operators of a converted int4 model."""
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Serve the visitors of a project's page: give each tab a key, and offer it to the core."""
 
-from __future__ import annotations
-
 import logging
 import math
 import secrets

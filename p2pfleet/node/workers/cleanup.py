@@ -4,8 +4,6 @@ A worker that was cancelled or killed has not heard of its job's end, and its fo
 taken again. So each worker that exits passes on what it has heard.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 This only saves traffic and space. Each worker checks the hash, and downloads what it cannot link.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress

@@ -3,8 +3,6 @@
 The control socket cannot do that: it works only on the machine that made it.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress

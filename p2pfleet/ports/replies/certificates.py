@@ -1,7 +1,5 @@
 """The reply that describes one unit's certificate: its signers, and its audit."""
 
-from __future__ import annotations
-
 from typing import Literal, TypedDict
 
 from p2pfleet.ports.control import ControlMethod

@@ -6,8 +6,6 @@ inputs. For long rows that were put off, and if those inputs are gone, the input
 So it is if reused rows leave the table with too wide an error bound.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Choose where a job's results go, and refuse an unusable place before any work is done."""
 
-from __future__ import annotations
-
 import glob
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Explain how much work is published ahead, and refuse to leave a job that its host cannot keep."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError

@@ -1,7 +1,5 @@
 """Make the HTML report of a job from the node that published it."""
 
-from __future__ import annotations
-
 from collections import deque
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The client's side of a task in parts: prepare them in a thread, and submit each in turn."""
 
-from __future__ import annotations
-
 import contextvars
 import dataclasses
 import os

@@ -1,7 +1,5 @@
 """Turn a task into a request to publish, for the command line and the Python API alike."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 from collections.abc import Callable, Iterator, Sequence, Sized

@@ -1,7 +1,5 @@
 """Count the tokens of a generation job's answers as they arrive, for its progress line."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Tell a publisher's core which keys are its own machines (``protocol/reputation.md``)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Check a job against its project's description: who may publish, and what a job may ask for."""
 
-from __future__ import annotations
-
 import trio
 
 from p2pfleet.core.errors import P2pfleetError, suggest, usage_error

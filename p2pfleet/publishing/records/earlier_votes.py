@@ -1,7 +1,5 @@
 """The publisher's record of the votes behind a copy of an earlier key's job."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import msgspec

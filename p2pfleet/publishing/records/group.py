@@ -1,7 +1,5 @@
 """A job as its user sees it: its parts and their retries, with one numbering of the items."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path

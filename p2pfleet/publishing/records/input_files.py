@@ -1,7 +1,5 @@
 """Expand input arguments (files, folders and glob patterns) into a list of files."""
 
-from __future__ import annotations
-
 import glob
 import os
 import re

@@ -3,8 +3,6 @@
 The command line and the Python API both call :func:`request_from` with Python values.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 import time

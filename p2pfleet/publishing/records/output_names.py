@@ -1,7 +1,5 @@
 """Name and recognise the files and folders that hold results."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from pathlib import Path

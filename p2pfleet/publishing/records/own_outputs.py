@@ -1,7 +1,5 @@
 """Keep the files that p2pfleet has written from being read as more rows of their own input."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Sequence

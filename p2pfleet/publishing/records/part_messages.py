@@ -1,7 +1,5 @@
 """Describe a task's parts to the node, and build and parse their names."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated
 

@@ -4,8 +4,6 @@ An interrupted job is found again by such a hash, so none of them may change. A 
 later counts only if it is given.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The file ``submitted/ID.parts``: the jobs and row indexes that make up a task's table."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path

@@ -3,8 +3,6 @@
 An invitation is signed and stored, so a page is a name under ``.invalid``, which never resolves.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from textwrap import wrap

@@ -1,7 +1,5 @@
 """Validate, select and look up publishers' job records in the DHT."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from p2pfleet.core.errors import Accept, Malformed

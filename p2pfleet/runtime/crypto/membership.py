@@ -1,7 +1,5 @@
 """Sign and verify the member lists and invitations of a closed network."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 from collections.abc import Iterable, Sequence

@@ -7,8 +7,6 @@ memory. In a private job each volunteer gets the keys of its units, and in a clo
 each member gets the secret.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress

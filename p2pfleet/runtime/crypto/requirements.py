@@ -1,7 +1,5 @@
 """Sign and verify the requirements that a network's owner sets."""
 
-from __future__ import annotations
-
 import msgspec
 
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError, usage_error

@@ -1,7 +1,5 @@
 """Decide during the handshake whether a peer may connect to a closed network."""
 
-from __future__ import annotations
-
 import logging
 from collections import OrderedDict
 from collections.abc import Sequence

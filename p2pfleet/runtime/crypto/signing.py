@@ -4,8 +4,6 @@ A signature covers a unique domain prefix and the bytes as sent. Verification al
 body names its signer.
 """
 
-from __future__ import annotations
-
 import hmac
 from typing import Any
 

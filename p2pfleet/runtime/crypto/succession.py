@@ -1,7 +1,5 @@
 """Verify the key changes in a network file."""
 
-from __future__ import annotations
-
 from p2pfleet.core.errors import ExitCode, Malformed, P2pfleetError
 from p2pfleet.core.model.network import NetworkFile
 from p2pfleet.core.state.peers.succession import chain_fault, owner_after

@@ -5,8 +5,6 @@ for which ``(a + k) * B`` fits the network, and the key is ``a + k`` (``protocol
 key has no seed, so the signature of RFC 8032 is assembled from libsodium's group operations.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 

@@ -3,8 +3,6 @@
 A peer request, a thread switch or a disk sync costs the same for one small output as for sixty.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import deque
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence

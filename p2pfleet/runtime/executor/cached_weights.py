@@ -3,8 +3,6 @@
 See ``protocol/weights.md``. The model is treated as opaque bytes but for its trailer.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress

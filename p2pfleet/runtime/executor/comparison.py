@@ -4,8 +4,6 @@ This module measures the differences and ``core/rules/comparison.py`` judges the
 relative to the candidate, so all endorsers use the same reference; the comparison is not symmetric.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Download blobs into the packs, and pin them for their job."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from functools import partial

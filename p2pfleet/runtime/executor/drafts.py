@@ -4,8 +4,6 @@ A draft is an answer, and travels in a frame, which any peer may have. So it is 
 with the unit's key, or in a job without keys with one that follows from the unit's input.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final

@@ -5,8 +5,6 @@ outputs are durable before they are reported. An unexpected exception fails the 
 the node.
 """
 
-from __future__ import annotations
-
 import logging
 import traceback
 from collections.abc import Callable, Iterable, Sequence

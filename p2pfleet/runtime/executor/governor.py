@@ -9,8 +9,6 @@ The period is half a second. A one percent share still gets five milliseconds, m
 tick; the signals and wake-ups cost nothing measurable; and no rest looks like a hung child.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The native GPUs of a machine, which all its projects share. Each has at most one child."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Hashable

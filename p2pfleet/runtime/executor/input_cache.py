@@ -1,7 +1,5 @@
 """Download inputs from the publisher once, and keep the latest ones for other voters."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import OrderedDict, deque

@@ -4,8 +4,6 @@ The core chooses whom to ask (``core/state/node/input_routes.py``). This module 
 peer can delay a unit (``protocol/inputs.md``).
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import Counter, defaultdict

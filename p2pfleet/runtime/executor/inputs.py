@@ -5,8 +5,6 @@ ones in batches. A volunteer gets only those that it has claimed (``input_search
 that audits keeps whole packs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 
 import trio

@@ -1,7 +1,5 @@
 """Screen the stored outputs of an own job, and compare items and rows with executions here."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress

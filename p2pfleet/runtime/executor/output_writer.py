@@ -3,8 +3,6 @@
 Small outputs submitted together form one pack and share one disk sync.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Container, Mapping, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ Each call reads whole outputs in one thread of a small pool, and stops between t
 job is closed.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 import threading

@@ -1,7 +1,5 @@
 """Cut single rows out of an item's input and output, so that they can be executed alone."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 import numpy as np

@@ -1,7 +1,5 @@
 """Run units on any back end. Each item of a batch has its own result or failure."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Check output bundles against the signature of an own job's model, without executing it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

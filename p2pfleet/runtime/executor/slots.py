@@ -4,8 +4,6 @@
 children only when that pays for loading its model again.
 """
 
-from __future__ import annotations
-
 import math
 import operator
 from collections.abc import AsyncIterator, Callable, Collection

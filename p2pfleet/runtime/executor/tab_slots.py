@@ -4,8 +4,6 @@ Loading a model takes a tab seconds, so a job gets a tab for a *turn* of many ca
 frozen in the middle of a unit, so a pause ends its child.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext

@@ -4,8 +4,6 @@ A node derives the keys of its own jobs, and those of a closed project's from th
 tables. In a private job it waits for the publisher to send them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Protocol

@@ -4,8 +4,6 @@ The core is not involved: there is no claim, vote or change of reputation. The r
 pauses and the CPU share, since the owner asked for it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable
 from typing import Any

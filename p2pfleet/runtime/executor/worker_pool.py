@@ -6,8 +6,6 @@ while, and serves the same publisher's next job with the same model. On an offli
 until a job needs another child.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Container, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext

@@ -1,7 +1,5 @@
 """Decide when a node keeps its machine awake."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import NamedTuple

@@ -5,8 +5,6 @@ millisecond and is made at most once per loop iteration. Children are frozen or 
 before the core releases its claims, so stopping never waits for the disk.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import deque

@@ -4,8 +4,6 @@ Frames and the energy ledger do not show an execution that was killed. A scenari
 measure lost work. Only nodes with ``slow_s`` keep it, since they add few lines a second.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

@@ -5,8 +5,6 @@ starts after an idle spell. Each is one durable write, so a crash loses only the
 last sample. Metering errors never stop a unit.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

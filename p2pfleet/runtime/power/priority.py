@@ -1,7 +1,5 @@
 """Say how a volunteer gives way to other programs, for its log, ``status`` and ``doctor``."""
 
-from __future__ import annotations
-
 from p2pfleet.core.model.energy import Preferences
 from p2pfleet.ports.replies.node import PriorityView
 from p2pfleet.system.linux.cpu_groups import cpu_standing

@@ -1,7 +1,5 @@
 """Describe a telemetry source for the owner: its values, their ages and their use by the policy."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

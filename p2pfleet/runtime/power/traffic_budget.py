@@ -12,8 +12,6 @@ With ``wifi_only``, a mobile network allows no traffic at all. Peers would other
 move between addresses.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

@@ -1,7 +1,5 @@
 """Say why a node computes nothing."""
 
-from __future__ import annotations
-
 from p2pfleet.core.model.ids import PeerId
 from p2pfleet.core.state.node.job_registry import JOBS_A_PUBLISHER, JOBS_MAX
 from p2pfleet.core.state.node.node import Node

@@ -1,7 +1,5 @@
 """Describe jobs: their terms, their progress, and why they wait."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import cast
 

@@ -1,7 +1,5 @@
 """Describe the machine's sandbox, and the decision of its energy policy."""
 
-from __future__ import annotations
-
 import msgspec
 
 from p2pfleet.ports.replies.energy import DecisionView

@@ -1,7 +1,5 @@
 """Describe peers, their reputations and their bans."""
 
-from __future__ import annotations
-
 from p2pfleet.core.model.ids import JobId, PeerId, peer_text
 from p2pfleet.core.model.record import family
 from p2pfleet.core.rules.reputation import CAUGHT, DIFFERED, is_trusted, on_probation, score

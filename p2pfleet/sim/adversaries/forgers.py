@@ -4,8 +4,6 @@ None of them executes anything. They read the publisher's view of the units (fra
 and stop using a key once it is excluded.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice

@@ -1,7 +1,5 @@
 """Adversaries that run the real core, and alter its messages or send further ones."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -3,8 +3,6 @@
 ``rate`` and ``after_ms`` are the keys of the adversary's kind of machine in the scenario.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

@@ -1,7 +1,5 @@
 """Check the error bound that a job prints against the true number of wrong settled results."""
 
-from __future__ import annotations
-
 import msgspec
 
 from p2pfleet.core import effects as ef

@@ -1,7 +1,5 @@
 """The base class of checkers, and the violations that they report."""
 
-from __future__ import annotations
-
 import msgspec
 
 from p2pfleet.core.model.ids import JobId

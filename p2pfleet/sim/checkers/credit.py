@@ -4,8 +4,6 @@ A unit's earners are recomputed from the certificate, frames and reputation move
 when it is credited, independently of the publisher's credit accounts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from p2pfleet.core import effects as ef

@@ -5,8 +5,6 @@ for a while must remain on another machine, unless more than ``DEATHS`` of its h
 about the same time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from p2pfleet.core import effects as ef

@@ -1,7 +1,5 @@
 """Check that data is durable before it is announced, and that a restored core matches its disk."""
 
-from __future__ import annotations
-
 from p2pfleet.core import effects as ef
 from p2pfleet.core.state.voting.units import PRUNED
 from p2pfleet.core.wire.messages import Deliver

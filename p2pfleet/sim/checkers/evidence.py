@@ -1,7 +1,5 @@
 """Check that every node gets a proof against each equivocator, and none against honest peers."""
 
-from __future__ import annotations
-
 from p2pfleet.core import effects as ef
 from p2pfleet.core.model.ids import FrameHash, PeerId
 from p2pfleet.core.rules.evidence import fault

@@ -4,8 +4,6 @@ The units that a step touched are checked at once. A full recount takes time pro
 job, so it runs on every 128th step of a machine and at the end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from p2pfleet.core import effects as ef

@@ -3,8 +3,6 @@
 If the publisher is dishonest, the only requirement is that the volunteers drop its job.
 """
 
-from __future__ import annotations
-
 from p2pfleet.core.model.ids import JobId
 from p2pfleet.sim.checkers.checker import Checker
 

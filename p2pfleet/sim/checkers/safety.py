@@ -1,7 +1,5 @@
 """Check safety: a settled result is correct, never changes, and has a valid certificate."""
 
-from __future__ import annotations
-
 from p2pfleet.core import effects as ef
 from p2pfleet.core.errors import Malformed
 from p2pfleet.core.model.ids import Digest, JobId

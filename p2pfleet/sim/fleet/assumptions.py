@@ -4,8 +4,6 @@ An assumption is a :class:`Figure`: a value, a plausible range and a source. The
 even if it is only "assumption".
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A region's daily profile of cheap hours, sunshine and temperature, repeated all week."""
 
-from __future__ import annotations
-
 import msgspec
 import numpy as np
 import numpy.typing as npt

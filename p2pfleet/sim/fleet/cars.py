@@ -5,8 +5,6 @@ run from a Saturday to the Sunday of the next week; the first two are a warm-up 
 Every car is at home at midnight.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Any
 

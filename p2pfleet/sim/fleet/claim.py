@@ -4,8 +4,6 @@ The claim assumes 100 million vehicles at one kilowatt each. This module compute
 require, and what 7.2 million of today's cars provide. It does not rule out future fleets.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from p2pfleet.sim.fleet.assumptions import Assumptions

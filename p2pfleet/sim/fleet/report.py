@@ -1,7 +1,5 @@
 """Format the fleet model's results as JSON and as text."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -7,8 +7,6 @@ tariff hours, the daily temperature swing, solar heating of the cabin, household
 policy are not varied.
 """
 
-from __future__ import annotations
-
 import msgspec
 import numpy as np
 

@@ -5,8 +5,6 @@ the differences, and ``tests/sim/test_fleet_policy.py`` measures them. Each step
 arrivals and plugging in, the policy, and then energy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import floor
 from typing import Any, NamedTuple

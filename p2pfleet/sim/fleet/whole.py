@@ -4,8 +4,6 @@ Each block is sampled from the seed, its zone and its number, so the result does
 size or processing order.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any

@@ -6,8 +6,6 @@ completes with probability exp(-r u), and one completion takes (exp(r u) - 1) / 
 including the failed attempts.
 """
 
-from __future__ import annotations
-
 import msgspec
 import numpy as np
 import numpy.typing as npt

@@ -1,7 +1,5 @@
 """A machine on a home line: its blobs cross that line, and all its work shares its cores."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The search for a unit's input: volunteers first, then the publisher (``protocol/inputs.md``)."""
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, field

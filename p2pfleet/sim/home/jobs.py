@@ -1,7 +1,5 @@
 """Cut a workload into jobs with the product's default terms, and into blobs of the real sizes."""
 
-from __future__ import annotations
-
 import hashlib
 import math
 from bisect import bisect_left

@@ -1,7 +1,5 @@
 """The speed-up that a run's hardware allows, and where the rest of it goes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from p2pfleet.sim.home.computer import Computer

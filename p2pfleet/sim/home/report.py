@@ -1,7 +1,5 @@
 """The tables and the legend that ``p2pfleet sim --home`` prints."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Run a workload from the command to its last settled row, and measure it."""
 
-from __future__ import annotations
-
 import math
 import random
 import time

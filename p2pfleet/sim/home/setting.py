@@ -1,7 +1,5 @@
 """The inputs of a run on home lines: a job's measured costs, and the machines that it meets."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from typing import Annotated, Final, Literal

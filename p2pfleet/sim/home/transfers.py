@@ -5,8 +5,6 @@ from those that are still downloading it, and a source offers each piece once be
 (super-seeding). A source serves a limited number of transfers, and each ends with its connection.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

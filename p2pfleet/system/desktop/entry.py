@@ -1,7 +1,5 @@
 """Write and read the files of freedesktop.org's Desktop Entry Specification."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

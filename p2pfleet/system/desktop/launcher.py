@@ -1,7 +1,5 @@
 """Add p2pfleet to the user's applications: a desktop entry, a Start menu shortcut, or an app."""
 
-from __future__ import annotations
-
 import plistlib
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Show a desktop notification. Its texts travel as arguments or variables, never in a script."""
 
-from __future__ import annotations
-
 import html
 import os
 import subprocess

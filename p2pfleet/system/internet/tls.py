@@ -4,8 +4,6 @@ Python's own default is not enough: python.org's build for macOS has no roots, a
 a root only when its own verifier needs it. Connections between nodes use no certificate authority.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 import sys

@@ -5,8 +5,6 @@ each, and only then among processes. A process in cron's group therefore gets as
 login session, whatever its priority. This module only reads: those groups hold others' processes.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path, PurePosixPath
 from typing import Final, Literal

@@ -5,8 +5,6 @@ to the account, so it affects all of that user's services. If the manager starts
 folder is still locked, it finds none of them, and does not look again at the login.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Recognise a home folder that only its user's login makes readable."""
 
-from __future__ import annotations
-
 import os
 import struct
 import sys

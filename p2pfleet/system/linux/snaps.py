@@ -1,7 +1,5 @@
 """Recognise a browser that is a snap, as Ubuntu's Chromium is, and say what it may do."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

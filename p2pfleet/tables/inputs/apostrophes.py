@@ -3,8 +3,6 @@
 A formula behind apostrophes of its own gets one more, so removing one always gives the text.
 """
 
-from __future__ import annotations
-
 import pyarrow as pa
 import pyarrow.compute as pc
 

@@ -6,8 +6,6 @@ is internal, and the file exists only while a job is being published. A node in 
 process reads bundles that are in memory anyway from there, and the file only names them.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager

@@ -4,8 +4,6 @@ Numbers are converted to the model's type where they fit (``casting``). Byte ord
 and nonzero bools are normalized.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import lru_cache
 from math import prod

@@ -3,8 +3,6 @@
 Floats may be rounded, but must not overflow. Integers and booleans must keep their exact value.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import numpy as np

@@ -5,8 +5,6 @@ adds columns, so :func:`distributed` moves each column's entry into the metadata
 and :func:`collected` makes the documents again from the fields that reach the output.
 """
 
-from __future__ import annotations
-
 import ast
 import json
 import re

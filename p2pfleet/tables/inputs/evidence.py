@@ -1,7 +1,5 @@
 """Recognise a results file of p2pfleet by the evidence beside it, which is not verified here."""
 
-from __future__ import annotations
-
 import zipfile
 from contextlib import suppress
 from pathlib import Path

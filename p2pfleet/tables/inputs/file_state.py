@@ -1,7 +1,5 @@
 """Notice that an input file changes, and keep reading its earlier content."""
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

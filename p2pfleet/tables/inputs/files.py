@@ -5,8 +5,6 @@ Each header is checked against the file size and the model's signature before me
 and only the requested rows of numeric data are read.
 """
 
-from __future__ import annotations
-
 import os
 import zipfile
 from collections.abc import Iterator

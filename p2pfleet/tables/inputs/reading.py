@@ -1,7 +1,5 @@
 """Shared code of the input readers: size checks before allocation, and reading by rows."""
 
-from __future__ import annotations
-
 import os
 import stat
 import struct

@@ -4,8 +4,6 @@ The safetensors package is not used: it maps files into memory, so truncating on
 node, and it can only write what fits in memory.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable, Collection, Iterable, Mapping
 from math import prod

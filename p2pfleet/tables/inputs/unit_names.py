@@ -1,7 +1,5 @@
 """The names of a job's units, stored as runs so that a million regular names take no room."""
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence

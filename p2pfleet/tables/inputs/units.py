@@ -12,8 +12,6 @@ Splitting axis A into pieces of size S treats each model input as follows:
 Any other case is an error.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache

@@ -9,8 +9,6 @@ rows are in ``failed.row``, ``failed.error`` and ``failed.<column>``. The result
 every row instead, with NaN and an ``error`` for those that failed.
 """
 
-from __future__ import annotations
-
 import zipfile
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing

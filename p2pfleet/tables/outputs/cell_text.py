@@ -1,7 +1,5 @@
 """Turn Arrow columns into text: JSON, plain text, and cells that are safe in a spreadsheet."""
 
-from __future__ import annotations
-
 import re
 from base64 import b64encode
 from decimal import Decimal

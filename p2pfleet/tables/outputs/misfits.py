@@ -1,7 +1,5 @@
 """Find the units whose output does not have the rows that their input calls for."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 

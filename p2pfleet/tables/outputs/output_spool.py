@@ -4,8 +4,6 @@ Items arrive in any order, but are written output by output, or in the order of 
 Memory holds each item's shape, and the rows that were asked for.
 """
 
-from __future__ import annotations
-
 import tempfile
 from array import array
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Write pandas' periods as text, without pandas. Arrow stores the month 2020-01 as 600."""
 
-from __future__ import annotations
-
 import re
 
 import numpy as np

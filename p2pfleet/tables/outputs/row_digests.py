@@ -4,8 +4,6 @@
 file is intact; the shorter tags of the rows say where it is not.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import struct

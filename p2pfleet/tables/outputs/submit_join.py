@@ -6,8 +6,6 @@ be split and items have several rows, the results have the outputs' rows and non
 columns. So do the items of array files. An item without a result still has a row, with its error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 
 import numpy as np

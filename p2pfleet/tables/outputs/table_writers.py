@@ -1,7 +1,5 @@
 """Write joined results as a table: Parquet, CSV, TSV, JSON Lines, or Arrow in memory."""
 
-from __future__ import annotations
-
 import codecs
 import csv
 import io

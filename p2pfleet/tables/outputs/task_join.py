@@ -1,7 +1,5 @@
 """Join a task's outputs to the rows of its input, and let the task make columns of them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from itertools import repeat

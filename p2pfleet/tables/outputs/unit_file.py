@@ -10,8 +10,6 @@ C order. Its name is the tensor's, percent-encoded except for letters, digits an
 (``a/b:0`` becomes ``a%2Fb%3A0.npy``), so that it cannot be mistaken for a path.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -3,8 +3,6 @@
 Both follow transformers' pipeline, except at the edges between windows, where that cuts names.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_left
 from collections import Counter

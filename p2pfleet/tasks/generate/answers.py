@@ -4,8 +4,6 @@ The row index of a generation job holds its tokenizer, so results need neither t
 nor the network.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from bisect import bisect_left

@@ -1,7 +1,5 @@
 """Write a cell for a prompt as its user knows it, whatever table or list it comes from."""
 
-from __future__ import annotations
-
 import json
 from contextlib import suppress
 from datetime import timedelta

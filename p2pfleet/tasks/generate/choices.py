@@ -1,7 +1,5 @@
 """Read choices from an option's text, a file, or Python values."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Give each field of a schema a column of its type."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple

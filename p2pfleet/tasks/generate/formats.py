@@ -1,7 +1,5 @@
 """The form that answers must have: read a schema or choices, describe it, and check an answer."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

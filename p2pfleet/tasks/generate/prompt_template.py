@@ -1,7 +1,5 @@
 """Make each row's prompt from a text with the names of columns in braces."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Read prompts: texts, lists of messages, and the requests of an OpenAI batch file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial

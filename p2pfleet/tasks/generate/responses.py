@@ -1,7 +1,5 @@
 """The bodies of OpenAI's responses: chat completions, text completions and ``/v1/responses``."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Prepare texts for an encoder-decoder model: its languages, first tokens, rules and limits."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from difflib import get_close_matches

@@ -1,7 +1,5 @@
 """Compare the generation settings that a model publishes with what the job does."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any
 

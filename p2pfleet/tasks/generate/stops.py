@@ -4,8 +4,6 @@ A sequence only saves work: the publisher cuts the text, however the model spell
 spelling may be missing, but each one must contain its string wherever it occurs.
 """
 
-from __future__ import annotations
-
 import re
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence

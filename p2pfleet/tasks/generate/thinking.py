@@ -1,7 +1,5 @@
 """Find out how a chat template lets its model think, and decide it for each prompt."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

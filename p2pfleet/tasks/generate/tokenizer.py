@@ -1,7 +1,5 @@
 """Turn conversations into the tokens of a language model, and read its limits."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Sequence

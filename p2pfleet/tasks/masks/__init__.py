@@ -4,8 +4,6 @@
 tokens of the ``vocabulary``. Volunteers only look up the table (``protocol/generation.md``).
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import zlib

@@ -1,7 +1,5 @@
 """Turn what a mask let the model write into the value that it stands for."""
 
-from __future__ import annotations
-
 from functools import cache, cached_property, lru_cache
 from typing import Any
 

@@ -5,8 +5,6 @@ Standard input has the expression. Standard output has 256 little-endian int16 f
 the first: the next state or -1. Byte 0, which JSON never has, leads on where a match is complete.
 """
 
-from __future__ import annotations
-
 import struct
 import sys
 

@@ -1,7 +1,5 @@
 """Read the patterns of JSON Schema and of pydantic with Python's ``re``."""
 
-from __future__ import annotations
-
 import re
 import sys
 import warnings

@@ -1,7 +1,5 @@
 """Choose the token that a mask forces in each state from which only one text can follow."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import cache
 

@@ -1,7 +1,5 @@
 """Expand a normalized schema into its alternatives, which have no ``allOf`` or union at the top."""
 
-from __future__ import annotations
-
 import json
 from collections import defaultdict
 from collections.abc import Sequence

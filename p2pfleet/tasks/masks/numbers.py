@@ -1,7 +1,5 @@
 """Regular expressions for the JSON numbers in a range."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator, Mapping
 from decimal import Decimal

@@ -4,8 +4,6 @@
 expression, with ``strings`` and ``numbers``. ``reading`` turns a match into the schema's value.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping
 from contextlib import suppress

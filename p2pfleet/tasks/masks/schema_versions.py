@@ -3,8 +3,6 @@
 References are written out, so validation has nothing to look up or fetch.
 """
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """The texts that count as a choice, and the tokens that end one."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Sequence

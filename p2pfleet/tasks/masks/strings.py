@@ -1,7 +1,5 @@
 """Regular expressions for JSON strings: free, counted, of a format, or matching a pattern."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """Build a mask's table: an automaton over classes of tokens that behave alike in every state."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Collection, Sequence

@@ -4,8 +4,6 @@ outlines-core has a translation too, but it ignores numeric bounds and unknown k
 patterns without regard to JSON's escapes.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple

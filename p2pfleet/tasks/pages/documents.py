@@ -1,7 +1,5 @@
 """Recognise files that have pages, name a page, and read the option that selects some."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Give a model the pages of documents: their texts, or their pixels."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from dataclasses import replace

@@ -8,8 +8,6 @@ numbers, of which the first counts the bytes that follow: the text in UTF-8, or 
 PDFium leaves out whatever it cannot draw or read, and reports nothing. So this asks it.
 """
 
-from __future__ import annotations
-
 import ctypes
 import json
 import re

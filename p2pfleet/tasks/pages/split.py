@@ -1,7 +1,5 @@
 """Give each page of a PDF or TIFF file a row of its own."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator

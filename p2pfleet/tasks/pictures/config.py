@@ -1,7 +1,5 @@
 """Read how a model wants its pictures from ``preprocessor_config.json`` or timm's configuration."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """Decode, scale and crop pictures. They travel as uint8, and the graph normalises them."""
 
-from __future__ import annotations
-
 import contextvars
 import os
 import threading

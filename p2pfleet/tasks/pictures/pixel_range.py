@@ -4,8 +4,6 @@ Cameras store 10, 12 or 14 bits in 16, and files rarely say so. One range for al
 type keeps their brightness comparable; scaling each by its own range would not.
 """
 
-from __future__ import annotations
-
 import math
 from decimal import ROUND_CEILING, Context
 from typing import Literal

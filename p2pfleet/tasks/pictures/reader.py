@@ -1,7 +1,5 @@
 """Load a picture upright and with all its bits, through Pillow or an optional package."""
 
-from __future__ import annotations
-
 import io
 import os
 import re

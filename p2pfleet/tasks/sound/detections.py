@@ -1,7 +1,5 @@
 """Turn the scores or the vector of each window into rows of results."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Collect the remarks and gaps that the reader finds in a recording."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import Enum
 from typing import NamedTuple

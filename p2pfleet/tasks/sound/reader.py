@@ -1,7 +1,5 @@
 """Stream a recording as mono samples at one rate, with silence in place of damaged parts."""
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

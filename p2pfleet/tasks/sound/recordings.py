@@ -1,7 +1,5 @@
 """Account for the seconds of each recording, and name those that somebody should listen to."""
 
-from __future__ import annotations
-
 import csv
 import io
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Apply a model's chat template, which is a stranger's program, in a process with limits."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Cut documents into chunks that fit the model, and give each chunk a row with its offsets."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Read how a model's own libraries tokenise its texts."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

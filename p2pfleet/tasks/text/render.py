@@ -5,8 +5,6 @@ input has a JSON line of settings and then one for each conversation. Standard o
 line for each conversation: its text, or ``{"error": ...}``. ``{"fatal": ...}`` ends it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """Fit a linear head on an encoder's vectors, and test it on rows that it has not seen."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Read each row's label, and refuse labels from which nothing can be learnt."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Sequence

@@ -6,8 +6,6 @@ judges those, and ``timeline`` merges them into rows. ``sound.recordings`` sums 
 ``subtitles`` turns them into files.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from textwrap import shorten
 from typing import Any

@@ -5,8 +5,6 @@ cues end, as a typesetter chooses where lines end. Times are whole milliseconds,
 cannot break a limit.
 """
 
-from __future__ import annotations
-
 import unicodedata
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Compute Whisper's log-mel features on the publisher: they are smaller than the samples."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Read a window's output as passes, and each pass as segments of tokens."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import groupby, pairwise
 from typing import Any, NamedTuple

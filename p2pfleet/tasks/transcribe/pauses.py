@@ -1,7 +1,5 @@
 """Find the speech in a recording with Silero VAD, and cut it into windows at its pauses."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from pathlib import Path

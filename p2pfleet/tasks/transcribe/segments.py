@@ -1,7 +1,5 @@
 """Turn the output for each window into rows, and set aside text that is no speech."""
 
-from __future__ import annotations
-
 import base64
 import zlib
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Write a SubRip or WebVTT file for each recording."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Merge the segments of a window's passes, so that all its speech has a text or a flag."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 

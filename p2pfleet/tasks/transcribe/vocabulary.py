@@ -1,7 +1,5 @@
 """Turn the user's names and terms into Whisper's prompt, and recognise their echo."""
 
-from __future__ import annotations
-
 import os
 import re
 import unicodedata

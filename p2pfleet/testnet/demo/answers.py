@@ -1,7 +1,5 @@
 """Compare the demo's results with local onnxruntime outputs and with the labels."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

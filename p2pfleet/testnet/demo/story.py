@@ -1,7 +1,5 @@
 """The demo's machines and mishaps. Each line of its story reports what a node has answered."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from typing import Final, NamedTuple

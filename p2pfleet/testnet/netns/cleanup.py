@@ -4,8 +4,6 @@ A process is recognized by its namespace or by an environment variable that name
 Children inherit both by default.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

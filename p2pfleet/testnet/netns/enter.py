@@ -4,8 +4,6 @@ This is a script, not a hook between fork and exec, because the parent may have 
 every process started, so it imports nothing from p2pfleet.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

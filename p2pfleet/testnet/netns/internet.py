@@ -11,8 +11,6 @@
 The supervisor removes all namespaces and their processes when the block ends or this process dies.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import subprocess

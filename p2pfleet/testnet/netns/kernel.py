@@ -4,8 +4,6 @@ Nothing can leak: a namespace is anonymous and lives only while it has a descrip
 and a TUN device lives only as long as its descriptor.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import socket

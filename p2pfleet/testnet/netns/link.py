@@ -1,7 +1,5 @@
 """One direction of a link: decide whether and when each packet is delivered."""
 
-from __future__ import annotations
-
 import random
 
 from p2pfleet.testnet.netns.link_conditions import MTU_FOUL, LinkConditions

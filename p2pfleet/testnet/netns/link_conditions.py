@@ -1,7 +1,5 @@
 """The latency, packet loss and bandwidth of a link."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -5,8 +5,6 @@ port-dependent filtering; RFC 4787). *symmetric* picks a random port for each co
 silently drop unsolicited inbound packets.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Requests to the supervisor and its replies, one JSON document per datagram."""
 
-from __future__ import annotations
-
 import msgspec
 
 from p2pfleet.testnet.netns.link_conditions import LinkConditions

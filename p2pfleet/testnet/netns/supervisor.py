@@ -4,8 +4,6 @@ It is started with one end of a socket. When the other end closes, even because 
 killed, it kills every process in the hosts and exits, which frees the namespaces and devices.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -1,7 +1,5 @@
 """Start and stop the supervisor process, and send it requests."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -5,8 +5,6 @@ exact address within a *segment*. Segment 0 is public; each other one is a route
 with that router as its default route. Multicast and broadcast stay within one *lan*.
 """
 
-from __future__ import annotations
-
 import heapq
 import random
 import struct

@@ -1,7 +1,5 @@
 """Stop a scenario's publisher, and start it again when the volunteers have certified every unit."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 

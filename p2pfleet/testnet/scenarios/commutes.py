@@ -4,8 +4,6 @@ A car's node moves by its own script. The emulator does what the world would: it
 car's packets without notice, and gives it other addresses when it returns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 import msgspec

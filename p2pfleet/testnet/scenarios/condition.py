@@ -1,7 +1,5 @@
 """The result of checking one condition of a scenario."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -1,7 +1,5 @@
 """Measure the work that the cars' departures wasted, and check that the cars did the job."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Inject a scenario's faults during its job, and check its timed expectations."""
 
-from __future__ import annotations
-
 import heapq
 import random
 import signal

@@ -1,7 +1,5 @@
 """The node groups, links and events of a scenario for real processes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Annotated, Literal
 

@@ -1,7 +1,5 @@
 """Build a scenario's hosts and links: one host per node and one for the publisher."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

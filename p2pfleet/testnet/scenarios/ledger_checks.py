@@ -1,7 +1,5 @@
 """Check a scenario's job in the publisher's store after all processes exit."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from contextlib import closing
 

@@ -5,8 +5,6 @@ side certified are then tracked: equal answers must merge, and a unit with confl
 be reopened and settle on one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Compute reference outputs with plain onnxruntime in this process."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The page's routes. Every response is prepared once, and the node is asked at a bounded rate."""
 
-from __future__ import annotations
-
 import gzip
 import logging
 import math

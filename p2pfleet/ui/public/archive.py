@@ -4,8 +4,6 @@
 beside those. The wheel has them under ``p2pfleet/_data/``.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import io

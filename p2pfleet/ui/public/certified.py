@@ -1,7 +1,5 @@
 """Serve port 80 for the certificate authority, and renew the page's certificate meanwhile."""
 
-from __future__ import annotations
-
 import logging
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Serve the page beside a running node, from a child process."""
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import threading

@@ -5,8 +5,6 @@ zsh, fish or PowerShell interprets inside double quotes. Standard input stays th
 ``join`` asks for consent, and nothing that was downloaded runs before its hash is checked.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

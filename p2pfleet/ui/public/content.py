@@ -1,7 +1,5 @@
 """Read what the page shows: the project's description, and the node's public figures."""
 
-from __future__ import annotations
-
 import logging
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Write the page as static files for any web host."""
 
-from __future__ import annotations
-
 import os
 import re
 import time

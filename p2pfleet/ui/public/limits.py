@@ -1,7 +1,5 @@
 """Tell the page's clients apart, and limit their rates in all and for each site."""
 
-from __future__ import annotations
-
 import functools
 import ipaddress
 import time

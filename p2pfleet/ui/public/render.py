@@ -1,7 +1,5 @@
 """Render the page as one HTML file, so that a visit is one request."""
 
-from __future__ import annotations
-
 import base64
 import functools
 import hashlib

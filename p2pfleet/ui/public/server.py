@@ -1,7 +1,5 @@
 """Accept the page's connections, within limits on their number, rate and duration."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os

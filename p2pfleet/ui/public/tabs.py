@@ -3,8 +3,6 @@
 The node limits the time and the bytes of each connection, and checks the origin of a tab.
 """
 
-from __future__ import annotations
-
 import math
 from contextlib import suppress
 from pathlib import Path

@@ -3,8 +3,6 @@
 A peer that cannot be reached this way is served by libp2p streams for a while.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 from collections import Counter, OrderedDict

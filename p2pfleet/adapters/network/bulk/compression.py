@@ -3,8 +3,6 @@
 Everything here computes, so call it in a thread.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from p2pfleet.adapters.network.streams import PREFIX_BYTES, frame

@@ -1,7 +1,5 @@
 """Decide from which peers to ask for compressed transfers."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from typing import Any
 

@@ -3,8 +3,6 @@
 A stream carries any number of sequential requests, each with one reply.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from typing import Any

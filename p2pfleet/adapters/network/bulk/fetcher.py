@@ -1,7 +1,5 @@
 """Fetch blobs from peers; implements the ``Bulk`` port."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections import Counter, OrderedDict

@@ -1,7 +1,5 @@
 """Track partly downloaded blobs, so that their pieces can be served to other peers."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import trio

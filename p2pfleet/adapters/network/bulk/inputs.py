@@ -1,7 +1,5 @@
 """Client and server of the inputs protocol; implements the port ``InputPeers``."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial

@@ -4,8 +4,6 @@ Each piece belongs to one of them by rendezvous hashing. That one takes it from 
 others take it from there. A node that falls behind a minimum rate takes any piece from the host.
 """
 
-from __future__ import annotations
-
 import hashlib
 from bisect import bisect_right
 

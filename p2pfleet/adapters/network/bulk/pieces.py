@@ -5,8 +5,6 @@ piece is also requested from another source, and the first copy wins. Sources th
 downloading serve pieces too.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from collections import deque

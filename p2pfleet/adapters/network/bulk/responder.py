@@ -1,7 +1,5 @@
 """Answer blob requests, independently of the transport."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

@@ -4,8 +4,6 @@ Inside TLS, a connection first presents its ticket (see ``tickets``), then sends
 blob stream. Pipelined requests are answered together, in order. Idle connections use no thread.
 """
 
-from __future__ import annotations
-
 import logging
 import socket
 from collections import Counter, defaultdict

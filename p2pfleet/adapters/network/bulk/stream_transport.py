@@ -6,8 +6,6 @@ A :class:`BlobRequest` is answered by a :class:`BlobHeader` and the raw bytes of
 requests, since opening one costs as much as thousands of bytes.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress

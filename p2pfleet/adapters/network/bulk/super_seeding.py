@@ -5,8 +5,6 @@ them. A piece is offered again only to a peer that has waited one second per exi
 cooperative load balancing, not a defence: a plain request is always answered.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 

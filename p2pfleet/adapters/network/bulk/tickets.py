@@ -4,8 +4,6 @@ A ticket is issued over the authenticated libp2p connection. The client signs it
 server's certificate, using the identity it was issued to, so a stolen ticket is useless.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 from collections import OrderedDict

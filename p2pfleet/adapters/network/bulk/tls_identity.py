@@ -4,8 +4,6 @@ The certificate key is generated on every start. As in libp2p's TLS specificatio
 holds the identity's public key and its signature over the certificate key.
 """
 
-from __future__ import annotations
-
 import datetime
 import hashlib
 import ssl

@@ -8,8 +8,6 @@ TLS works on memory buffers: on the socket, each 16 KiB record would cost one sy
 and two to read.
 """
 
-from __future__ import annotations
-
 import selectors
 import socket
 import ssl

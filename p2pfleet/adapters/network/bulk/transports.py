@@ -1,7 +1,5 @@
 """Assemble a node's blob transfer: client and server of both transports."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

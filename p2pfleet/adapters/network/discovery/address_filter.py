@@ -3,8 +3,6 @@
 The rule is specified in ``protocol/transport.md``.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any

@@ -15,8 +15,6 @@ from the ``KEPT`` that this node dialled first. An essential peer replaces any o
 replaced.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import Callable, Iterator, Sequence

@@ -7,8 +7,6 @@ Look-ups are therefore implemented here, and records expire in minutes.
 The DHT also stores publishers' signed job records, which a rule of the core validates first.
 """
 
-from __future__ import annotations
-
 import itertools
 import logging
 import random

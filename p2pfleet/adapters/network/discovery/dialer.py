@@ -30,8 +30,6 @@ A peer's addresses are tried one by one. If it serves a project's page, that por
 since some firewalls let only the web through.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import random

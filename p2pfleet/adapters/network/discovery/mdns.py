@@ -9,8 +9,6 @@ addresses on directly attached subnets are dialled, so an announcement cannot di
 third party. libp2p's own discovery is not used, because it announces the peer id.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import logging
 import secrets

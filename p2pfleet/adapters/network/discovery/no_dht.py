@@ -1,7 +1,5 @@
 """The stand-in for the DHT on a node with ``dht = false``. It asks and answers nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any

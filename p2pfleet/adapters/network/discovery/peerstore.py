@@ -4,8 +4,6 @@ py-libp2p's own accepts up to a thousand addresses per peer from identify, the D
 records. When full, it evicts peers without an address, starting with this node's own key.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import Any

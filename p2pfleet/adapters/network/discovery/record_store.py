@@ -1,7 +1,5 @@
 """Bounded, short-lived storage for other peers' DHT provider records and values."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

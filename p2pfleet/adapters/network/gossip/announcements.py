@@ -29,8 +29,6 @@ milliseconds of CPU, so gossip carries only small, rare announcements. Claims an
 to the participants of their job.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """libp2p's GossipSub, with bounds on what a stranger can make it store, send or compute."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import math

@@ -4,8 +4,6 @@ A site may use free places up to ``max_peers_per_address``. Once the node is ful
 beyond ``SHARE`` goes to callers from sites that hold less. Members of a closed network are exempt.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator, Hashable, Sequence
 from contextlib import asynccontextmanager

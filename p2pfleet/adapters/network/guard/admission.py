@@ -1,7 +1,5 @@
 """Admission control: limits on inbound sockets, handshakes, addresses and peers."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack, nullcontext

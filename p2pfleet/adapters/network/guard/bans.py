@@ -11,8 +11,6 @@ Expiry uses the monotonic clock. Saved bans record their wall-clock start, so se
 can restart a ban but not lengthen it.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import logging
 from collections import OrderedDict, deque

@@ -5,8 +5,6 @@ checks before revealing its own identity. The listener aborts once it reads an i
 a member and has no proof of invitation. It says why, but opens no muxer and no stream.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any

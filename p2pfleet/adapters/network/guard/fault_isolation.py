@@ -5,8 +5,6 @@ can cause it. Every handler and task is wrapped here; refusals are logged at DEB
 and the peer.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 from collections import Counter

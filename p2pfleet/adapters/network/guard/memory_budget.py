@@ -5,8 +5,6 @@ third of a MiB) is not counted. Data from a peer over its share is refused. When
 exceeded, the peer that holds most is disconnected; it may reconnect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 
 from p2pfleet.adapters.network.config import NetworkConfig

@@ -5,8 +5,6 @@ allowance of a few peers. Loopback has no site limit: such a peer already runs o
 a testnet puts a hundred nodes there. Members of a closed network have none either.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Iterator
 from contextlib import contextmanager

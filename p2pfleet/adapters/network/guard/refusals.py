@@ -4,8 +4,6 @@ The reason is the name of a protocol that both sides negotiate.
 A non-member is then sent a more exact cause, and the evidence for it.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Sequence
 from contextlib import suppress

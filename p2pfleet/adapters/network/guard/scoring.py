@@ -10,8 +10,6 @@ globally while it counts towards a ban. Grafting after a prune costs points abov
 honest peers do not reach. Sharing an address costs nothing; addresses have their own limits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ Linux reports a connection's segments and retransmissions (``TCP_INFO``). Elsewh
 estimated from the payload. Sent bytes are counted before they are written.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from typing import Any, Final

@@ -5,8 +5,6 @@ interoperable (Salsa20 with an 8-byte nonce) and its connection object is incomp
 keeps outsiders from the handshake; Noise does the authentication.
 """
 
-from __future__ import annotations
-
 import secrets
 import struct
 from collections.abc import Callable

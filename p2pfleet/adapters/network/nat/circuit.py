@@ -5,8 +5,6 @@ connection through a relay. It is encrypted and multiplexed end to end, so the r
 its bytes or cut it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -3,8 +3,6 @@
 A circuit goes through the same handshake, admission and bans as a direct connection.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 import time

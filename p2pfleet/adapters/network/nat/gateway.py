@@ -5,8 +5,6 @@ whatever its URLs name, and replies are limited in size and time. Routers send X
 well-formed, so only names and texts of elements are read.
 """
 
-from __future__ import annotations
-
 import html
 import http.client
 import io

@@ -7,8 +7,6 @@ py-libp2p's version dials from the listening port, which two nodes could then sh
 and dials any address that the other side names, in rounds of many seconds.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import OrderedDict
 from collections.abc import Callable

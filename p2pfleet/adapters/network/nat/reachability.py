@@ -5,8 +5,6 @@ only, and a router's address is advertised only when two peers agree. py-libp2p'
 the existing connection, whether or not the address can be dialled.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from collections import Counter, OrderedDict

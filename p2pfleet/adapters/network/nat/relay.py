@@ -5,8 +5,6 @@ in number, duration and bytes, and per peer and address. py-libp2p's relay has n
 and checks a circuit's deadline only when data passes.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import Counter, OrderedDict

@@ -1,7 +1,5 @@
 """Coordinate NAT traversal, for this node and for peers that cannot be dialled."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any

@@ -4,8 +4,6 @@ py-libp2p's manager is not used: its mappings never expire, so a power cut leave
 it does not notice a restarted router or a new public address.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 from collections.abc import Callable, Iterable, Sequence

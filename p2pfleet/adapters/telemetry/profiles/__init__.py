@@ -4,8 +4,6 @@ A profile is a fixed list of exact topics. Retained messages have an unknown age
 also defines a liveness signal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -6,8 +6,6 @@ serves one loadpoint, and gives only ``chargePower`` for the others. By default 
 only while it charges, and otherwise repeats the last charge, or 0.
 """
 
-from __future__ import annotations
-
 from p2pfleet.adapters.telemetry.payloads import Field
 from p2pfleet.adapters.telemetry.profiles import (
     Beat,

@@ -5,8 +5,6 @@ Topics contain the VIN and are never shown. Fields are sent on change. ``connect
 connection and some events are lost, so any live value also means that the car is awake.
 """
 
-from __future__ import annotations
-
 from p2pfleet.adapters.telemetry.payloads import NO, YES, Field
 from p2pfleet.adapters.telemetry.profiles import Presence, Profile, base_of, part, under
 

@@ -4,8 +4,6 @@ The charger publishes every 30 s, by default without retaining. It cannot read t
 ``battery_level`` once whenever it is given one. The announcement is retained JSON with a last will.
 """
 
-from __future__ import annotations
-
 from p2pfleet.adapters.telemetry.payloads import Field
 from p2pfleet.adapters.telemetry.profiles import Presence, Profile, base_of, under
 from p2pfleet.adapters.telemetry.topics import check_topic

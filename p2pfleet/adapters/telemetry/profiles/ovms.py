@@ -5,8 +5,6 @@ The parking or driving time changes every second, so every update has a live mes
 ``v.c.pilot`` is off on some cars that charge with direct current, so charging implies both.
 """
 
-from __future__ import annotations
-
 from p2pfleet.adapters.telemetry.payloads import Field
 from p2pfleet.adapters.telemetry.profiles import Presence, Profile, base_of, part, under
 

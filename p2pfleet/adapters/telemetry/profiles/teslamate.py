@@ -6,8 +6,6 @@ only "asleep" holds that long. In the state ``offline`` the heartbeat goes on wi
 their firmware of 2024, many cars are ``offline`` whenever they sleep.
 """
 
-from __future__ import annotations
-
 from p2pfleet.adapters.telemetry.payloads import Field
 from p2pfleet.adapters.telemetry.profiles import (
     Beat,

@@ -1,7 +1,5 @@
 """Ask the desktop of the node's own user for the time since the last input, on Linux."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

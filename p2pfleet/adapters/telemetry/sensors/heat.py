@@ -3,8 +3,6 @@
 Only the chosen sensors are read: asking a disk for its temperature can wake it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

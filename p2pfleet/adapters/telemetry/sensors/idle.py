@@ -4,8 +4,6 @@ Typing updates a terminal's access time. The node asks its own user's desktop di
 desktops only logind can be asked, to which few report. Keyboard devices are not read.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Measure the CPU load of processes other than this node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from p2pfleet.system.cpu_time import CoreTimes, usable_core_times

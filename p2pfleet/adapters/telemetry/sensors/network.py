@@ -1,7 +1,5 @@
 """Detect whether the machine's network connection is wired, wireless or mobile."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

@@ -4,8 +4,6 @@ KDE's compositor tells idle time in no other way. The protocol has no query: a c
 connected is told when input has stopped and when it starts again.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 import time

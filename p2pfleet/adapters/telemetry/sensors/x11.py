@@ -4,8 +4,6 @@ Three requests need no Xlib, which would end the process when the server goes aw
 timeout for one that hangs.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 import struct

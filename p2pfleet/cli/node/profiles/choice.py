@@ -1,7 +1,5 @@
 """Ask for a profile, and see that one that was asked for is never passed over."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Repeat a set-up command that was declined or interrupted after it wrote ``node.toml``."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The ``work`` commands: choose which publishers and subjects this node works for."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """``work gpu``, which also works while no node runs, and the volunteer of ``generate --gpu``."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

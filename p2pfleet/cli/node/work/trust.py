@@ -1,7 +1,5 @@
 """``work trust`` and ``work untrust``. They also work while no node runs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

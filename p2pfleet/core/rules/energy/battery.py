@@ -4,8 +4,6 @@ Resume times are estimated from the charging power, if it is known. There is non
 limit or a departure ends the charging first.
 """
 
-from __future__ import annotations
-
 from p2pfleet.core.model.energy import Reason, Way
 from p2pfleet.core.rules.energy.situation import Situation, Verdict, is_so, unless
 

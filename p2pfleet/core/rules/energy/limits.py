@@ -5,8 +5,6 @@ the limit does not apply. A disabled limit reads no sensor. An enabled limit who
 or stale pauses computing. See ``battery`` and ``supply`` for the other limits.
 """
 
-from __future__ import annotations
-
 from p2pfleet.core.model.energy import Clock, Code, Order, Reason, Way
 from p2pfleet.core.rules.energy.readings import Readings
 from p2pfleet.core.rules.energy.situation import Situation, Verdict, is_so, unless

@@ -1,7 +1,5 @@
 """Format a decision for the user: the action, the reason and the local resume time."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from p2pfleet.core.model.energy import Clock, Code, Decision, Reason

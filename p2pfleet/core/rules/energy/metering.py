@@ -4,8 +4,6 @@ CPU energy counters wrap around (Linux, Documentation/power/powercap). Battery w
 price divided by its lifetime throughput.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from p2pfleet.core.model.metering import (

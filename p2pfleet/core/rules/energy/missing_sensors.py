@@ -1,7 +1,5 @@
 """Find preferences that need a sensor which no source provides, and so would pause forever."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from p2pfleet.core.model.energy import KINDS, Clock, Order, Preferences, Sensors, Tariff, hear

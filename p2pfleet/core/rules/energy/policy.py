@@ -4,8 +4,6 @@ At equal strength, a known reason takes precedence over a missing reading. At an
 a source's word that the car sleeps or has left, because that is why its readings are missing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from functools import partial
 from math import floor as whole

@@ -1,7 +1,5 @@
 """Filter sensor readings down to those that are recent and plausible."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from p2pfleet.core.model.energy import KINDS, Flag, Reading, Sensors

@@ -1,7 +1,5 @@
 """The inputs of a policy decision, and the verdict of a single limit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 

@@ -1,7 +1,5 @@
 """Supply limits: electricity price, carbon intensity and solar surplus."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator
 from operator import attrgetter

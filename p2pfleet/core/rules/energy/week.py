@@ -4,8 +4,6 @@ When the clock moves forward, the skipped hours do not exist, and a window that 
 starts at the change. When it moves back, the repeated hour and any window in it occur twice.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Name each rule and each reading in plain words, for owners who never see ``node.toml``."""
 
-from __future__ import annotations
-
 RULES: dict[str, str] = {
     "only_parked": "Only when parked",
     "pause_on_drive": "Pause while driving",

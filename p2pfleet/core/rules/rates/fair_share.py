@@ -7,8 +7,6 @@ Waldspurger, W. E. Weihl: *Stride Scheduling*, 1995), but only up to a bound, so
 monopolise the machine when it returns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Final
 

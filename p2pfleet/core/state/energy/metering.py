@@ -6,8 +6,6 @@ advance is deducted at the end. The remainder is the node's overhead. The rows s
 energy exactly.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import msgspec

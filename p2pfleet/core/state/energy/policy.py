@@ -7,8 +7,6 @@ running work pauses, and a cleared reason must stay away as long before work res
 permissive preferences therefore never yield less work. Safety limits act at once.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from operator import ne
 

@@ -5,8 +5,6 @@ its aggregator, takes the certified outputs into custody and calls the publisher
 It leaves out the outputs of those voters that the publisher says it is connected to.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

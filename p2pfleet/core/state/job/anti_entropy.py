@@ -3,8 +3,6 @@
 Authors send their own frames. Summaries repair losses and bring new peers up to date.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

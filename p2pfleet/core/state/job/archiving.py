@@ -1,7 +1,5 @@
 """Drop the votes of another publisher's job from memory. Frames and outputs stay on disk."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from p2pfleet.core.effects import Effect

@@ -1,7 +1,5 @@
 """The publisher's record of collecting the results of a halted job."""
 
-from __future__ import annotations
-
 import msgspec
 
 from p2pfleet.core.model.ids import Millis, PeerId

@@ -5,8 +5,6 @@ of peers that received keys. The delegate issues no keys while the publisher is 
 list is stable then.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

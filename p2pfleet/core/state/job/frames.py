@@ -1,7 +1,5 @@
 """An index of the stored frames of one shard, from which peers find what the other lacks."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Collection
 

@@ -4,8 +4,6 @@ Address blocks take turns, and a unit goes to one visitor of a block while anybo
 it. A visitor on probation computes without a lease, so that no unit waits for it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from functools import cached_property

@@ -4,8 +4,6 @@ An answer counts only if its author claimed the unit (``grants``); one that arri
 is held back. Nodes with the same frames count the same votes, in any order of arrival.
 """
 
-from __future__ import annotations
-
 from operator import attrgetter
 
 import msgspec

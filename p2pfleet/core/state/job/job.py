@@ -1,7 +1,5 @@
 """The life cycle of one job on one node, and the root of the job's other state."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Sequence
 from collections.abc import Collection as Items
 from functools import partial

@@ -5,8 +5,6 @@ only compete for its units. A manifest says so by a reserved value of ``trust.st
 released volunteers could not read a new field.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

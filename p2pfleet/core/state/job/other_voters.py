@@ -4,8 +4,6 @@ A connected volunteer may be paused or may have refused the job, so only its fra
 works.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

@@ -1,7 +1,5 @@
 """Collect this node's entries into frames, and limit the rate at which frames leave."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """The connected peers that take part in one job, and the publisher's messages to them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 import msgspec

@@ -5,8 +5,6 @@ publisher (or its delegate, while it is away) gives keys only for claims that cu
 records the recipients. The core never sees keys: the runtime encrypts and decrypts them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Sequence
 
 import msgspec

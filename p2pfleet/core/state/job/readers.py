@@ -4,8 +4,6 @@ Leases depend on clocks, and an archived job has none. This ledger follows from 
 ``node/access.py`` decides by it (``protocol/readers.md``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import msgspec

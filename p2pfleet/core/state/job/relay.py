@@ -4,8 +4,6 @@ A node follows each such author through the neighbour that first brought its lat
 author's frames spread along a tree, without duplicates. Summaries repair the trees.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import msgspec

@@ -5,8 +5,6 @@ understaffed shard. Reports from other peers only decide where it looks; it then
 finds there, so a false report costs at most a detour.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from itertools import accumulate

@@ -5,8 +5,6 @@ job, so an event costs the same for one visitor as for hundreds. The runtime ans
 ``Execute`` with exactly one event, also when the tab has gone. ``hand_out`` chooses the units.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from itertools import islice
 

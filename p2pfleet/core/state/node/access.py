@@ -5,8 +5,6 @@ stays where it is. Whoever gets a row is named in a signed frame: a volunteer in
 a keeper or proxy in a Gave of the node that served it (``protocol/readers.md``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from enum import IntEnum
 from functools import partial

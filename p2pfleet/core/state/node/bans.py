@@ -3,8 +3,6 @@
 A ban is an exclusion that the publisher's user orders and can lift.
 """
 
-from __future__ import annotations
-
 from p2pfleet.core.effects import Effect, Send
 from p2pfleet.core.events import BansChanged
 from p2pfleet.core.model.ids import Millis, PeerId

@@ -1,7 +1,5 @@
 """Count a project's volunteers by their versions, from peer records and the hosts' reports."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import Literal

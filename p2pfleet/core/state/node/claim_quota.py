@@ -4,8 +4,6 @@ A claim keeps other volunteers off a unit. Without quotas, a publisher with a hu
 a hundred times more claims than its CPU share can serve.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -7,8 +7,6 @@ caught up with the peers that hold results, and no certified unit is left unsett
 out of reach the job stays halted, at most until nobody has to keep them (``protocol/jobs.md``).
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from p2pfleet.core.effects import Effect, Send

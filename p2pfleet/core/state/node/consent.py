@@ -1,7 +1,5 @@
 """Decide which jobs to run, from the sandbox, the owner's limits and the network's requirement."""
 
-from __future__ import annotations
-
 import msgspec
 
 from p2pfleet.core.effects import Send

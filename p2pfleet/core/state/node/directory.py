@@ -5,8 +5,6 @@ while one of that publisher's jobs is open, republishes it in the DHT during the
 absence, and hands it back on reconnection, in case the publisher lost its data folder.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import msgspec

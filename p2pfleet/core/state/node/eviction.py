@@ -4,8 +4,6 @@ Keys are free and connections are not. Places are therefore shared first between
 delivered the jobs, and then between each peer's publishers.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from p2pfleet.core.model.ids import Millis, PeerId

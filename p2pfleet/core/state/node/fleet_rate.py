@@ -1,7 +1,5 @@
 """Measure how fast the own jobs are computed, in cores of the publisher's speed."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import msgspec

@@ -1,7 +1,5 @@
 """The round of a gateway: which jobs its visitors may work on, and who is told of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from p2pfleet.core.effects import AdmitToTabs, Effect, Send

@@ -4,8 +4,6 @@ Lies are kept by publisher. In an open network anybody can publish a job and exc
 and that must not affect the jobs of others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

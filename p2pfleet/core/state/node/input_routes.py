@@ -4,8 +4,6 @@ The voters of a unit pass its input on to each other, so that it leaves the publ
 (``protocol/inputs.md``). ``access`` decides at each of them whether the asker may have it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

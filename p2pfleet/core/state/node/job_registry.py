@@ -1,7 +1,5 @@
 """The known jobs: open ones, recently ended ones, and tombstones kept until expiry."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from itertools import islice
 

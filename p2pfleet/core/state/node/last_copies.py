@@ -4,8 +4,6 @@ Only the copies of a host and of the publisher count. Two volunteers that relied
 both delete theirs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from p2pfleet.core.model.ids import Digest

@@ -4,8 +4,6 @@
 known from the first event on. The effects must be performed in the order returned.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, get_args
 

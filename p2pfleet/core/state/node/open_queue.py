@@ -8,8 +8,6 @@ Keys are free, so the jobs of all distant publishers (neither connected nor name
 also pass through one further queue. They cannot occupy the downloads that other jobs need.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Mapping
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """Decide whether a task publishes a further part, for real tasks and the simulator alike."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from functools import partial
 from itertools import islice

@@ -1,7 +1,5 @@
 """Keep a node to a few parts of a task, however many are published (``protocol/hosts.md``)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 
 import msgspec

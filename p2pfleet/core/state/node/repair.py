@@ -5,8 +5,6 @@ other lacks. A small request can cause a large reply, so the same request is ans
 half second.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import msgspec

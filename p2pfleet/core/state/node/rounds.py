@@ -4,8 +4,6 @@ The publisher's round judges results; the volunteer's round commits and reveals.
 the job's next frame and return effects.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The fields of a node, and the queries on them that the event handlers share."""
 
-from __future__ import annotations
-
 from itertools import takewhile
 
 import msgspec

@@ -4,8 +4,6 @@ A survey rests on what peers say of themselves. It feeds explanations, estimates
 new job, and no state machine reads it.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator
 from typing import Literal, get_args

@@ -3,8 +3,6 @@
 The reasons are shown to visitors and publishers, so none quotes ``Job.reason`` or a pause's cause.
 """
 
-from __future__ import annotations
-
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.rules.tabs import beyond_tab, unfit_for_visitors
 from p2pfleet.core.state.job.job import Job

@@ -1,7 +1,5 @@
 """Apply the publisher's reputation records to one of its jobs (``protocol/reputation.md``)."""
 
-from __future__ import annotations
-
 from p2pfleet.core.effects import Effect, SaveRecords, SaveReputationUpdates
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.job import Confidence, QuorumOrOwn

@@ -1,7 +1,5 @@
 """The bans that a node knows of. ``node/handlers/bans.py`` applies and forwards them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import msgspec

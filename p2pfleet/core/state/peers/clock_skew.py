@@ -5,8 +5,6 @@ sender's clock to within half of that. The estimate is the median over several p
 attacker cannot move without controlling half of them.
 """
 
-from __future__ import annotations
-
 import statistics
 
 import msgspec

@@ -1,7 +1,5 @@
 """The connected peers that have greeted this node on its network, and their peer records."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 import msgspec

@@ -1,7 +1,5 @@
 """Track the places and the health of a project's hosts (``protocol/hosts.md``)."""
 
-from __future__ import annotations
-
 import msgspec
 
 from p2pfleet.core.events import PlacesCounted

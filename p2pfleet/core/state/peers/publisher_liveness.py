@@ -5,8 +5,6 @@ re-signs its peer record every few seconds, and volunteers forward the newest on
 summaries. This only decides whether to act as if the publisher were away.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from p2pfleet.core.effects import Send

@@ -6,8 +6,6 @@ publisher, per model class. They weight votes in its trust snapshots, and otherw
 which peers it works with.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 
 import msgspec

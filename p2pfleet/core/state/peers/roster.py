@@ -1,7 +1,5 @@
 """The members of a closed network: the owner's list, and peers admitted by invitation."""
 
-from __future__ import annotations
-
 import msgspec
 
 from p2pfleet.core import events as ev

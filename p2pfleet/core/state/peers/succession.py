@@ -4,8 +4,6 @@ A chain of key changes leads from the network's first owner to the key that sign
 key can only extend a chain. The recovery key starts a new one, which outranks every extension.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from p2pfleet.core.errors import ACCEPT, Ignore, Reject, Verdict

@@ -1,7 +1,5 @@
 """Record how each volunteer's answers in a job compared with the publisher's own executions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 
 import msgspec

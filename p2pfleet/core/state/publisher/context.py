@@ -1,7 +1,5 @@
 """Give the parts of the publisher's judge their view of the node and its peers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sized
 
 import msgspec

@@ -6,8 +6,6 @@ ends. As a volunteer, it keeps the newest receipt of each job. Both sides store 
 Receipts are resent when their peer reconnects, and a few times while it stays connected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import msgspec

@@ -4,8 +4,6 @@ The error bound does not depend on these executions. They settle units that vote
 liars sooner than the sample would.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

@@ -1,7 +1,5 @@
 """The publisher's executions of whole units of its own job, and opening the job for them."""
 
-from __future__ import annotations
-
 import msgspec
 
 from p2pfleet.core.effects import Effect, Execute, OpenJob

@@ -4,8 +4,6 @@ Every certified output is *screened* before it joins a lot: it is parsed, each i
 failed is executed, and its input is brought here. The sample then draws single items of a batch.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 import msgspec

@@ -11,8 +11,6 @@ The review of a unit does not depend on whether it was drawn, so peers cannot te
 the publisher asks of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from itertools import islice
 

@@ -10,8 +10,6 @@ into runs of the block size, and one place of each run is drawn; a place beyond 
 blank. So every result is drawn with the probability of a plain unit, whatever its unit's size.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 import msgspec

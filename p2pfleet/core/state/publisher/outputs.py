@@ -1,7 +1,5 @@
 """The outputs that are at the publisher, and opening their voters' commitments against them."""
 
-from __future__ import annotations
-
 import msgspec
 
 from p2pfleet.core.effects import CheckCommitments, Effect, OpenedCommitment

@@ -5,8 +5,6 @@ left, it also takes those that they have begun. It never takes a result that wai
 so the sample stays as it is.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Iterator
 from itertools import chain

@@ -1,7 +1,5 @@
 """The publisher's side of one job: fetch certified outputs so that the judge can settle them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from itertools import chain, islice

@@ -4,8 +4,6 @@ They complete a lone volunteer's votes, build a newcomer's reputation and expose
 that lies rarely (``protocol/audits.md``). The error bound does not depend on them.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from p2pfleet.core.model.ids import PeerId, sha256

@@ -4,8 +4,6 @@ A drawn result is judged as it stood at the draw, from bytes that are already he
 voters do afterwards, the verdict counts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 
 import msgspec

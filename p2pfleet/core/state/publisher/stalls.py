@@ -5,8 +5,6 @@ progressing. A stalled unit that it cannot execute fails. If a peer may yet deli
 the input, the unit is *stranded* first: it waits, and no longer holds up the job's last lot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import msgspec

@@ -1,7 +1,5 @@
 """The parts of a job's judge, which ``judge`` and ``verdicts`` work on."""
 
-from __future__ import annotations
-
 import msgspec
 
 from p2pfleet.core.model.ids import Digest

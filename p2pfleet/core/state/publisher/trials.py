@@ -1,7 +1,5 @@
 """Comparisons of a unit's answers with one output, and what their verdicts say of the voters."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

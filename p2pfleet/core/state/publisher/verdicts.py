@@ -4,8 +4,6 @@ The verdict on a drawn result is fixed first, from bytes that are here. Only the
 ask peers for the unit's other answers, which tells them what it has executed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from p2pfleet.core.effects import CheckItems, Compare, Effect, ReputationUpdate

@@ -3,8 +3,6 @@
 Without the votes, a host cannot tell which output is certified. So it takes every revealed one.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 import msgspec

@@ -4,8 +4,6 @@ New keepers are challenged immediately (probes), and then at intervals drawn fro
 secret. The verdicts go into the replica table.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 

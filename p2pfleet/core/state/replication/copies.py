@@ -1,7 +1,5 @@
 """The blobs that this node keeps for one job: fetch them, then declare them in a frame."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 import msgspec

@@ -3,8 +3,6 @@
 The scan runs on the local monotonic clock, not on every frame (``protocol/custody.md``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

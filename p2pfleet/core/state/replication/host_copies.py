@@ -4,8 +4,6 @@ Volunteers replicate by rank, and only certified outputs. A host also takes an o
 second vote, because its only voter may leave before the publisher returns (``protocol/hosts.md``).
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 import msgspec

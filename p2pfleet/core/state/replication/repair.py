@@ -5,8 +5,6 @@ certified output is held by its voters; other peers take custody of it only whil
 away and fewer than ``COPIES`` holders remain.
 """
 
-from __future__ import annotations
-
 from itertools import cycle, islice, takewhile
 
 import msgspec

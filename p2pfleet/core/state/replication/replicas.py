@@ -5,8 +5,6 @@ challenge no longer counts for that blob. It counts for no blob after a second f
 the first if it has never passed. These verdicts stay local.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 import msgspec

@@ -4,8 +4,6 @@ An answer is a durably stored output. If another peer's output leads the vote an
 tolerance, the two are compared, and the other output is endorsed if they match.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 import msgspec

@@ -6,8 +6,6 @@ sync has shown that no worker of a lower rank claimed it meanwhile. A collision 
 message, not an execution, whatever the latency.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 

@@ -4,8 +4,6 @@ This is BitTorrent's endgame mode, or MapReduce's backup tasks (``protocol/claim
 local decision: a late peer's claims stay valid, and its answers count.
 """
 
-from __future__ import annotations
-
 from p2pfleet.core.model.decoding import GROUP_UNITS
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.rules import claims as rule

@@ -4,8 +4,6 @@ A unit's duration is unknown when it starts, so it is charged an estimate from i
 recent units. The charge is corrected when it ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Final
 

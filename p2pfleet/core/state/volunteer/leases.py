@@ -1,7 +1,5 @@
 """The leases that a volunteer holds in one job: take, renew and release them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Sequence
 from functools import partial
 

@@ -4,8 +4,6 @@ A volunteer learns from its own answers whether they do (``protocol/comparison.m
 units that another class has begun to that class, for a limited time.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 

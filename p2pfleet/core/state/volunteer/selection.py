@@ -1,7 +1,5 @@
 """Choose the units that a volunteer claims next (``protocol/claims.md``)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Container, Iterable
 from itertools import islice
 

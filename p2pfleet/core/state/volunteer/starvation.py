@@ -1,7 +1,5 @@
 """Back off from a job whose inputs no peer delivers while its publisher is away."""
 
-from __future__ import annotations
-
 import msgspec
 
 from p2pfleet.core.model.ids import Millis, PeerId

@@ -5,8 +5,6 @@ volunteer go to the runtime at once, stolen ones after a sync (``assignments``).
 inputs while other units run, and returns one event per unit. ``answers`` handles the outputs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Determine which votes on a unit count, for which answer, and whether they are closed."""
 
-from __future__ import annotations
-
 import msgspec
 
 from p2pfleet.core.model.ids import Digest, Millis, PeerId

@@ -3,8 +3,6 @@
 Each node counts from the frames it has. Active claims count as executions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from p2pfleet.core.model.ids import Millis, PeerId

@@ -4,8 +4,6 @@
 votes that count now (``ballots``), and decides units again when those change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence, Set
 
 from p2pfleet.core.model.ids import Millis, PeerId

@@ -4,8 +4,6 @@ A draft is only a hint. A false one costs its checker a pass and cannot change t
 by more than the gap rule allows (``protocol/generation.md``).
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from p2pfleet.core.effects import Effect, Execute

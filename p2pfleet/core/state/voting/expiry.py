@@ -5,8 +5,6 @@ usual, and then the job closes. A publisher that was offline or suspended first 
 peers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

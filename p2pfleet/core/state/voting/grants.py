@@ -6,8 +6,6 @@ depends only on the author's own commitments. It is twice the allowance that an 
 to, and is applied again whenever an earlier frame arrives.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 

@@ -9,8 +9,6 @@ units. This is local knowledge and carries no penalty: the leases do not lapse, 
 the peer reconnects in time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Estimate a peer's speed from the arrival times of its claims and commitments."""
 
-from __future__ import annotations
-
 import msgspec
 
 from p2pfleet.core.model.ids import Millis

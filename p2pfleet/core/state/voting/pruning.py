@@ -1,7 +1,5 @@
 """Drop old settled units from the publisher's memory. The store keeps their rows and frames."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import islice
 

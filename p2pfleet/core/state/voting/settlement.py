@@ -7,8 +7,6 @@ Every participant derives this from the frames it has; the publisher's copy is a
 and ``budget`` limits further executions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from itertools import islice
 

@@ -35,8 +35,6 @@ does not: it executes the unit itself. Its own unit fails only if that execution
 job runs out of time or budget.
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 UnitState = Literal["open", "contested", "certified", "settled", "failed"]

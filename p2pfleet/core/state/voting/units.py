@@ -5,8 +5,6 @@ garbage collector (``gc=False``, tuples instead of lists), which would otherwise
 a node's time traversing them.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from p2pfleet.core.model.ids import Digest, FrameHash, Millis, PeerId

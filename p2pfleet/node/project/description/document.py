@@ -3,8 +3,6 @@
 Format 1 holds a description by the project's first key. Format 2 adds key changes.
 """
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal, cast

@@ -1,7 +1,5 @@
 """Read a project's link as people paste it, and fetch the project that it names."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from dataclasses import dataclass, field

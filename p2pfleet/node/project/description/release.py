@@ -3,8 +3,6 @@
 A description is signed and stored, so it takes no further field.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

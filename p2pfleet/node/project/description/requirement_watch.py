@@ -1,7 +1,5 @@
 """Tell a machine's user that it or its peers are too old, and apply a requirement to its tabs."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Callable

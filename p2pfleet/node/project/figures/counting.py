@@ -1,7 +1,5 @@
 """Count an own task, with all its parts and retries, in the amounts that people see."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field

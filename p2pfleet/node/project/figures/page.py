@@ -4,8 +4,6 @@ They come from the statements of the listed publishers, which exist only for pub
 node makes the selection, so the page's process never receives data about a private job.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Collection

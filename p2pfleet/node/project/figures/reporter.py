@@ -1,7 +1,5 @@
 """A publisher's side: sign statements of work, and send figures to those who show them."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

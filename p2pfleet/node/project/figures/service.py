@@ -1,7 +1,5 @@
 """Exchange figures and names with peers, and answer the control methods that show them."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections import Counter

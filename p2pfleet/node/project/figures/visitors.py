@@ -4,8 +4,6 @@ A gateway does not know the number of rows in a unit. It uses the job's average 
 ended, and then the exact share from the publisher's statement.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Track which nodes may still have this volunteer's name (``protocol/projects.md``)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final

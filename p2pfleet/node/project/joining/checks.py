@@ -1,7 +1,5 @@
 """Compare an offer with what this machine knows, before anything is shown or changed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Plan what joining changes on this machine without writing, and apply the plan after consent."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path

@@ -4,8 +4,6 @@ Unlike the bans that the network adapter imposes for invalid messages, these do 
 they leave a volunteer connected so that it can be told why it gets no work.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Check and make what a project's description names: its key, publishers and addresses."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

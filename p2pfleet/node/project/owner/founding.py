@@ -1,7 +1,5 @@
 """Create a project: its keys, its data folder and its first description."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The changes of keys that the present owner signs: a recovery key, and a successor."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from pathlib import Path

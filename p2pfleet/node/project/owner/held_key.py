@@ -1,7 +1,5 @@
 """Find the owner's key in a data folder, and put the next key beside it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -3,8 +3,6 @@
 The token is public and goes on a command line. The key is secret and is typed at a prompt.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import zlib

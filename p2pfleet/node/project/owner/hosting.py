@@ -1,7 +1,5 @@
 """The ports and addresses at which the owner's machine serves a project and its page."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Sequence

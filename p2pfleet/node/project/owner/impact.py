@@ -1,7 +1,5 @@
 """Count the machines and tabs that a requirement would stop, on the owner's running node."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import cast
 

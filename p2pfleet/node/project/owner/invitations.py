@@ -1,7 +1,5 @@
 """Sign and record invitations to a closed network."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 A thief can sign any date, so only the time of arrival counts (``protocol/succession.md``).
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import Final

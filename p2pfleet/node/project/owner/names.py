@@ -1,7 +1,5 @@
 """The names that volunteers have told this node (``protocol/projects.md``)."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path

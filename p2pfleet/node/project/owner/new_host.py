@@ -1,7 +1,5 @@
 """A host whose key the owner has just made, and its admission to the project."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The defaults of a new network, with or without a project."""
 
-from __future__ import annotations
-
 import secrets
 
 from p2pfleet.core.model.ids import PeerId

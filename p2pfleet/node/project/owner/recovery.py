@@ -5,8 +5,6 @@ the descriptions that can be seen, only the chain of keys, the required versions
 the owner vouches for are taken.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path

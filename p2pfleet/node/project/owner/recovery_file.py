@@ -1,7 +1,5 @@
 """The file of a project's recovery key: the key, and all that recovery needs on a new machine."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Check, sign and recover the versions that a project's owner requires."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Read and change the volunteers and bans of a node that is not running."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 from contextlib import suppress
 from pathlib import Path

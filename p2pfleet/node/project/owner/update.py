@@ -1,7 +1,5 @@
 """Check and apply a change of a project's description, with the settings that its node needs."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -5,8 +5,6 @@ authors and blobs are named by their hashes, so the new key can serve both. They
 job, like any others.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A host's health: what it measures of itself, and the public summary at its health URL."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import suppress
 from pathlib import Path

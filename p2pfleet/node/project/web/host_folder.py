@@ -1,7 +1,5 @@
 """Set up the data folder of a project's host."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 No third party is contacted, so silence proves nothing about either.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 import ssl

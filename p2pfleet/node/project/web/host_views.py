@@ -1,7 +1,5 @@
 """Describe a host to its owner: its state, and each problem with its remedy."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final
 

@@ -1,7 +1,5 @@
 """On a host, report its health. On the nodes of the owner and the publishers, watch the hosts."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass

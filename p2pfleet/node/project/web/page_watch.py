@@ -5,8 +5,6 @@ moved, and one that missed a key change may reach only the thief. The owner read
 notice a static export that is out of date.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import random

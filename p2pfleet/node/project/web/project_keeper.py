@@ -1,7 +1,5 @@
 """Keep a running node's project files in step with its core, and with the owner's addresses."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence

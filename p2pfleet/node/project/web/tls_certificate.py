@@ -3,8 +3,6 @@
 The page's process calls :meth:`Renewal.step`. The node and ``project host`` read its files.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import random

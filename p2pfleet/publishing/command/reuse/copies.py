@@ -1,7 +1,5 @@
 """Copy the results of a task's rows, and no others, from other folders for the node."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final

@@ -1,7 +1,5 @@
 """Look up the records of earlier tasks without a node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path

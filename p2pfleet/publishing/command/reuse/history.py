@@ -3,8 +3,6 @@
 The records are in the cache folder, and hold only hashes of options. A missing one costs a note.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Mapping
 from contextlib import suppress

@@ -4,8 +4,6 @@ The client reads them, because a node that runs as a service may not. It changes
 a folder that cannot be read only has no rows.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress

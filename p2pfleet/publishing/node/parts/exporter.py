@@ -1,7 +1,5 @@
 """Write the results folder of an own job, with all its parts and retries."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 ``job list --json`` also lists retries, so a script that removes each listed id names them too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path

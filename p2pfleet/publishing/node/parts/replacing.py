@@ -1,7 +1,5 @@
 """Stop the unfinished tasks that a new one replaces, and collect their rows for it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Final
 

@@ -6,8 +6,6 @@ and the withdrawal of a caught volunteer's results. Each of these only adds jobs
 The list is durable, so the loop goes on after a restart.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ A manifest is signed, and so cannot change. The open parts are therefore stopped
 (``stopping``), and their missing rows are published under the new terms (``republisher``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """End the jobs of a task early: halt them, and let the core collect their results first."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final

@@ -1,7 +1,5 @@
 """The node's side of a run of a task: find its earlier rows, and publish the others."""
 
-from __future__ import annotations
-
 import secrets
 import shutil
 from collections.abc import Callable, Sequence

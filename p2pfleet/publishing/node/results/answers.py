@@ -4,8 +4,6 @@ The node says where each unit's output is (``outcomes``). ``AnswerStream`` reads
 checks its digest, and splits it into items. Streams, single files and tables all use it.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice

@@ -5,8 +5,6 @@ from its output once, and saved when the job ends, because outputs may then be e
 of plain units can be large, so they are read only when results are saved or retried.
 """
 
-from __future__ import annotations
-
 import heapq
 import logging
 import sys

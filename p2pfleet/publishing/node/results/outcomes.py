@@ -5,8 +5,6 @@ job. Outputs do not pass through it: the client reads them from the node's packs
 the state of every item, and ``answers`` the certificates of some units.
 """
 
-from __future__ import annotations
-
 import secrets
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence

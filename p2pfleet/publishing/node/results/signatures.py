@@ -4,8 +4,6 @@ A unit is **void** if its publisher did not execute it, and has caught all its v
 was published. The core keeps it settled, but every reader gets it as a failure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Estimate a job's rate and time left from its recent progress."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 

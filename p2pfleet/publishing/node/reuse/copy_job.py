@@ -4,8 +4,6 @@ The publisher signs each as its own execution, since this machine has computed i
 straight into the store. The core never learns of it, so neither does any peer.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -6,8 +6,6 @@ settled unit of the original, with the same terms, time and audit tally, and its
 voters. So the rules for reuse, for the error bound and for void rows apply to it unchanged.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress

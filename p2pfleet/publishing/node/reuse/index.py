@@ -1,7 +1,5 @@
 """The file ``row-keys.sqlite``: which item of which own job computes each key."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Choose, for one run of a task, the earlier result that each row gets."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Compare the terms of a new task with those under which earlier results were checked."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from p2pfleet.core.rules import audit

@@ -3,8 +3,6 @@
 An item is what users call a unit: one call of the model. A batch is a protocol unit of several.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from p2pfleet.core.model.job import FixedQuorum, StopRule

@@ -17,8 +17,6 @@ because relative errors near zero are large on every machine. It allows 100 time
 for a float16 input the relative bound therefore becomes ``100 * 2**-10 * max |ref|``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import prod
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """Fingerprint a request's model, inputs and terms, to recognise a job that is already running."""
 
-from __future__ import annotations
-
 import hashlib
 
 import msgspec

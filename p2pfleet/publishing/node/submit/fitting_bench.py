@@ -6,8 +6,6 @@ the unit needs. A time limit that was not given is never raised: a long unit can
 one that does not end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final, Protocol
 

@@ -4,8 +4,6 @@ The batch size depends on the trial, and the trial on the items. So the first it
 into memory, and the rest stream into the packs once the size is chosen.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import nullcontext

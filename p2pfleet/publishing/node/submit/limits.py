@@ -5,8 +5,6 @@ to a round value, and never below ``LEAST_LIMITS``. The margin is reduced where 
 exclude volunteers that give a unit 2 GiB and an hour.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from math import ceil
 from typing import Final, NamedTuple

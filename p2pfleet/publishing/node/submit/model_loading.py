@@ -1,7 +1,5 @@
 """Load a job's model in the publisher's sandbox, as volunteers will."""
 
-from __future__ import annotations
-
 import secrets
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Say what a job waits for, and time out when nobody computes it."""
 
-from __future__ import annotations
-
 import time
 
 from p2pfleet.core.errors import ExitCode, P2pfleetError, find_commands

@@ -4,8 +4,6 @@ A volunteer fetches and stores the packs that contain its shard's inputs. In fil
 would mix all shards, so inputs are repacked once the number of shards is known.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 

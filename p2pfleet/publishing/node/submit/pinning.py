@@ -4,8 +4,6 @@ An audit replaces every result that differs from the publisher's, so volunteers 
 would compute such a job in vain (``protocol/offers.md``).
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from p2pfleet.core.errors import option

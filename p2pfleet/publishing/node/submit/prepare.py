@@ -5,8 +5,6 @@ some of the first ``items``, which decides the batch size (``batching``), and al
 are read. Then the ``limits`` are fitted to the trial, and the ``ringers`` are computed.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections import deque
 from collections.abc import Generator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Define what preparing a job takes from its node, and what it returns."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 

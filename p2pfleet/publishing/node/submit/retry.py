@@ -1,7 +1,5 @@
 """Read the stored inputs of the items that are published again."""
 
-from __future__ import annotations
-
 from collections.abc import Generator, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -5,8 +5,6 @@ Inputs are read back one at a time, so memory is bounded by the largest. They ru
 drawn, so stopping early still leaves a random sample.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

@@ -5,8 +5,6 @@ time, the file ends, or a job limit is hit, so the chosen size is known to fit t
 is measured, because a model runs on one thread and other programs may delay it.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

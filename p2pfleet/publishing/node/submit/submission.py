@@ -1,7 +1,5 @@
 """Convert a request into the terms of a manifest."""
 
-from __future__ import annotations
-
 from decimal import ROUND_FLOOR, Decimal
 from typing import Final
 

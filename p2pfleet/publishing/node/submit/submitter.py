@@ -1,7 +1,5 @@
 """Publish jobs from the running node, and store the details that only the publisher knows."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import (

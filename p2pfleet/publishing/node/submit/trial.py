@@ -4,8 +4,6 @@ The trial loads the model, counts the first unit's work, tests its sensitivity t
 batching, measures it and the most demanding other units, and computes the ringers.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress

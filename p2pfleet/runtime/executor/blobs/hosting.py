@@ -5,8 +5,6 @@ Volunteers wait for that instead of asking the publisher, whose line then carrie
 They pass the pieces on among themselves.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, Protocol

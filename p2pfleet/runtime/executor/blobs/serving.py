@@ -4,8 +4,6 @@ The core knows units, and a blob request names bytes. So a volunteer first asks 
 gets a ticket for the range of each input that the core admits it to.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping
 from typing import NamedTuple

@@ -4,8 +4,6 @@ The piece is chosen at request time and compared with the local copy. On a misma
 is verified first, since this node's disk may be at fault.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 from typing import Final

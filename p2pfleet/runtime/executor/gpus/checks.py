@@ -4,8 +4,6 @@ Those results carry this node's key, so a wrong one counts against it. The first
 checks. Later ones do not, since a GPU computes dozens of units in the time of one check.
 """
 
-from __future__ import annotations
-
 import math
 import secrets
 from collections.abc import Awaitable, Callable, Mapping

@@ -4,8 +4,6 @@ A GPU only ever supplies answers. After any fault its units return to the queue,
 computes them. So no failure is reported, and nobody is judged, on a GPU's word.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager

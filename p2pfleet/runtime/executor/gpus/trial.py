@@ -1,7 +1,5 @@
 """Test a GPU that has just loaded a model: it must match onnxruntime, and be faster."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final
 

@@ -7,8 +7,6 @@ prefetched (``queue``), short units share a call (``calls``), and outputs briefl
 ones (``buffer``). The core commits to each reported batch in one frame.
 """
 
-from __future__ import annotations
-
 from p2pfleet.core.effects import Execute
 from p2pfleet.core.events import SlotsChanged
 from p2pfleet.core.model.memory import Sharing

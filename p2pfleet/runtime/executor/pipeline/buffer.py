@@ -1,7 +1,5 @@
 """Hold finished outputs briefly, so that they are stored and reported together."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Final

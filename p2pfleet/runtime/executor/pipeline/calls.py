@@ -1,7 +1,5 @@
 """Run a job's ready units in the children of a worker pool."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncIterator, Container, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager

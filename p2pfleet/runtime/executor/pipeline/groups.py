@@ -4,8 +4,6 @@ Such a call is a *group*: it keeps its child while finished prompts leave and re
 child knows prompts by their item numbers, so one batch can begin while another ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from itertools import islice
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Hold the state that the parts of a pipeline share: the job and the executor's services."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Queue a job's units, prefetch their inputs and hand them to whoever can run them."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ child with the memory and the prompts of all slots pays that once. But its threa
 other after every operator, so children are faster if each of them has a large group anyway.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from p2pfleet.core.model.decoding import GROUP_UNITS

@@ -1,7 +1,5 @@
 """Decide how much memory this machine's GPU gets beside native slots, and whether it pays."""
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

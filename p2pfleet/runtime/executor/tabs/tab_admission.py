@@ -1,7 +1,5 @@
 """Check a stored model for tabs without holding it in memory, and retry a passing failure."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 from collections.abc import Awaitable, Callable, Iterator

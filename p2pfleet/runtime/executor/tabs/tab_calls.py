@@ -1,7 +1,5 @@
 """Run units in a tab that has loaded their model, and accept or return them."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Iterator

@@ -6,8 +6,6 @@ this node's key and numeric class, so a sample of them is also computed natively
 may run only in tabs. Beside native slots, this machine's browser computes only on its GPU.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """Run units in the tabs of visitors, and store their outputs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from functools import partial

@@ -1,7 +1,5 @@
 """Convert the rows of a table to a model's inputs, batch by batch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from itertools import chain
 from math import prod

@@ -1,7 +1,5 @@
 """Turn one column of a batch into numbers of the model's type, with an error for each bad row."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

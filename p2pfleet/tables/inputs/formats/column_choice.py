@@ -1,7 +1,5 @@
 """Decide which columns of a table feed which inputs of a model."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass

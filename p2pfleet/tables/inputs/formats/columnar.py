@@ -1,7 +1,5 @@
 """Read typed tables: Parquet and Arrow files, and any other source of Arrow batches."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress

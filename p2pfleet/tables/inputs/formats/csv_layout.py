@@ -4,8 +4,6 @@
 decimal commas.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 from collections import Counter

@@ -6,8 +6,6 @@ The parser is the standard library's. pyarrow's cannot report the line of a bad 
 after an unbalanced quote.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 from collections import deque

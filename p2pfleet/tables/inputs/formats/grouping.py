@@ -1,7 +1,5 @@
 """Group the rows of a table into units, and record where each row went."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field

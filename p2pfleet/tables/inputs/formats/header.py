@@ -1,7 +1,5 @@
 """Find a table's header among its first rows, below any title and above any row of units."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Sequence

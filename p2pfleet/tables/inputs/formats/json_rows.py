@@ -5,8 +5,6 @@ stops there. A column of objects or mixed types holds JSON text, and has Arrow's
 some of its values are strings.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

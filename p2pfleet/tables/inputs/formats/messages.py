@@ -1,7 +1,5 @@
 """The messages between a node and the process that reads a table for it."""
 
-from __future__ import annotations
-
 import msgspec
 
 from p2pfleet.core.errors import ExitCode, uses_keywords

@@ -1,7 +1,5 @@
 """Read the tables of Python libraries, which are recognised by their methods and not imported."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress

@@ -1,7 +1,5 @@
 """Recognise a table's format and choose its reader."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager

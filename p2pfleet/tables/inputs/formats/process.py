@@ -4,8 +4,6 @@ A corrupt file can crash pyarrow or exhaust memory, which must not take down a n
 The child writes length-prefixed MessagePack; the pipe keeps it at most one block ahead.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import subprocess

@@ -1,7 +1,5 @@
 """Open several tables as the parts of one, one at a time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import AbstractContextManager, suppress
 from dataclasses import replace

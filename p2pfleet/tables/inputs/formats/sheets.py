@@ -4,8 +4,6 @@ A first pass finds the header, the merged cells and each column's type, and chec
 column of only numbers or only truth values keeps that type; any other holds strings.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """Parse one number as people and spreadsheets write it."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 

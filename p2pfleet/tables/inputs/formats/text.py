@@ -1,7 +1,5 @@
 """Read a text file of unknown encoding, in pieces of bounded size."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import re

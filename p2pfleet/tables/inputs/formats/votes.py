@@ -1,7 +1,5 @@
 """Compare a row with the rows below it, to tell column names and units from values."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence

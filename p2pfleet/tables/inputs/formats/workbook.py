@@ -5,8 +5,6 @@ it unpacks parts of any size, trusts a sheet's declared dimension, damages escap
 shows a formula that was never computed as an empty cell.
 """
 
-from __future__ import annotations
-
 import re
 import zipfile
 import zlib

@@ -1,7 +1,5 @@
 """Recognise a blank page, for which a model would invent a text that every check confirms."""
 
-from __future__ import annotations
-
 import numpy as np
 from PIL import Image, ImageFilter
 

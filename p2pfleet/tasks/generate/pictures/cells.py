@@ -1,7 +1,5 @@
 """Recognise the pictures among the values of rows, and keep them in their place in a message."""
 
-from __future__ import annotations
-
 import ast
 import json
 import os

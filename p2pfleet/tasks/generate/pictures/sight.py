@@ -1,7 +1,5 @@
 """Turn the pictures of a prompt into its tokens and tiles."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib

@@ -3,8 +3,6 @@
 The converter writes a model's settings into ``pictures.json``, and checks this against them.
 """
 
-from __future__ import annotations
-
 import math
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 A filter prints each frame's time into the log, so that ffmpeg's errors stand between two times.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import struct

@@ -1,7 +1,5 @@
 """FLAC. Each frame has a checksum and its position, so times after damage are exact."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """MP3 and MP2. Frames have no time stamps, so a gap's length is estimated from its bytes."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from contextlib import suppress

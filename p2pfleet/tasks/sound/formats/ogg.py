@@ -1,7 +1,5 @@
 """Vorbis and Opus in Ogg. Each page has a checksum and its position, so later times hold."""
 
-from __future__ import annotations
-
 import re
 import struct
 import zlib

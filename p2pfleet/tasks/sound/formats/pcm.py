@@ -1,7 +1,5 @@
 """WAV, RF64, Wave64, AIFF and AU, whose headers may state too many samples or too few."""
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The bytes of a recording, libsndfile's view of a part of them, and what decoders yield."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Generator, Iterator

@@ -6,8 +6,6 @@ Models and inputs go before results, since the publisher has those too. The last
 never goes: the node takes no more work instead. A host gives up nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from p2pfleet.core import events as ev

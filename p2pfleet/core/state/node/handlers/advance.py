@@ -1,7 +1,5 @@
 """The step that follows every change to a job, and the snapshots and closures that it signs."""
 
-from __future__ import annotations
-
 from p2pfleet.core.effects import Effect, Gossip, SaveRecords, Sign
 from p2pfleet.core.model.ids import Millis
 from p2pfleet.core.model.job import Confidence

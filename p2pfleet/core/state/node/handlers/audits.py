@@ -1,7 +1,5 @@
 """Handle what only the publisher knows of how an own job is audited and computed."""
 
-from __future__ import annotations
-
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect
 from p2pfleet.core.model.audit import AuditTally

@@ -1,7 +1,5 @@
 """Handle the bans of this node, of publishers and of the project's owner (``protocol/bans.md``)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from p2pfleet.core import events as ev

@@ -1,7 +1,5 @@
 """Handle blob events: opening a job's model and table, fetches and storage challenges."""
 
-from __future__ import annotations
-
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Send
 from p2pfleet.core.model.ids import Digest, Millis

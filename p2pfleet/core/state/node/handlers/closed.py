@@ -1,7 +1,5 @@
 """Handle membership events of a closed network: member lists and admissions."""
 
-from __future__ import annotations
-
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import (
     DropAcceptance,

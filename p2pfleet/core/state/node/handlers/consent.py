@@ -1,7 +1,5 @@
 """Handle changes to the owner's work filter, the back end and the network's requirement."""
 
-from __future__ import annotations
-
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Report, SaveRequirement
 from p2pfleet.core.errors import Accept

@@ -1,7 +1,5 @@
 """Forget peers that have disconnected, or that a closed network no longer admits."""
 
-from __future__ import annotations
-
 from p2pfleet.core.effects import Effect, Reconsider
 from p2pfleet.core.model.ids import Millis, PeerId
 from p2pfleet.core.state.node.state import NodeState

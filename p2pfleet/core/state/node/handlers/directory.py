@@ -1,7 +1,5 @@
 """Handle jobs records, from which a publisher that lost its data can recover its jobs."""
 
-from __future__ import annotations
-
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect
 from p2pfleet.core.model.ids import Millis, PeerId

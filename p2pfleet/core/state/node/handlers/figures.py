@@ -1,7 +1,5 @@
 """Decide whose figures a node takes in (``protocol/credit.md``). They affect no job."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from p2pfleet.core import events as ev

@@ -1,7 +1,5 @@
 """Handle frames, both received and this node's own: apply and forward them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from p2pfleet.core import events as ev

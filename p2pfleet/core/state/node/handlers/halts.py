@@ -1,7 +1,5 @@
 """Handle the halt of a job, at its publisher and at the nodes that hold its results."""
 
-from __future__ import annotations
-
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Send
 from p2pfleet.core.model.ids import Millis, PeerId

@@ -1,7 +1,5 @@
 """Send and receive a host's state (``protocol/hosts.md``)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from p2pfleet.core import events as ev

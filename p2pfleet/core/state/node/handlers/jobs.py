@@ -1,7 +1,5 @@
 """Handle a job's life cycle: manifest, recovery, requests for more replicas, and closure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

@@ -6,8 +6,6 @@ in custody, so a flood of jobs can delay a job but cannot delete its results. Th
 publishers have a further limit (``abandoned``).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from p2pfleet.core.effects import Effect, ShutJob

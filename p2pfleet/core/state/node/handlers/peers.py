@@ -1,7 +1,5 @@
 """Handle peer events: connections, disconnections, greetings and summaries."""
 
-from __future__ import annotations
-
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Leave, Report, Send
 from p2pfleet.core.errors import Accept, Ignore

@@ -1,7 +1,5 @@
 """Spread volunteers over a project's hosts, and count them (``protocol/hosts.md``)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

@@ -3,8 +3,6 @@
 A request is answered at once or dropped. The volunteer retries while it holds the claim.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from p2pfleet.core import events as ev

@@ -3,8 +3,6 @@
 See ``protocol/projects.md`` and ``protocol/succession.md``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from p2pfleet.core import events as ev

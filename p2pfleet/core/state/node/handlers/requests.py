@@ -1,7 +1,5 @@
 """Handle requests between peers, and their answers: summaries, syncs, relaying and offers."""
 
-from __future__ import annotations
-
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Send
 from p2pfleet.core.model.ids import Millis

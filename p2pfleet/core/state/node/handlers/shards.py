@@ -1,7 +1,5 @@
 """Steps for jobs of several shards: choose shards, report on them, and pick peers to connect to."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from p2pfleet.core import events as ev

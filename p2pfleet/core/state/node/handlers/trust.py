@@ -1,7 +1,5 @@
 """Handle trust snapshots, proofs of misbehaviour, receipts and energy reports."""
 
-from __future__ import annotations
-
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Report, SaveProof, SaveSnapshot, SaveSpent, Send
 from p2pfleet.core.errors import Accept, Ignore, Proven, Reject

@@ -1,7 +1,5 @@
 """Handle the runtime's results for units: executions, commitments, fetches and comparisons."""
 
-from __future__ import annotations
-
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect
 from p2pfleet.core.model.ids import Digest, Millis

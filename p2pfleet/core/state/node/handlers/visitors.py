@@ -1,7 +1,5 @@
 """Handle this node's visitors, and the statements by which other gateways name theirs."""
 
-from __future__ import annotations
-
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, Report, SaveVisitor, Send
 from p2pfleet.core.errors import Accept

@@ -1,7 +1,5 @@
 """Split a job between the publisher's cores and its volunteers, so that both end together."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 

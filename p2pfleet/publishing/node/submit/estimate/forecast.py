@@ -1,7 +1,5 @@
 """Compute the figures of an estimate from a job's trial and the network's capacity."""
 
-from __future__ import annotations
-
 import math
 import os
 from decimal import ROUND_CEILING, Context, Decimal

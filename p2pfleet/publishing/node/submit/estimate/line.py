@@ -1,7 +1,5 @@
 """The publisher's line: its rates, and the bytes of a job that must cross it."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Sequence

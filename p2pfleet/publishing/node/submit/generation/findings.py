@@ -5,8 +5,6 @@ billion parameters. Its findings depend on the model, the terms, the machine and
 but not on its words. The file holds no token of a prompt or an answer, and may be deleted.
 """
 
-from __future__ import annotations
-
 import threading
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Let a decoder read prompts into one cache, and fit a job's memory limit to that."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial

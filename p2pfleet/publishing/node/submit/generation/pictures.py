@@ -1,7 +1,5 @@
 """Count the pictures of a job's prompts, and measure the encoder on their largest tile."""
 
-from __future__ import annotations
-
 import zlib
 from math import prod
 

@@ -1,7 +1,5 @@
 """Choose whether the prompts of a generation job go into batches."""
 
-from __future__ import annotations
-
 from p2pfleet.core.rules.terms import LEAST_PROMPTS, Load
 from p2pfleet.publishing.node.submit.batch_size import Audience, batch_size
 from p2pfleet.publishing.records.request import SubmitRequest

@@ -1,7 +1,5 @@
 """Derive a generation job's times from two measurements: one pass, and one step alone."""
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from p2pfleet.core.model.decoding import GROUP_UNITS

@@ -7,8 +7,6 @@ A local job makes a *short* trial if it can: it reads only a few tokens, and com
 for the longest text. No stranger depends on that limit, and a row that exceeds it gets more.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 import numpy as np

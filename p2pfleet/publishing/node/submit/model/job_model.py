@@ -1,7 +1,5 @@
 """Read and store the model of a job, and derive each fact about it once."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property, partial
 from pathlib import Path

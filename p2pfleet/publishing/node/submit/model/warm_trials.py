@@ -4,8 +4,6 @@ Such a child cannot count a unit's operations, and its peak memory includes earl
 need both figures, so a node with a network always starts a new child.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
 from typing import NamedTuple

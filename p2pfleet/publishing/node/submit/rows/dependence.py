@@ -5,8 +5,6 @@ The first and the last row of a unit are run alone and compared with their part 
 outputs. An output without one entry per row, such as a gradient or a sum, is not compared.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Final
 

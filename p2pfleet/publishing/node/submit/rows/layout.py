@@ -1,7 +1,5 @@
 """Find where the user's rows are in a job's items, and whether a row can be audited alone."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from math import gcd

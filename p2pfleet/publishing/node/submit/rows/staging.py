@@ -1,7 +1,5 @@
 """Hold a job's row index in the notes folder until the job has an id."""
 
-from __future__ import annotations
-
 import secrets
 import shutil
 from pathlib import Path

@@ -5,8 +5,6 @@ as usual, and then closes the job. A host, and a volunteer with a last copy, **k
 outputs on disk until then. Such a job is in memory only while its publisher is connected.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from p2pfleet.core import events as ev

@@ -6,8 +6,6 @@ archived until the copy is complete, so it goes on serving its frames and guardi
 A kept job (``expiry``) is read in the same way when its publisher connects, and becomes archived.
 """
 
-from __future__ import annotations
-
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import Effect, LoadFrames
 from p2pfleet.core.model.ids import Millis, PeerId

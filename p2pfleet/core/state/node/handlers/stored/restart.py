@@ -1,7 +1,5 @@
 """Restore state from the store at start-up, and resume work once that is complete."""
 
-from __future__ import annotations
-
 from p2pfleet.core import events as ev
 from p2pfleet.core.effects import KEPT, DeleteJob, Effect
 from p2pfleet.core.model.ids import Millis
