@@ -6,7 +6,7 @@
 #     docker compose up -d
 #     docker compose exec p2pfleet p2pfleet status
 #
-# See docs/service.md.
+# See docs/reference/install.md.
 
 name: p2pfleet
 

@@ -574,7 +574,7 @@ class TaskMethods:
             column: A table's column of texts or pictures. The default is the only plausible one.
             label: Its column of labels.
             number: The labels are numbers to predict, and not classes.
-            pooling: As for :meth:`embed`. The new model keeps it, like the next three.
+            pooling: As for :meth:`embed`. The new model keeps it, and the options for texts.
             max_tokens: Truncate texts to this many tokens instead of the model's limit.
             prefix: Text to put before each text, such as ``"query: "`` for E5 models.
             prompt_name: The model's prompt to use instead.

@@ -100,7 +100,7 @@ def priority(context: CheckContext) -> list[Finding]:
         return [Finding("priority", "ok", found["text"])]
     advice = (
         "If people use this machine, set max_others_cpu_pct = 25 under [energy] in node.toml, or "
-        "run the node as a system service (p2pfleet manual service)."
+        "run the node as a system service (p2pfleet manual reference/install)."
     )
     return [Finding("priority", "warning", found["text"], advice)]
 

@@ -102,7 +102,7 @@ class BackendView(TypedDict):
 
 
 class Backend(msgspec.Struct, frozen=True, kw_only=True):
-    """One way to execute models (``docs/adding-a-back-end.md``).
+    """One way to execute models (``docs/reference/extending.md``).
 
     Attributes:
         engine: What computes, and on which hardware.

@@ -1,4 +1,4 @@
-"""Describe the work that a machine can do, and how to do more (``docs/volunteering/systems.md``).
+"""Describe the work that a machine can do, and how to do more (``docs/reference/volunteering.md``).
 
 The project's page, ``join``, ``status`` and the dashboard all show these sentences.
 """

@@ -35,9 +35,9 @@ from tests.tasks.tiny import picture_model, text_model
 
 pytestmark = [pytest.mark.e2e, wants_hosts]
 
-README, NETWORKS = ROOT / "README.md", ROOT / "docs" / "networks.md"
+README, NETWORKS = ROOT / "README.md", ROOT / "docs" / "reference" / "networks.md"
 QUICK_START, TOUR = ROOT / "docs" / "quick-start.md", ROOT / "testnet" / "README.md"
-SERVICE = ROOT / "docs" / "service.md"
+SERVICE = ROOT / "docs" / "volunteering" / "README.md"
 INVITATION = "p2pfleet-invitation-1:..."
 LINK = "https://papers.example.org"
 VARIES = r"\d+(?= connections| units\.)|(?<=fell to )[\d.]+"

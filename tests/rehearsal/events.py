@@ -138,7 +138,7 @@ def a_disk_fills(project: Project) -> None:
     time.sleep(15)
     project.look_around()
     one.free_disk()
-    if before:  # a full disk may cost the inputs of saved jobs (docs/stored-data.md)
+    if before:  # a full disk may cost the inputs of saved jobs (docs/reference/jobs.md)
         project.evicted = before - inputs.on_the_laptop(project)
         say(f"  the laptop has deleted {len(project.evicted)} of {len(before)} pieces of inputs")
 

@@ -130,7 +130,7 @@ def moments(paths: Iterable[Path]) -> Iterator[Moment]:
                     break
                 raise P2pfleetError(
                     f"{path}, line {number}: {error}.",
-                    "Correct or remove this line. For the format: p2pfleet manual reference/energy",
+                    "Correct or remove this line. See: p2pfleet manual volunteering/telemetry",
                 ) from None
             before = moment.utc_ms
             yield moment

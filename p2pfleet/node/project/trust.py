@@ -1,4 +1,4 @@
-"""Give and end the owner's trust in a project's publishers (``docs/volunteering/systems.md``).
+"""Give and end the owner's trust in a project's publishers (``docs/reference/volunteering.md``).
 
 Trust is stored with the project in which it was given, and holds for that key on the whole machine.
 """

@@ -27,7 +27,7 @@ COVER_PAGES = 3
 STAMP_CHARACTERS, SCAN_SHARE = 150, 0.7
 """With less text, a page whose pictures cover this share of it is a scan with a stamp."""
 PROBED_CHARACTERS, UNMAPPED_SHARE = 24, 0.3
-USE_GENERATE = "read it with generate and a model that sees (p2pfleet manual scans)"
+USE_GENERATE = "read it with generate and a model that sees (p2pfleet manual documents)"
 _BEYOND_LATIN = re.compile(r"[^\s\x00-\u024f\u2000-\u2bff\ue000-\uf8ff\ufb00-\ufb06\ufe00-\uffff]")
 _END_HYPHEN = re.compile(r"(?<=(.))\ufffe(?=(.?))")  # PDFium's mark for one at the end of a line
 _PRIVATE_USE = range(0xE000, 0xF900)
