@@ -3,8 +3,9 @@
     python -m tests.bench.products
 
 The integer form rounds each token to bytes, rounds the remainder again, and multiplies both as rows
-of one product. p2pfleet does not use it (decision 56). Both forms compute the two large products of
-a layer of SmolLM3-3B, in turn and on one thread. The rates are medians, by processor time.
+of one product. p2pfleet does not use it (``protocol/generation.md``). Both forms compute the two
+large products of a layer of SmolLM3-3B, in turn and on one thread. The rates are medians, by
+processor time.
 """
 
 import os

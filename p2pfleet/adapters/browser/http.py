@@ -1,7 +1,7 @@
 """The HTTP server of the tabs and of the project's page. Each connection carries one request.
 
 Strangers reach it, so it limits each address before TLS and reads no byte that was not announced.
-Hypercorn, which serves the dashboard, allows neither (``protocol/decisions/0092``).
+Hypercorn, which serves the dashboard, allows neither (``protocol/reasons.md``).
 """
 
 import logging

@@ -1,7 +1,7 @@
 """The data folders of a project's workers: ``workers/<project>/<number>`` in a shared home.
 
 A folder belongs to no machine. A worker takes any that is free, so there are only as many
-identities as there have been workers at one time (``protocol/decisions/0076-worker-folders.md``).
+identities as there have been workers at one time (``protocol/reasons.md``).
 """
 
 from __future__ import annotations

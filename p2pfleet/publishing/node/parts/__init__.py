@@ -2,5 +2,5 @@
 
 The first part's id names the whole task, whose items are those of all parts in order. The client
 cuts and submits them (``client.preparation``). The node keeps ``records`` of them (``publisher``),
-and describes them as one job (``view``). See ``protocol/decisions/0047``.
+and describes them as one job (``view``). See ``protocol/jobs.md``.
 """
