@@ -87,7 +87,17 @@ def build(library: mapped_model.MappedModel, source: Path) -> tuple[Any, dict[st
             self.make_node("SimplifiedLayerNormalization", [value, scale], [output], **options)
             self.make_value(output, kind, shape=shape)
 
-    def nothing(*_: object) -> None:
+    make_convolution = builder.Model.make_causal_conv_with_state
+
+    def convolution(self: Any, name: str, **options: Any) -> None:
+        """Let the operator alone read and write its state, or prompts cannot share a call.
+
+        For LFM2, the builder would gather the state again to skip padding, which no call has.
+        """
+        present = options["past_conv_state"].replace("past", "present", 1)
+        make_convolution(self, name, **options | {"present_conv_state": present})
+
+    def nothing(*_: object, **__: object) -> None:
         pass
 
     config, folder = builder_config(library.model.config), tempfile.mkdtemp()
@@ -98,6 +108,8 @@ def build(library: mapped_model.MappedModel, source: Path) -> tuple[Any, dict[st
     methods |= dict.fromkeys(("make_genai_config", "save_processing"), nothing)
     methods["make_mlp_proj_fused"] = nothing  # joining two matrices would copy them
     methods["make_rotary_embedding_multi_cache"] = switch
+    methods["make_causal_conv_with_state"] = convolution
+    methods["make_causal_conv_state_at_last_real_token"] = nothing
     # The builder takes any layer with as many outputs as there are tokens for the output layer.
     methods["has_lm_head"] = lambda _, layer: layer is library.model.get_output_embeddings()
     # The builder's YaRN does not round the ends of its ramp as transformers does.
