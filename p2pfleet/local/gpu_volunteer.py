@@ -73,7 +73,7 @@ def usable_gpus(data_dir: Path, converter: Converter) -> DevicesConfig | None:
     converter.status("looking for a GPU")
     found = pytorch.find_gpus(devices)
     if found.problem:
-        remedy = " Check the setting gpu_python." if devices.gpu_python else ""
+        remedy = " Check the settings gpu_python and gpu_device." if devices.gpu_python else ""
         converter.warn(_ON_PROCESSOR.format(found.problem) + remedy)
         return None
     names = ", ".join(f"{name} ({description})" for name, description in found.devices)
@@ -225,11 +225,9 @@ class GpuVolunteer:
 
 
 def share_text(seen: NativeGpusView | None) -> str:
-    """Say what the GPUs have done for a task."""
+    """Say what the GPUs have done since the command started; a resumed task may have more."""
     if not (seen and (units := seen["work"]["units"])):
         is_sound = seen and not (seen["problem"] or seen["refusals"])
         late = ": none was left when it was ready" if is_sound else ""
-        return f"the GPU has answered no prompt{late}"
-    return (
-        f"the GPU has answered {units:,} of the prompts; its answers are sampled like a volunteer's"
-    )
+        return f"in this run, the GPU has answered no prompt{late}"
+    return f"in this run, the GPU has answered {units:,} of the prompts"

@@ -4,7 +4,7 @@ from msgspec.structs import asdict, replace
 
 from p2pfleet.core.model.audit import AuditTally
 from p2pfleet.core.model.bound_words import ROW_WORD, sentence_of
-from p2pfleet.core.model.job import FixedQuorum, StopRule
+from p2pfleet.core.model.job import FixedQuorum, QuorumOrOwn, StopRule
 from p2pfleet.core.rules import error_bound
 from p2pfleet.core.rules.audit import block_units
 from p2pfleet.core.rules.error_bound import CONFIDENCE
@@ -153,6 +153,8 @@ def caveats_text(tally: AuditTally, token_gap: float, noun: str) -> str:
 def _votes(stop: StopRule) -> str:
     if not isinstance(stop, FixedQuorum):
         return f"the assumption that at most {stop.faulty_ppm / 10_000:g} % of votes are faulty"
+    if isinstance(stop, QuorumOrOwn):
+        return f"{stop.quorum} volunteers, or on one of the publisher's own machines"
     if stop.quorum == 1:
         return "the word of one volunteer alone"
     return f"a quorum of {stop.quorum} volunteers alone"

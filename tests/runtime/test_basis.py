@@ -7,7 +7,7 @@ from itertools import product
 import pytest
 
 from p2pfleet.core.model.audit import AuditTally, RowTally
-from p2pfleet.core.model.job import Confidence, FixedQuorum
+from p2pfleet.core.model.job import Confidence, FixedQuorum, QuorumOrOwn
 from tests.support.runtime.screening import QUORUM, basis
 
 
@@ -59,6 +59,7 @@ def test_units_that_no_sample_covers_count_as_wrong_in_the_bound():
         (100, AuditTally(), QUORUM, "quorum of 2 volunteers alone"),
         (100, AuditTally(), Confidence(10**7, 100_000, 9), "at most 10 % of votes are faulty"),
         (4, AuditTally(executed=1, covered=3), QUORUM, "too few to bound"),
+        (4, AuditTally(executed=1, covered=3), QuorumOrOwn(2, 7), "or on one of the publisher's"),
     ],
 )
 def test_without_a_bound_the_assumption_is_named(units, tally, stop, phrase):

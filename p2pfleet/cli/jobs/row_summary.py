@@ -52,7 +52,7 @@ def _details(job: JobView, noun: str, checks: bool) -> list[str]:
         lines += _why_wide(job, job["basis"]["wrong_share_max"], noun)
     if (single := job.get("one_signature")) and not is_all_checked(job):
         text = one_signature_text(single, noun, job.get("or_own", False))
-        lines.append(f"votes: {text} (--quorum 2 asks for two)")
+        lines.append(f"votes: {text} (to require two, add --quorum 2)")
     if caught := job.get("caught"):
         who = counted(len(caught), "volunteer")
         lines.append(f"caught: {who} gave wrong results ('job show' names them)")
