@@ -1,4 +1,4 @@
-"""A stranger's phone computes for a project that was made with the README's commands."""
+"""A stranger's phone computes for a project that was made with the quick start's commands."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.ui.browser import find_chromium
 
 pytestmark = [pytest.mark.e2e, pytest.mark.long, wants_hosts]
 
-README = Path(__file__).parents[3] / "README.md"
+GUIDE = Path(__file__).parents[3] / "docs" / "quick-start.md"
 BLOCK_SITE_DATA = {"profile": {"default_content_setting_values": {"cookies": 2}}}
 
 
@@ -33,7 +33,7 @@ def test_one_press_on_a_phone_that_blocks_storage(tmp_path: Path, monkeypatch) -
     monkeypatch.chdir(tmp_path)
     Path("about.md").write_text("Which birds sing?")
     (typed,) = re.findall(
-        r"(?m)^    p2pfleet (project new .*)\n    p2pfleet run$", README.read_text()
+        r"(?m)^    p2pfleet (project new .*)\n    p2pfleet run$", GUIDE.read_text()
     )
     Path("profile/Default").mkdir(parents=True)
     Path("profile/Default/Preferences").write_text(json.dumps(BLOCK_SITE_DATA))
