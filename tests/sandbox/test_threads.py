@@ -110,7 +110,7 @@ async def test_the_stacks_count_as_memory():
         except ExecutionFault:
             return False
 
-    limits = Limits(7 * STACK_BYTES, 60_000, 2**23)
+    limits = Limits(6 * STACK_BYTES, 60_000, 2**23)  # eight threads need seven further stacks
     async with open_sandbox(EAGER) as sandbox:
         assert (await runs(4), await runs(8)) == (True, False)
 
