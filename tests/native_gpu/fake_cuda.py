@@ -6,6 +6,7 @@ without CUDA cannot index such tensors, so there they are on the device ``meta``
 """
 
 import json
+import os
 import sys
 from collections import Counter
 from pathlib import Path
@@ -25,6 +26,7 @@ from p2pfleet.sandbox.inside.generation.sampling import Sampling
 from p2pfleet.sandbox.inside.generation.tree_cache import Request
 from p2pfleet.sandbox.inside.terms import ChildLimits
 
+os.environ["CUDA_VISIBLE_DEVICES"] = ""  # a real card would start with the fake properties below
 KIND = "cuda" if torch.version.cuda else "meta"
 counts = Counter()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from contextlib import ExitStack
 from pathlib import Path
@@ -175,8 +176,10 @@ def test_a_private_job_completes_on_a_workers_gpu(tmp_path, monkeypatch):
     Path("prompts.txt").write_text("".join(f"Prompt {number}\n" for number in range(12)))
     with ExitStack() as stack:
         lab = Lab(tmp_path, stack)
-        worker = lab.worker("--gpu", "--trust", program=[*PROGRAM, "ordinary"])
-        terms = "--private", "--quorum", "1", "--max-tokens", "8", *lab.as_owner
+        # With one core, it has no slot that could finish the job while the GPU loads.
+        one_core = ["taskset", "--cpu-list", str(min(os.sched_getaffinity(0)))]
+        worker = lab.worker("--gpu", "--trust", program=[*one_core, *PROGRAM, "ordinary"])
+        terms = "--private", "--quorum", "1", "--own-cores", "0", "--max-tokens", "8", *lab.as_owner
         document("generate", "tiny", "prompts.txt", *terms, "--output", "out.jsonl")
         status = worker.client.call("status")
         work, shown = (

@@ -21,7 +21,7 @@ _REMEDY: Final = (
     "If this machine has a card, update its driver, or name a PyTorch that supports it in the "
     "setting gpu_python."
 )
-_REPORT: Final = "No real GPU has been tried yet, so please send us these lines."
+_REPORT: Final = "Only an NVIDIA H200 has been tried, so please send us these lines."
 
 
 def native_gpu(output: Output, data_dir: Path, yes: bool) -> list[Finding]:

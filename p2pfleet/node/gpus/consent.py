@@ -11,7 +11,7 @@ from p2pfleet.config.devices import DevicesConfig
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.node.gpus.pytorch import NO_DRIVER, UNTRIED, install_notice, may_have_gpu
 
-EXPERIMENTAL: Final = "This is experimental, and has never been tried on a real GPU."
+EXPERIMENTAL: Final = "This is experimental, and has been tried on only one model of GPU."
 NO_SANDBOX: Final = (
     "The language models of trusted publishers run on the GPU through PyTorch, with no sandbox. A "
     "harmful model, from such a publisher or from a thief of its key, could read, change or send "
