@@ -56,7 +56,7 @@ class Machine(User):
 
     def has_computed(self, job: str) -> bool:
         view = self.client.call("job", job=job)
-        return view["certified"] == view["units"]
+        return view["certified"] + view["settled"] == view["units"]
 
     def notices(self) -> set[str]:
         return {one["kind"] for one in self.status()["project_notices"]}
