@@ -14,11 +14,12 @@ from tests.rehearsal import inputs
 from tests.rehearsal.computer import say
 from tests.rehearsal.project import Project, Task
 from tests.rehearsal.search import search
-from tests.rehearsal.story import READ, TRIAL_ROWS
+from tests.rehearsal.story import NAMES, READ, TRIAL_ROWS
 
 HONEST = ("desktop", "car", "browser", "veteran", "worker")
 TOLERANCE = {
     "embedding": 1e-4,
+    "score": 1e-3,
     "probability_yes": 0.004,
     "probability_no": 0.004,
     "choices_share": 0.004,
@@ -63,7 +64,7 @@ def tables_agree_with_local_runs(project: Project, tasks: list[Task]) -> None:
             ]
             assert inputs == project.table.rows, f"{task.output} is not the table as it is now"
         else:
-            folder = project.scans if task.line == READ else project.recordings
+            folder = {READ: project.scans, NAMES: project.papers}.get(task.line, project.recordings)
             assert len(ours) == len(list(folder.path.iterdir()))
         failed = [
             key
@@ -75,7 +76,7 @@ def tables_agree_with_local_runs(project: Project, tasks: list[Task]) -> None:
         bound = float(["0", *re.findall(r"under ([\d.]+) %", task.printed)][-1])
         say(f"  {len(wrong)} of {len(ours)} differ; the printed bound is {bound:g} %")
         assert 100 * len(wrong) <= bound * len(ours), wrong
-        # The bound would allow some lies, but those of a caught volunteer are computed again.
+        # The bound would allow some lies, but a lone liar never has two votes.
         assert not (wrong and task.line.startswith("embed")), wrong
 
 
@@ -88,11 +89,15 @@ def each_page_has_its_own_text(project: Project, _: list[Task]) -> None:
         assert sum(word in row["answer"].lower() for word in words) > len(words) / 2, sentence
 
 
-def the_liars_rows_were_computed_again(project: Project, _: list[Task]) -> None:
-    """The tables rarely show this: an audit usually catches the liar before a lie is accepted."""
-    printed = (project.laptop.home / "transcript").read_text()
-    again = r"wrong results; computing them again|reused: their volunteers were caught"
-    assert re.search(again, printed), "the rows that only the liar had signed were kept"
+def each_page_has_its_own_city(project: Project, _: list[Task]) -> None:
+    rows = read(project.laptop.home / "names.csv")["tour.pdf"]
+    found = [(int(row["page"]), row["text"], row["label"]) for row in rows]
+    assert found == [(at, city, "LOC") for at, city in enumerate(project.papers.CITIES, 1)]
+
+
+def no_row_rests_on_one_volunteer(project: Project, _: list[Task]) -> None:
+    assert (project.volunteers["liar"].home / "lies").read_text(), "the liar has never lied"
+    assert "votes: " not in (project.laptop.home / "transcript").read_text()
 
 
 def verify_accepts_the_tables(project: Project, tasks: list[Task]) -> None:
@@ -125,11 +130,12 @@ def the_page_agrees_with_the_receipts(project: Project, _: list[Task]) -> None:
     shown.pop("liar", None)  # it has lost what it did before its catch, but not its receipts
     assert shown == {name: held[name] for name in HONEST if held[name]}, f"the receipts: {held}"
     totals, table = page.inner_text("#totals"), project.table
-    assert re.search(rf"Machines online\s+{len(held)}\b", totals), totals
+    assert re.search(rf"Machines online\s+{len(held) + 1}\b", totals), totals  # with the tab
     # No row counts twice, however often she repeats a command. A row that repeats an input of an
     # earlier command is reused, and so does not count; headlines often do.
-    pages = len(project.scans.sentences)
-    for kind, column, more in (("prompts", "headline", TRIAL_ROWS + pages), ("texts", "text", 0)):
+    scans, papers = len(project.scans.sentences), len(project.papers.CITIES)
+    kinds = ("prompts", "headline", TRIAL_ROWS + scans), ("texts", "text", papers)
+    for kind, column, more in kinds:
         done = int(re.search(rf"([\d,]+) {kind}", totals)[1].replace(",", ""))
         least = len({row[column] for row in table.rows} - {""})
         say(f"  {done} {kind} for {len(table.rows)} rows, of which {least} are distinct")
@@ -182,7 +188,8 @@ def no_log_has_a_traceback(project: Project, _: list[Task]) -> None:
 
 
 CHECKS = (
-    the_liars_rows_were_computed_again, verify_accepts_the_tables, no_input_remains,
-    tables_agree_with_local_runs, each_page_has_its_own_text, the_page_agrees_with_the_receipts,
-    honest_volunteers_contributed_unharmed, no_log_has_a_traceback,
+    no_row_rests_on_one_volunteer, verify_accepts_the_tables, no_input_remains,
+    tables_agree_with_local_runs, each_page_has_its_own_text, each_page_has_its_own_city,
+    the_page_agrees_with_the_receipts, honest_volunteers_contributed_unharmed,
+    no_log_has_a_traceback,
 )  # fmt: skip

@@ -11,6 +11,7 @@ from dataclasses import replace
 import psutil
 
 from p2pfleet import __version__
+from tests.compat.releases import PREVIOUS
 from tests.e2e.hosted import NAME, stop
 from tests.e2e.small_network import cpu_s
 from tests.rehearsal import inputs
@@ -21,8 +22,6 @@ from tests.support.e2e.cars import PARKED
 
 WEEKEND_H, NIGHT_H = 62, 10
 REASON = "Older releases have a security hole."
-TRUSTED_UNITS = 30
-"""Of so many results of a trusted volunteer, some have no second vote and no audit."""
 
 
 @contextmanager
@@ -148,7 +147,8 @@ def she_bans_a_spammer(project: Project) -> None:
         with project.tab.context.new_page() as page:
             page.goto(project.link)
             online = re.search(r"Machines online\s+(\d+)", page.inner_text("#totals"))
-        return int(online[1]) == len(project.volunteers)
+        is_refused = project.volunteers["veteran"].ask("status")["version"] == PREVIOUS
+        return int(online[1]) == len(project.volunteers) - is_refused + 1  # with the tab
 
     spammer = project.join("cheap-pills")
     spammer.run()
@@ -196,13 +196,8 @@ def the_veteran_upgrades(project: Project) -> None:
     project.computes("veteran")
 
 
-def the_trusted_volunteer_lies(project: Project) -> None:
-    def agreed() -> int:  # unknown while the laptop has no node
-        return project.record_of("liar").get("agreed") or 0
-
-    project.work_until("the liar is trusted", lambda: project.reputations("liar") == "trusted")
-    enough = project.work_until("its results are counted", agreed) + TRUSTED_UNITS
-    project.work_until("rows rest on it", lambda: agreed() >= enough)
+def a_volunteer_begins_to_lie(project: Project) -> None:
+    project.has_a_result_accepted("liar")
     (project.volunteers["liar"].home / "lies").touch()
     project.work_until("the liar is caught", lambda: project.record_of("liar").get("contradicted"))
 
@@ -211,5 +206,5 @@ AT_ANY_TIME = (
     the_laptop_sleeps_for_a_weekend, she_edits_the_table, the_host_restarts, the_car_drives_off,
     a_disk_fills, she_bans_a_spammer,
 )  # fmt: skip
-WHILE_EMBEDDING = (the_veteran_upgrades, the_trusted_volunteer_lies)
+WHILE_EMBEDDING = (the_veteran_upgrades, a_volunteer_begins_to_lie)
 """The veteran then helps with all tasks, and the liar falsifies only vectors."""

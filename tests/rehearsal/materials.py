@@ -23,6 +23,7 @@ from tests.packaging import wheels
 from tests.packaging.releases import release
 from tests.sound import recordings
 from tests.support.generation.reviews import reviews
+from tests.support.jobs.pdf_files import book
 
 ROOT = Path(__file__).parents[2]
 CACHE = (ROOT / ".cache" / "rehearsal").resolve()
@@ -30,6 +31,7 @@ MODELS = {
     "HuggingFaceTB/SmolLM2-135M-Instruct": ("--precision", "int8"),
     "sentence-transformers/all-MiniLM-L6-v2": (),
     "openai/whisper-tiny": (),
+    "dslim/bert-base-NER": (),
     "ibm-granite/granite-docling-258M": ("--precision", "int8", "--pictures"),
 }
 _MAJOR, _MINOR, _PATCH = RELEASE.match(__version__).group(1, 2, 3)
@@ -156,3 +158,15 @@ class Scans:
             ImageDraw.Draw(page).text((80, 120), text, 30, font, spacing=20)
         first, *more = (page.rotate(0.7, Image.Resampling.BICUBIC, fillcolor=245) for page in pages)
         first.save(self.path / "letters.pdf", save_all=True, append_images=more, resolution=150)
+
+
+class Papers:
+    """A PDF with text, which names one city on each page, and a file that is no PDF."""
+
+    CITIES = ("Lisbon", "Nairobi", "Oslo", "Chicago", "Hanoi", "Lima", "Cairo", "Sydney")
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        path.mkdir()
+        (path / "broken.pdf").write_bytes(b"%PDF-1.4 and nothing more")
+        book(path / "tour.pdf", *(f"The film was first shown in {one}." for one in self.CITIES))

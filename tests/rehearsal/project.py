@@ -46,6 +46,7 @@ class Project:
         self.table = materials.Table(self.laptop.home / "reviews.csv", seed)
         self.recordings = materials.Recordings(self.laptop.home / "calls")
         self.scans = materials.Scans(self.laptop.home / "scans")
+        self.papers = materials.Papers(self.laptop.home / "papers")
         self._hours_ahead = 0
         for model in materials.models(programs):
             (self.laptop.home / model.name).symlink_to(model)
@@ -151,15 +152,6 @@ class Project:
             return next(iter(known["blocks"]), {})
         peer = self.volunteers[name].peer
         return next((one for one in known["volunteers"] if one["peer"] == peer), {})
-
-    def standing(self, name: str) -> str:
-        """Return a volunteer's status, such as "trusted"; empty while the laptop has no node."""
-        if " computed, " not in self.terminal():  # the command would start a node of its own
-            return ""
-        found, peer = self.laptop.ask("reputation", check=False), self.volunteers[name].peer
-        return "".join(
-            one["status"] for one in found if "error" not in found and one["peer"] == peer
-        )
 
     def computes(self, *names: str) -> None:
         """Wait until each of these volunteers has computed another unit."""

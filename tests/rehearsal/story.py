@@ -15,9 +15,9 @@ READ = (
     "generate granite-docling-258M scans --prompt 'Convert this page to docling.' "
     "--longest-side 1024 --max-tokens 96"
 )
+NAMES = "entities bert-base-NER papers"
 # The laptop would finish these short tasks alone before it had uploaded their models.
 BY_VOLUNTEERS = "--own-cores 0"
-CAUGHT = "To correct your earlier tables too, repeat their commands"
 
 
 def schedule(seed: int) -> list[list]:
@@ -32,22 +32,17 @@ def schedule(seed: int) -> list[list]:
 
 
 def find_her_inputs(project: Project) -> None:
-    """Show that the search of the final check finds the running task's inputs on other machines."""
+    """Show that the search of the final check finds the running task's inputs on the host.
+
+    A volunteer gets only the rows that it computes, and holds them in memory.
+    """
     form = inputs.BY_COMMAND[project.task.line.split()[0]]
-    # Beside a host, volunteers store only a small job's inputs, and hold the others in memory.
-    names = () if form is inputs.recordings else ("desktop", "worker")
-    for one in (project.host, *(project.volunteers[name] for name in names)):
-        found = project.work_until(
-            f"the search finds her {form.__name__} on {one.name}",
-            lambda o=one: search(o.home, set().union(*form(project))),
-        )
-        count = len(set().union(*found.values()))
-        say(f"  {one.name} has {count} pieces of her {form.__name__}, in {len(found)} files")
-
-
-def repeat(project: Project, tasks: list[Task]) -> None:
-    for task in tasks:
-        project.run(task)
+    found = project.work_until(
+        f"the search finds her {form.__name__} on the host",
+        lambda: search(project.host.home, set().union(*form(project))),
+    )
+    count = len(set().union(*found.values()))
+    say(f"  the host has {count} pieces of her {form.__name__}, in {len(found)} files")
 
 
 def live(project: Project) -> list[Task]:
@@ -57,7 +52,12 @@ def live(project: Project) -> list[Task]:
     table, recordings = project.table, project.recordings
     table.add(760)
     recordings.add(60)
-    label = Task(f"{LABEL}'{{headline}}{inputs.QUESTION}'", "labels.csv", lambda: table.add(200))
+
+    def more_to_label() -> None:
+        table.add(200)
+        label.options = BY_VOLUNTEERS  # the laptop would compute so few rows alone
+
+    label = Task(f"{LABEL}'{{headline}}{inputs.QUESTION}'", "labels.csv", more_to_label)
     embed = Task(
         "embed all-MiniLM-L6-v2 reviews.csv --column text",
         "vectors.parquet",
@@ -91,13 +91,11 @@ def live(project: Project) -> list[Task]:
         project.finish()
 
     project.scans.add(6)
-    tasks.append(read := Task(READ, "pages.csv", options=BY_VOLUNTEERS))
-    project.run(read)
+    for line, output in ((READ, "pages.csv"), (NAMES, "names.csv")):
+        tasks.append(Task(line, output, options=BY_VOLUNTEERS))
+        project.run(tasks[-1])
 
     say("she repeats her commands, since the table has changed and a volunteer was caught")
-    repeat(project, tasks)
-    # The liar gets work in each new job. A second catch withdraws its rows of the other tasks too.
-    if any(CAUGHT in task.printed for task in tasks):
-        say("she repeats them once more, since a volunteer was caught again")
-        repeat(project, tasks)
+    for task in tasks:
+        project.run(task)
     return tasks
