@@ -114,7 +114,7 @@ def test_the_node_deletes_the_previous_version_once_nothing_uses_it(user, tmp_pa
 class Volunteer:
     """An installed member of a project, with credit that must survive."""
 
-    def __init__(self, user: User, project: Project, how: str) -> None:
+    def __init__(self, user: User, project: Project, how: str, refused: bool = False) -> None:
         self.user, self.project = user, project
         user.fleet("join", project.link, "--agree")
         config = user.folder / "node.toml"
@@ -123,8 +123,9 @@ class Volunteer:
             user.run(user.ours.python, "-c", AUTOSTART)
         else:
             self.node = user.start_node()
-        self.peer = user.status()["peer"]
-        self.compute()
+        self.peer, self.receipts = user.status()["peer"], set()
+        if not refused:  # the project gives an earlier release no work
+            self.compute()
 
     def compute(self) -> None:
         shutil.rmtree(self.project.lab.folder.with_name("results"), ignore_errors=True)
@@ -300,12 +301,12 @@ def test_real_environments_that_are_killed_or_fill_the_disk(small_disk, networke
 def test_a_running_installation_of_the_earlier_layout(old, networked, tmp_path):  # noqa: F811
     user = networked[0]
     user.install(old, python=old_python.PYTHON)
-    volunteer = Volunteer(*networked, "terminal")
+    volunteer = Volunteer(*networked, "terminal", refused=True)
     tree = release(tmp_path / "next", "1.0.0", quick=False)
 
     said = user.install(tree).stdout
     assert f"(process {volunteer.node.pid}) is still running the old version" in said
-    volunteer.compute()  # its files are still there
+    assert user.status()["version"].startswith("0.5.0")
     volunteer.node.terminate()
     volunteer.node.wait(60)
     user.start_node()
