@@ -10,6 +10,7 @@ import os
 import sys
 import traceback
 from collections.abc import Iterator, Sequence
+from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -19,6 +20,7 @@ from p2pfleet import system
 from p2pfleet.cli.help_all import HELP_ALL, help_all_option
 from p2pfleet.cli.output import Output, exit_codes
 from p2pfleet.core.errors import WHERE_TO_REPORT, ExitCode, P2pfleetError, usage_error
+from p2pfleet.durable_file import remedy_for
 from p2pfleet.installation.build import described
 from p2pfleet.system.console import arguments, escape_unprintable_output
 from p2pfleet.system.files import ensure_home
@@ -152,8 +154,6 @@ class Commands(click.Group):
         raise usage_error(f"no such command {name[:80]!r}.", f"{guess}{_SEE_ALL}.")
 
     def _meant(self, ctx: click.Context, word: str) -> Sequence[str]:
-        from difflib import get_close_matches
-
         if word in _COMMANDS:
             return [word]
         paths = (
@@ -260,8 +260,6 @@ def _explain(error: BaseException, output: Output) -> int:
 
 def _refusal(error: BaseException) -> P2pfleetError | None:
     """Explain an error with which the system refused a file, since that is no bug of ours."""
-    from p2pfleet.durable_file import remedy_for
-
     if not isinstance(error, OSError):
         return None
     if isinstance(error, FileNotFoundError) and "No usable temporary directory" in str(error):

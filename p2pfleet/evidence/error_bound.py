@@ -1,12 +1,10 @@
 """The error bound of a set of results, which may come from several jobs or from part of one."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from decimal import ROUND_CEILING, Context, Decimal
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 from msgspec.structs import asdict, replace
 
@@ -15,11 +13,8 @@ from p2pfleet.core.model.bound_words import ROW_WORD, sentence_of
 from p2pfleet.core.rules.error_bound import CONFIDENCE, escaped_limit
 from p2pfleet.evidence.basis import tally_of
 from p2pfleet.ports.replies.jobs import BasisView, JobView
-from p2pfleet.publishing.records.usage import most_rows
+from p2pfleet.publishing.records.usage import Uses, most_rows
 from p2pfleet.runtime.basis import bound_text, caveats_text, executed_text
-
-if TYPE_CHECKING:
-    from p2pfleet.publishing.records.usage import Uses
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,6 +17,9 @@ from p2pfleet.cli.options import with_output
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.cli.ui import open_browser
 from p2pfleet.config.network_file import load_network
+from p2pfleet.config.node_file import NODE_FILE
+from p2pfleet.config.page import PageConfig
+from p2pfleet.config.toml_file import write_file
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.record import Record
 from p2pfleet.core.rules.reputation import score
@@ -162,9 +165,6 @@ def _has_idle_tab(client: ControlClient) -> bool:
 @contextmanager
 def _project_page(network: LocalNetwork, nodes: int) -> Iterator[str]:
     """Make the network a project, and serve its page on the loopback device."""
-    from p2pfleet.config.node_file import NODE_FILE
-    from p2pfleet.config.page import PageConfig
-    from p2pfleet.config.toml_file import write_file
     from p2pfleet.testnet.project import make_project
     from p2pfleet.ui.public.server import address_of, listener_for, serving
 

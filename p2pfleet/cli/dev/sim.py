@@ -16,6 +16,7 @@ from p2pfleet.cli.options import FILE, with_output
 from p2pfleet.cli.output import Output, exit_codes, table
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.core.model.amounts import duration
+from p2pfleet.core.rules.terms import QUORUM
 from p2pfleet.resources import resource_path
 from p2pfleet.system.console import quote
 
@@ -301,7 +302,6 @@ def _scale(
     quorum: int | None,
     unit_s: int | None,
 ) -> None:
-    from p2pfleet.core.rules.terms import QUORUM
     from p2pfleet.sim import scale
 
     try:

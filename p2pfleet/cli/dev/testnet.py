@@ -12,15 +12,17 @@ from p2pfleet.cli.dev.testnet_nodes import node_row, node_table
 from p2pfleet.cli.dev.testnet_run import run
 from p2pfleet.cli.options import FOLDER, with_output
 from p2pfleet.cli.output import Output, exit_codes
+from p2pfleet.config.node_file import load_config
 from p2pfleet.core.errors import ExitCode, usage_error
 from p2pfleet.core.model.ids import parse_peer
 from p2pfleet.evidence.row_text import counted
 from p2pfleet.local.cluster import ENTRY_POINTS, MAX_NODES, LocalNetwork
 from p2pfleet.local.testnet_file import Layout, NodeRecord, layout_of
-from p2pfleet.node.data_dir import DataDir
+from p2pfleet.node.data_dir import DataDir, join_network
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.system import HAS_NAMESPACES
 from p2pfleet.system.console import quote
+from p2pfleet.testnet.netns import sweep
 
 
 @click.group(commands=[run, drive, park, kill, restart])
@@ -150,8 +152,6 @@ def down(output: Output, directory: Path) -> None:
 
     Also stops processes that a killed 'testnet run' left in its network namespaces.
     """
-    from p2pfleet.testnet.netns import sweep
-
     network = LocalNetwork(directory, output.note)
     interruptions = Interruptions()
     with interruptions.raised():
@@ -199,8 +199,6 @@ def node(
 ) -> None:
     """Run one testnet node. Only this command can start a lying node."""
     from p2pfleet.cli.node.run import run_node
-    from p2pfleet.config.node_file import load_config
-    from p2pfleet.node.data_dir import join_network
     from p2pfleet.node.telemetry_setup import read_sources
 
     config = load_config(

@@ -18,6 +18,7 @@ from p2pfleet.config.node_file import NODE_FILE
 from p2pfleet.core.errors import ExitCode, P2pfleetError, usage_error
 from p2pfleet.core.model.ids import PeerId, peer_text
 from p2pfleet.core.model.network import NetworkFile
+from p2pfleet.core.model.puzzle import fits
 from p2pfleet.durable_file import replace_file, write_new_file
 from p2pfleet.node.data_dir import DataDir, folder_option, join_network, remembered_network
 from p2pfleet.node.project.transitions import wait_for_folder
@@ -221,8 +222,6 @@ def _network_of(found: Export, place: DataDir) -> tuple[NetworkFile | None, Path
 
 def _check_network(folder: Path, network: NetworkFile | None, peer: PeerId) -> None:
     """Refuse an identity that does not belong to the folder's network."""
-    from p2pfleet.core.model.puzzle import fits
-
     known = remembered_network(folder)
     if known is None:
         return

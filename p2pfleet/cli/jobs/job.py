@@ -22,10 +22,14 @@ from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.model.amounts import duration
 from p2pfleet.evidence.row_text import ROW
 from p2pfleet.evidence.task_summary import size_text, summary_of
+from p2pfleet.local.cache import is_local
+from p2pfleet.local.own_jobs import ENDED, as_local, local_jobs
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import JobView, SpentView, Summary, fold_retries, with_retries
 from p2pfleet.publishing.node.submit.no_volunteer_timeout import VOLUNTEER_TIMEOUT_S, is_over
+from p2pfleet.publishing.records.earlier_keys import archived_job, earlier_folders
+from p2pfleet.publishing.records.job_note import SUBMITTED
 
 LIST_WIDTH, NAME_WIDTH_MIN = 100, 12
 _EXIT_CODES = exit_codes(ExitCode.NO_NODE, ExitCode.NO_PEERS)
@@ -54,10 +58,6 @@ def list_jobs(output: Output, place: DataDir, own: bool, refresh: bool) -> None:
     if the folder has no jobs, or active ones. Without --data-dir and --network, the cached jobs of
     --local follow.
     """
-    from p2pfleet.local.own_jobs import local_jobs
-    from p2pfleet.publishing.records.earlier_keys import earlier_folders
-    from p2pfleet.publishing.records.job_note import SUBMITTED
-
     local, jobs = local_jobs(place), list[JobView]()
     if was_used(place.folder) or not local:
         jobs = with_job_node(output, place, lambda link: reattach.known_jobs(link, output, refresh))
@@ -130,8 +130,6 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
     """
     from p2pfleet.cli.jobs.summary_text import account_lines, job_lines, reader_lines
     from p2pfleet.evidence.summary import ACCOUNT, Account  # imports trio, which is slow
-    from p2pfleet.local.cache import is_local
-    from p2pfleet.local.own_jobs import ENDED, as_local
 
     async def body(link: Link) -> tuple[JobView, Account | None]:
         found = await reattach.current_job(link, output, job_id)
@@ -162,8 +160,6 @@ def show(output: Output, place: DataDir, job_id: str) -> None:
 
 def _note_earlier_key(output: Output, place: DataDir, job: JobView) -> None:
     """Name the subfolder of a job that this node knows only from its peers, if it has one."""
-    from p2pfleet.publishing.records.earlier_keys import archived_job
-
     if not job["own"] and (archived := archived_job(place.folder, job["id"])):
         output.note(str(archived))
 

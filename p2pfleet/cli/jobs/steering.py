@@ -17,6 +17,7 @@ from p2pfleet.cli.jobs.waiting import POLL_S, outcome, poll
 from p2pfleet.cli.options import located, parse_job_text
 from p2pfleet.cli.output import CommandFailed, Output, can_ask, exit_codes
 from p2pfleet.core.errors import ExitCode, usage_error
+from p2pfleet.local.cache import is_local
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.jobs import JOB, JobView, with_retries
@@ -126,8 +127,6 @@ def set_terms(output: Output, /, place: DataDir, job_id: str, **terms: Any) -> N
 
 
 def _is_local(place: DataDir) -> bool:
-    from p2pfleet.local.cache import is_local
-
     return is_local(place.folder)
 
 

@@ -23,7 +23,9 @@ from p2pfleet.core.errors import (
 )
 from p2pfleet.core.model.amounts import duration
 from p2pfleet.core.model.ids import PeerId, parse_peer, short_peer
+from p2pfleet.core.model.network import plain_name
 from p2pfleet.core.rules.energy.words import RULES, rule_name
+from p2pfleet.evidence.row_text import counted
 from p2pfleet.installation.build import described
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.tabs.device_text import device_text, gpu_work_text
@@ -74,9 +76,6 @@ def _labelled(*rows: tuple[str, object]) -> list[str]:
 
 def _status_lines(found: Status) -> list[str]:
     """Describe a node."""
-    from p2pfleet.core.model.network import plain_name
-    from p2pfleet.evidence.row_text import counted
-
     network, jobs = found["network"], sorted(found["jobs"].items())
     return [
         f"{'node':<10}{found['peer']}",
@@ -166,8 +165,6 @@ def _burden_lines(found: Status) -> list[str]:
 
 
 def _device_lines(found: Status) -> list[str]:
-    from p2pfleet.evidence.row_text import counted
-
     if not (tabs := found.get("devices")):
         return []
     own = {"the GPU's browser": tabs["gpu"], "this machine's browser": tabs["browser"]}
@@ -187,8 +184,6 @@ def _device_lines(found: Status) -> list[str]:
 
 
 def _project_lines(found: Status) -> list[str]:
-    from p2pfleet.evidence.row_text import counted
-
     helped, lines = found["projects"], []
     for use in helped:
         if len(helped) > 1:

@@ -9,6 +9,7 @@ from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output, exit_codes, flop, table
 from p2pfleet.core.errors import Advice, ExitCode, suggest
 from p2pfleet.core.model.amounts import duration
+from p2pfleet.core.model.ids import peer_text
 from p2pfleet.core.model.metering import WITHOUT_GPU
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.project.transitions import with_or_without_node
@@ -92,7 +93,6 @@ def _changed(place: DataDir, name: str, peer: str | None) -> str:
     """Add or remove a machine while no node runs, and return this machine's peer id."""
     from p2pfleet.adapters.store import MachineFile, lock_data_dir, peer_of
     from p2pfleet.adapters.store.identity import load_identity
-    from p2pfleet.core.model.ids import peer_text
     from p2pfleet.node.own_machines import with_machine, without_machine
 
     me = peer_of(load_identity(place.folder / "identity.key"))

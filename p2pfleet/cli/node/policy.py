@@ -11,10 +11,12 @@ import msgspec
 
 from p2pfleet.cli.options import FILE, located
 from p2pfleet.cli.output import Output, exit_codes, table
+from p2pfleet.config.machine_share import default_settings
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.amounts import duration
 from p2pfleet.node.data_dir import DataDir, is_volunteer_profile, profile_file
 from p2pfleet.ports.replies.node import CONFIGURE, SETTINGS
+from p2pfleet.resources import resource_path
 
 if TYPE_CHECKING:
     from p2pfleet.adapters.control.client import ControlClient
@@ -105,7 +107,6 @@ def preview(
     in node.toml. Nothing is changed, and nothing leaves the machine.
     """
     from p2pfleet.adapters.telemetry.recorded_lines import moments
-    from p2pfleet.config.machine_share import default_settings
     from p2pfleet.config.preferences import load_preferences
     from p2pfleet.energy.preview.picture_file import check_picture, save_picture
     from p2pfleet.energy.preview.replay import preview as previewed
@@ -137,7 +138,6 @@ def preview(
 
 def _days(named: tuple[str, ...], place: DataDir) -> list[Path]:
     from p2pfleet.adapters.telemetry.recording import FOLDER, recorded_days
-    from p2pfleet.resources import resource_path
 
     if named:
         made_up = resource_path("testnet", "days", f"{MADE_UP}.jsonl")

@@ -10,6 +10,7 @@ from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.output import Output
 from p2pfleet.core.errors import P2pfleetError
 from p2pfleet.core.model.amounts import duration
+from p2pfleet.system.clocks import utc_text
 
 if TYPE_CHECKING:
     from p2pfleet.runtime.crypto.membership import OpenedInvitation
@@ -17,8 +18,6 @@ if TYPE_CHECKING:
 
 def start_by(opened: OpenedInvitation) -> str:
     """Say by when a node that joined with this invitation must have been admitted."""
-    from p2pfleet.system.clocks import utc_text
-
     expires_ms = opened.invitation.expires_ms
     left = duration(max(0.0, expires_ms / 1000 - time.time()))
     return (

@@ -16,6 +16,7 @@ from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.amounts import duration
 from p2pfleet.core.model.ids import peer_text
 from p2pfleet.node.data_dir import folder_option
+from p2pfleet.node.project.description import read_project
 from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.node.project.transitions import with_or_without_node
 from p2pfleet.ports.control import Link
@@ -159,8 +160,6 @@ def _pass_on(output: Output, folder: Path) -> list[str]:
     """
     import trio
 
-    from p2pfleet.node.project.description import read_project
-
     project, client = read_project(folder), ControlClient(folder)
     if project is None or project.description.owner != folder_key(folder, existing=True).peer:
         return []
@@ -188,8 +187,6 @@ def _pass_on(output: Output, folder: Path) -> list[str]:
 
 def _check_publisher(folder: Path) -> str:
     """Return the folder's peer id. Raises unless it is a project's owner or publisher."""
-    from p2pfleet.node.project.description import read_project
-
     project = read_project(folder)
     if project is None:
         raise usage_error(

@@ -14,6 +14,7 @@ from typing import Any
 
 import click
 import msgspec
+from msgspec.structs import replace
 
 from p2pfleet.cli.options import FOLDER, located
 from p2pfleet.cli.output import Output, exit_codes
@@ -24,6 +25,7 @@ from p2pfleet.config.page import DEFAULT_PAGE_PORT, PageConfig
 from p2pfleet.core.errors import ExitCode, usage_error
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.node.logs import log_to_stderr
+from p2pfleet.node.project.transitions import with_or_without_node
 from p2pfleet.node.signals import Interruptions
 from p2pfleet.system.console import wait_for_end_of_input
 
@@ -177,11 +179,9 @@ def export(output: Output, place: DataDir, target: Path, url: str | None) -> Non
 def _with_figures[Result](place: DataDir, work: Callable[[], Result]) -> Result:
     """Do ``work`` beside a node. If none runs, an offline one gives the stored figures."""
     import trio
-    from msgspec.structs import replace
 
     from p2pfleet.api.link import open_embedded
     from p2pfleet.local.embedded import supervise
-    from p2pfleet.node.project.transitions import with_or_without_node
     from p2pfleet.ui.public.export import has_figures
 
     def offline() -> Result:

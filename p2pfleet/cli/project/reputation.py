@@ -13,6 +13,7 @@ from p2pfleet.core.model.record import TASK_PREFIX
 from p2pfleet.node.data_dir import DataDir
 from p2pfleet.ports.control import Link
 from p2pfleet.ports.replies.peers import REPUTATION, EventView, RecordView
+from p2pfleet.publishing.records.job_note import SUBMITTED
 
 PEER_PREFIX = "12D3KooW"
 END_MIN = 6
@@ -44,8 +45,6 @@ def reputation(output: Output, place: DataDir, peer: str | None) -> None:
     characters, or a peer's name; its history has every event with the job and unit that 'unit show'
     takes. Once you have published a job, this needs no running node.
     """
-    from p2pfleet.publishing.records.job_note import SUBMITTED
-
     is_short = peer is not None and not peer.startswith(PEER_PREFIX)
     if peer is not None and not is_short:
         check_peer(peer)

@@ -24,6 +24,7 @@ from p2pfleet.core.rules.hosts import Host
 from p2pfleet.core.rules.subnets import parse_host
 from p2pfleet.durable_file import os_errors_explained, replace_file
 from p2pfleet.node.data_dir import DataDir, folder_option
+from p2pfleet.node.logs import logged_aside
 from p2pfleet.node.project.description import Project, read_project
 from p2pfleet.node.project.description.source import named_source
 from p2pfleet.node.project.owner import description, hosts
@@ -171,7 +172,6 @@ def with_owners_node[Result](
     from p2pfleet.api.following_link import follow_nodes
     from p2pfleet.api.link import LOG_FILE, open_embedded
     from p2pfleet.local.embedded import supervise
-    from p2pfleet.node.logs import logged_aside
 
     with logged_aside(folder / LOG_FILE, "info"):
         config = load_config(None, data_dir=folder, roles=("publisher",), bootstrap=also)

@@ -5,7 +5,9 @@ from typing import Final, NamedTuple
 
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.output import Output
+from p2pfleet.config.node_file import NodeConfig, load_config
 from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.node.logs import logged_aside
 from p2pfleet.node.project.owner.records import folder_key
 from p2pfleet.ports.replies.public import WITHDRAW_NAME, NameLeft
 
@@ -64,8 +66,6 @@ def _ask(output: Output, home: Path, folder: Path) -> NameLeft | None:
     import trio
     from msgspec.structs import replace
 
-    from p2pfleet.config.node_file import NodeConfig, load_config
-    from p2pfleet.node.logs import logged_aside
     from p2pfleet.node.project.figures.withdrawal import holders_file
     from p2pfleet.node.project.folders import project_configs
     from p2pfleet.node.project.transitions import despite_transitions

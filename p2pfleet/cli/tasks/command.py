@@ -23,6 +23,7 @@ from p2pfleet.cli.options import located
 from p2pfleet.cli.output import Output
 from p2pfleet.core.model.job import WINDOW_MAX_MS, WINDOW_MIN_MS
 from p2pfleet.evidence.row_text import counted
+from p2pfleet.local.cache import row_folders
 from p2pfleet.node.data_dir import DataDir, make_folder
 from p2pfleet.node.scratch import scratch_folder
 from p2pfleet.publishing.command.destination import Destination, task_destination, unused_path
@@ -183,7 +184,6 @@ def _run(
         held: ExitStack, data_dir: Path, request: SubmitRequest, converter: Converter
     ) -> Preparation:
         # Imported only now, so that the nodes of --local start meanwhile.
-        from p2pfleet.local.cache import row_folders
         from p2pfleet.local.nodes import wants_volunteers
         from p2pfleet.publishing.command.task_request import TaskSource, start_task
         from p2pfleet.tasks.task import task_class

@@ -14,6 +14,7 @@ import numpy as np
 import tokenizers
 import torch
 import transformers
+from tokenizers import normalizers
 
 if TYPE_CHECKING:
     from p2pfleet.convert import exporter
@@ -34,7 +35,6 @@ def write_marian_tokenizers(library: Any, target: Path) -> None:
     Both languages' pieces are numbered by one vocabulary, which the target's tokenizer gets.
     """
     from sentencepiece.sentencepiece_model_pb2 import ModelProto
-    from tokenizers import normalizers
 
     if library.separate_vocabs:
         raise exporter.Refusal("it has separate vocabularies for its two languages")

@@ -1,20 +1,16 @@
 """The file ``submitted/ID.json``: what only its publisher knows about a job."""
 
-from __future__ import annotations
-
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec import Meta
 
 from p2pfleet.core.model.rows import StoredLayout
+from p2pfleet.core.wire.messages import Manifest
 from p2pfleet.durable_file import replace_file
 from p2pfleet.publishing.records.earlier_votes import EarlierVotes
 from p2pfleet.publishing.records.term_groups import LEAST_LIMITS
-
-if TYPE_CHECKING:
-    from p2pfleet.core.wire.messages import Manifest
 
 SUBMITTED: Final = "submitted"
 """The subfolder of a data folder that holds the notes."""

@@ -4,29 +4,22 @@ A row index is never rewritten, and so goes on naming the first job. The later p
 that it took over instead, and readers forward each row along those lists.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate, groupby
-from typing import TYPE_CHECKING
 
+import numpy as np
 from msgspec.structs import replace
+from numpy.typing import NDArray
 
 from p2pfleet.publishing.records.task_record import Moved, Part
 from p2pfleet.publishing.records.usage import packed, unpacked
 
-if TYPE_CHECKING:
-    import numpy as np
-    from numpy.typing import NDArray
-
-    Items = NDArray[np.int64]
+Items = NDArray[np.int64]
 
 
 def moved(items: Iterable[tuple[str, int]]) -> tuple[Moved, ...]:
     """Describe a part whose items are these ``items`` of other jobs, in this order."""
-    import numpy as np
-
     runs = ((job, [item for _, item in run]) for job, run in groupby(items, lambda one: one[0]))
     steps = ((job, np.diff(numbers, prepend=0).astype("<i4")) for job, numbers in runs)
     return tuple(Moved(job, zlib.compress(each.tobytes())) for job, each in steps)
@@ -34,8 +27,6 @@ def moved(items: Iterable[tuple[str, int]]) -> tuple[Moved, ...]:
 
 def _moves(parts: Sequence[Part]) -> Iterator[tuple[int, Items, int, Items]]:
     """Yield each move, oldest first: the old part's place and items, and then the new one's."""
-    import numpy as np
-
     places = {part.job: place for place, part in enumerate(parts)}
     for place, part in enumerate(parts):
         start = 0
@@ -63,8 +54,6 @@ def with_uses_moved(parts: Sequence[Part]) -> tuple[Part, ...]:
 
 def last_places(parts: Sequence[Part]) -> Items | None:
     """Map each item of ``parts``, numbered through, to its last place; ``None`` if none moved."""
-    import numpy as np
-
     if not any(part.moved for part in parts):
         return None
     firsts = [0, *accumulate(part.items for part in parts)]

@@ -16,8 +16,8 @@ if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
-    Uses = NDArray[np.int64]
-    """For each item, the rows of the table that it answers, and how many of them are distinct."""
+type Uses = NDArray[np.int64]
+"""For each item, the rows of the table that it answers, and how many of them are distinct."""
 
 Count = Annotated[int, msgspec.Meta(ge=1, lt=2**40)]
 

@@ -24,6 +24,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import IO, TYPE_CHECKING, Any, NamedTuple, Self
 
+import numpy as np
+
 from p2pfleet.core.errors import ExitCode, P2pfleetError
 from p2pfleet.extras import require
 from p2pfleet.system.files import open_file, replace, sync_file
@@ -313,8 +315,6 @@ class IndexedRows:
 
     def places(self) -> tuple[Array, Array, Array]:
         """Return each row's source (-1: this job), its unit (-1: none) and whether it repeats."""
-        import numpy as np
-
         units = self.units.fill_null(-1).to_numpy()
         if not self.references:
             return np.full(len(units), -1), units, np.zeros(len(units), bool)

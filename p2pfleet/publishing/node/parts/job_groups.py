@@ -1,10 +1,8 @@
 """The node's job groups: describe and retry the parts and retries of a job together."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 from msgspec.structs import replace
@@ -28,10 +26,7 @@ from p2pfleet.publishing.records.job_note import JobNote
 from p2pfleet.publishing.records.moves import moved, with_uses_moved
 from p2pfleet.publishing.records.request import Series
 from p2pfleet.publishing.records.task_record import Part, Record
-from p2pfleet.publishing.records.usage import Usage, each_once
-
-if TYPE_CHECKING:
-    from p2pfleet.publishing.records.usage import Uses
+from p2pfleet.publishing.records.usage import Usage, Uses, each_once
 
 _RETRIES_CACHED: Final = 10_000
 

@@ -1,12 +1,10 @@
 """A node's task records, in memory and on disk, and how they change."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import takewhile
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+import numpy as np
 import trio
 from msgspec.structs import replace
 
@@ -15,11 +13,8 @@ from p2pfleet.durable_file import os_errors_explained
 from p2pfleet.publishing.records.job_note import JobNote
 from p2pfleet.publishing.records.moves import with_uses_moved
 from p2pfleet.publishing.records.task_record import VERSION, Part, Record, Segment, stored_records
-from p2pfleet.publishing.records.usage import packed, unpacked
+from p2pfleet.publishing.records.usage import Uses, packed, unpacked
 from p2pfleet.tables.inputs.row_index import read_row_index, row_index_path
-
-if TYPE_CHECKING:
-    from p2pfleet.publishing.records.usage import Uses
 
 
 class TaskRecords(Mapping[JobId, Record]):
@@ -128,8 +123,6 @@ def restarted(record: Record) -> Record:
 
 def with_segment(record: Record, segment: Segment, notes: Path, sizes: Mapping[str, int]) -> Record:
     """Append a segment, and count its rows for the jobs, which have ``sizes`` items. Blocks."""
-    import numpy as np
-
     parts = {part.job: part for part in record.parts}
     uses: dict[str, Uses] = {}
     jobs = (*segment.sources, segment.job)

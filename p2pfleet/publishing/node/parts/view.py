@@ -1,9 +1,9 @@
 """Describe the parts and retries of a job as one job."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
+
+import numpy as np
 
 from p2pfleet.core.state.job.job import FAILURES_KEPT
 from p2pfleet.evidence.error_bound import joint_basis
@@ -13,9 +13,7 @@ from p2pfleet.ports.replies.jobs import INTERRUPTED, FailureView, JobView, PartV
 from p2pfleet.publishing.node.results.items import LETTERS
 from p2pfleet.publishing.records.group import JobGroup, Member
 from p2pfleet.publishing.records.task_record import Record
-
-if TYPE_CHECKING:
-    from p2pfleet.publishing.records.usage import Uses
+from p2pfleet.publishing.records.usage import Uses
 
 _SUMS: Final = ("units", "open", "certified", "settled", "contested", "failed", "running", "votes")
 _RETRY_SUMS: Final = ("settled", "votes", "seconds")
@@ -32,8 +30,6 @@ def used_view(view: JobView, letters: bytes, uses: Uses, reused: bool) -> tuple[
     A job that was ``reused`` costs the task nothing, and the task does not wait for its end.
     Nor does it wait for a halted job from which it needs no more.
     """
-    import numpy as np
-
     states, used = np.frombuffer(letters, np.uint8), uses[:, 0] > 0
     found = {name: uses[used & (states == ord(letter))] for name, letter in LETTERS.items()}
     counts: dict[str, Any] = {name: len(some) for name, some in found.items()}

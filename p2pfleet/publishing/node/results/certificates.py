@@ -1,10 +1,7 @@
 """Serve the certificate of one item of an own job, across the job's parts and retries."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import trio
 
@@ -18,10 +15,8 @@ from p2pfleet.ports.replies.jobs import JobView
 from p2pfleet.ports.store import Store, StoredJob
 from p2pfleet.publishing.node.results.outcomes import Outcomes
 from p2pfleet.publishing.records.group import JobGroup, Member
+from p2pfleet.publishing.records.usage import Uses
 from p2pfleet.runtime.crypto.signing import stored_manifest
-
-if TYPE_CHECKING:
-    from p2pfleet.publishing.records.usage import Uses
 
 
 @dataclass(frozen=True)

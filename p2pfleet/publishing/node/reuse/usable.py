@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+import numpy as np
+
 from p2pfleet.core.errors import option
 from p2pfleet.core.model.rows import RowLayout
 from p2pfleet.evidence.screening import fits
@@ -68,8 +70,6 @@ def usable(
     layout: RowLayout, item: int, outputs: Mapping[str, Array], end_tokens: Collection[int]
 ) -> Usable | None:
     """Examine a settled item. Returns ``None`` if a table would show all its rows as errors."""
-    import numpy as np
-
     if layout.vocabulary:
         tokens = outputs["tokens"]
         if not tokens.size or tokens.min() < 0 or tokens.max() >= layout.vocabulary:
