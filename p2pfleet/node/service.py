@@ -15,7 +15,7 @@ import trio
 
 from p2pfleet import __version__
 from p2pfleet.adapters.network import OpenNetwork
-from p2pfleet.adapters.store import FilePacks, SqliteStore
+from p2pfleet.adapters.store import SqliteStore
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.model.ids import JobId, peer_text
 from p2pfleet.core.rules.consent import STRANGERS_GRADES
@@ -75,7 +75,6 @@ class NodeService:
     config: NodeConfig
     driver: Driver
     store: SqliteStore
-    packs: FilePacks
     network: OpenNetwork
     executor: Executor
     clock: SystemClock

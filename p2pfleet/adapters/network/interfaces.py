@@ -75,7 +75,7 @@ def local_host(connection: Any) -> str | None:
         return None
 
 
-async def watch_addresses(changed: Callable[[], Any], every_s: float = _LOOK_EVERY_S) -> None:
+async def watch_addresses(changed: Callable[[], Any]) -> None:
     """Call ``changed`` whenever this machine's addresses change. Runs until cancelled."""
 
     def look() -> object:  # an adapter can keep its address while it is unplugged
@@ -83,7 +83,7 @@ async def watch_addresses(changed: Callable[[], Any], every_s: float = _LOOK_EVE
 
     before = look()
     while True:
-        await trio.sleep(every_s)
+        await trio.sleep(_LOOK_EVERY_S)
         now = look()
         if now != before:
             logger.info("the addresses of this machine have changed")

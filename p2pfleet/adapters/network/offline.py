@@ -38,7 +38,7 @@ class OfflineNetwork:
     addresses = told = through_pages = ()
     reachable = None
     copied = False
-    turned_away = places = 0
+    places = 0
 
     def __init__(self) -> None:
         self.bulk = self.inputs = _NoTransfers()

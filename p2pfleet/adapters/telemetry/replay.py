@@ -76,7 +76,6 @@ class Replay:
         if first is None:
             raise P2pfleetError("The recording is empty.", "Name another day.")
         self.first_utc_ms = first.utc_ms
-        self.rate = rate
         self.clock = ReplayClock(first.utc_ms, rate)
         self.ended = trio.Event()
         self._trouble = ""

@@ -54,7 +54,7 @@ async def load_services(
     ``nursery`` keeps a spare child for submissions, measures the upload for estimates, and deletes
     the data of ended jobs.
     """
-    config, _, store, packs = parts.folder
+    config, _, store, _ = parts.folder
     machine, driver, network = parts.machine, parts.driver, parts.network
     clock = machine.clock
 
@@ -90,7 +90,6 @@ async def load_services(
         config=config,
         driver=driver,
         store=store,
-        packs=packs,
         network=network,
         executor=parts.executor,
         clock=clock,

@@ -108,10 +108,8 @@ class Supervisor:
         return end_all(inodes, mark_of(me), {self._parent})
 
     def _deliver(self, port: int, packet: bytes) -> None:
-        try:
+        with suppress(OSError):  # the packet is lost
             os.write(self._plugs[port].tun, packet)
-        except OSError:
-            self._switch.dropped += 1
 
     # ---- orders --------------------------------------------------------------------------
 

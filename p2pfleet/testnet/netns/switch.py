@@ -56,7 +56,6 @@ class Switch:
         self._flying: list[tuple[float, int, bool, bytes, Port, Port]] = []
         self._flying_bytes = 0
         self._count = 0
-        self.dropped = 0
 
     # ---- ports ---------------------------------------------------------------------------
 
@@ -134,7 +133,6 @@ class Switch:
         # Drop spoofed source addresses on the public segment, as providers do.
         spoofed = segment == PUBLIC and packet[12:16] != source.address
         if found is None or found is source or spoofed:
-            self.dropped += 1
             return
         if len(packet) > found.mtu and packet[6] & _DONT_FRAGMENT:
             self._deliver(source.number, too_big(packet, found.mtu))
@@ -144,8 +142,8 @@ class Switch:
     def _send(self, source: Port, target: Port, packet: bytes, now: float) -> None:
         is_cut = self._cuts and (source.number, target.number) in self._cuts
         if is_cut or not (source.connected and target.connected):
-            self.dropped += 1
-        elif source.up.free:
+            return
+        if source.up.free:
             self._arrive(source, target, packet, now)
         else:
             self._fly(source.up, False, source, target, packet, now)
@@ -162,7 +160,6 @@ class Switch:
     ) -> None:
         size = len(packet)
         if self._flying_bytes + size > FLYING_MAX_BYTES:
-            self.dropped += 1
             return
         at = line.admit(size, now)
         if at is None:

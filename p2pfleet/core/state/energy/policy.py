@@ -44,7 +44,7 @@ class PolicyUpdate(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Energy(msgspec.Struct):
-    """The policy's state. ``action`` and ``share_pct`` have been in force ``since`` then.
+    """The policy's state. ``action`` and ``share_pct`` are those in force.
 
     ``recent`` is a monotonic queue whose head is the lowest share within the dwell time.
     ``soft_since`` is when a ``SOFT`` reason appeared, and ``asked_at`` the time of the last
@@ -59,7 +59,6 @@ class Energy(msgspec.Struct):
     soft_since: Millis | None = None
     action: Action | None = None
     share_pct: int = 0
-    since: Millis = Millis(0)
     asked_at: Millis | None = None
     ask_at: Millis | None = None
 
@@ -92,8 +91,7 @@ class Energy(msgspec.Struct):
         judged = policy.judge(situation)
         self.latched = judged.latched
         decision = self._decided(judged, situation)
-        if (decision.action, decision.share_pct) != (self.action, self.share_pct):
-            self.action, self.share_pct, self.since = decision.action, decision.share_pct, now
+        self.action, self.share_pct = decision.action, decision.share_pct
         self._set_deadline(situation, judged.verdicts)
         return msgspec.structs.replace(decision, sentence=sentence(decision, clock))
 

@@ -113,7 +113,7 @@ def apply(
                 _heard_first(intake, place, entry)
             known = settlement.commits[frame.hash, index] = Known(author, place, entry)
             if not _committed(intake, known, frame.hash, index, own):
-                _park(intake, frame.hash, index, Parked(place, entry))
+                _park(intake, frame.hash, index, Parked(entry))
             if author in settlement.pending:
                 waiting = settlement.pending[author].pop((frame.hash, index), None)
                 if waiting is not None:
@@ -128,7 +128,7 @@ def apply(
             _endorsed(intake, place, ref, entry)
         elif type(entry) is Failure:
             if not _failed(intake, entry, own):
-                _park(intake, frame.hash, index, Parked(place, entry))
+                _park(intake, frame.hash, index, Parked(entry))
         elif type(entry) is Draft:
             drafts.note(settlement, author, entry)
         elif type(entry) is Audit:

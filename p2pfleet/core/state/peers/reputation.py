@@ -73,10 +73,6 @@ class ReputationTable(msgspec.Struct):
         """Return all peers with a record or a proved fault, sorted."""
         return sorted({peer for _, peer in self.current} | set(self.proved))
 
-    def honest(self, peer: PeerId) -> bool:
-        """Whether no fault of the peer is proved."""
-        return peer not in self.proved
-
     def served(self, peer: PeerId, model_class: str, issued_ms: int = 0) -> bool:
         """Whether a peer's claims and votes count in an own job published at ``issued_ms``."""
         return peer not in self.proved and (

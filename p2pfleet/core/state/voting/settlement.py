@@ -61,7 +61,6 @@ class Heard(msgspec.Struct, frozen=True, array_like=True):
 class Parked(msgspec.Struct):
     """An answer that waits for its author's claim, with its reveal if that has arrived."""
 
-    place: EntryPosition
     entry: Commit | Failure
     reveal: tuple[EntryPosition, FrameHash, int, Reveal] | None = None
 

@@ -170,7 +170,7 @@ def test_a_proof_costs_everything_here_and_wherever_it_arrives() -> None:
         known = bench.node.reputations.record(MALLORY)
         assert (known.faults, known.checks, score(known)) == (1, 0, 0.0)
         assert not bench.node.reputations.served(MALLORY, "any")
-        assert not bench.node.reputations.honest(MALLORY)
+        assert MALLORY in bench.node.reputations.proved
 
 
 def test_a_proof_bans_its_author_whoever_brings_it_and_only_once() -> None:
@@ -324,7 +324,7 @@ def test_a_peer_that_leaves_after_its_commitment_has_done_nothing() -> None:
     bench.tell(ev.PeerDisconnected(BOB))
     told = bench.wait(120_000)
     assert only(ef.Prove, told) == []
-    assert bench.node.reputations.honest(BOB)
+    assert BOB not in bench.node.reputations.proved
 
 
 LOSSES: dict[str, tuple[type[Any], ...]] = {
@@ -351,7 +351,7 @@ def test_no_crash_and_no_restored_backup_makes_a_proof(lost: str, revealed: bool
     other, _ = working(units=1)
     other.hear(*said, source=BOB)
     assert only(ef.SaveProof, other.effects) == []
-    assert other.node.reputations.honest(ALICE)
+    assert ALICE not in other.node.reputations.proved
 
 
 def test_an_honest_volunteer_endorses_one_answer_in_an_attempt_however_they_come() -> None:
