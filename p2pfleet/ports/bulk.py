@@ -174,10 +174,6 @@ class Packs(BlobReader, Protocol):
         """Return how much each job of another publisher has pinned."""
         ...
 
-    def check_room(self) -> None:
-        """Probe the disk with a small write. Raises :class:`P2pfleetError` if it fails."""
-        ...
-
     def has(self, cid: Cid) -> bool: ...
 
     def read(self, cid: Cid) -> bytes:

@@ -43,10 +43,6 @@ class Store(AddressBook, Protocol):
         """Make all writes durable, in order, or none. Blocks; call it in a thread."""
         ...
 
-    def next_incarnation(self, now_ms: int) -> int:
-        """Store and return ``max(now_ms, last + 1)``."""
-        ...
-
     def requirement(self) -> Sealed | None:
         """Return the network owner's latest requirement, if any."""
         ...
@@ -69,10 +65,6 @@ class Store(AddressBook, Protocol):
 
     def job(self, job: JobId) -> StoredJob | None:
         """Return one job, if it is known."""
-        ...
-
-    def find_jobs(self, prefix: str) -> list[JobId]:
-        """Return up to two jobs, not removed, whose lower-case hex id starts with ``prefix``."""
         ...
 
     def frames(self) -> Iterator[tuple[JobId, Sealed]]:
@@ -121,13 +113,6 @@ class Store(AddressBook, Protocol):
         """Return the last saved delegation of a private job."""
         ...
 
-    def last_results(self) -> dict[PeerId, int | None]:
-        """Return when the unit of each volunteer's latest reputation update was certified (UTC).
-
-        It covers the stored own jobs, and leaves out visitors' tabs. Early releases kept no times.
-        """
-        ...
-
     def latest_moves(self, most: int) -> list[tuple[PeerId, str, int | None]]:
         """Return the last reputation updates, newest first: (peer, kind, decision time)."""
         ...
@@ -163,10 +148,6 @@ class Store(AddressBook, Protocol):
 
     def receipts(self, job: JobId | None = None) -> list[Sealed]:
         """Return the newest receipts of one job or all, by first sight of the job, then peer."""
-        ...
-
-    def spent(self, job: JobId) -> tuple[list[tuple[int, bool]], int]:
-        """Return an own job's energy reports as (step, measured), and its number of receipts."""
         ...
 
     def receipts_for(self, peer: PeerId, most: int) -> list[Sealed]:

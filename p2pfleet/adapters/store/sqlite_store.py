@@ -186,6 +186,7 @@ class SqliteStore:
         return self._database.erase_deleted()
 
     def next_incarnation(self, now_ms: int) -> int:
+        """Store and return ``max(now_ms, last + 1)``."""
         with self._database.transaction() as connection:
             row = connection.execute("SELECT value FROM node WHERE name = 'incarnation'").fetchone()
             incarnation = now_ms if row is None else max(now_ms, int(row[0]) + 1)
@@ -257,6 +258,7 @@ class SqliteStore:
         return next(iter(self._stored_jobs("WHERE job = ?", job)), None)
 
     def find_jobs(self, prefix: str) -> list[JobId]:
+        """Return up to two jobs, not removed, whose lower-case hex id starts with ``prefix``."""
         rows = self._database.rows(
             "SELECT job FROM jobs WHERE substr(lower(hex(job)), 1, ?) = ? AND state <> 'removed'"
             " LIMIT 2",
@@ -369,6 +371,10 @@ class SqliteStore:
         return self._checked(rows, tuple[PeerIdField, Kind, int | None])
 
     def last_results(self) -> dict[PeerId, int | None]:
+        """Return when the unit of each volunteer's latest reputation update was certified (UTC).
+
+        It covers the stored own jobs, and leaves out visitors' tabs. Early releases kept no times.
+        """
         rows = self._database.rows(_LAST_RESULTS)
         return {peer: at_ms or None for peer, at_ms in self._checked(rows, tuple[PeerIdField, int])}
 
@@ -428,6 +434,7 @@ class SqliteStore:
         )
 
     def spent(self, job: JobId) -> tuple[list[tuple[int, bool]], int]:
+        """Return an own job's energy reports as (step, measured), and its number of receipts."""
         told = self._rows_of("spent", job, "step, measured", "step, measured")
         ((earned,),) = self._rows_of("receipts", job, "count(*)", "job")
         return [(step, bool(measured)) for step, measured in told], earned
