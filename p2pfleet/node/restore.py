@@ -43,7 +43,7 @@ from p2pfleet.ports.store import Store, StoredJob
 from p2pfleet.publishing.records.job_note import JobNote, is_copy
 from p2pfleet.runtime.crypto.membership import opened_pages
 from p2pfleet.runtime.crypto.requirements import opened_requirement
-from p2pfleet.runtime.crypto.signing import open_sealed
+from p2pfleet.runtime.crypto.signing import open_sealed, open_stored
 
 log = logging.getLogger(__name__)
 
@@ -112,7 +112,7 @@ def state_for(me: PeerId, stored: StoredJob) -> str:
 async def _requirement(submit: Submit, store: Store, network: NetworkFile, me: PeerId) -> None:
     """Submit the stored requirement of the network's owner, then that of the network file."""
     heard = await trio.to_thread.run_sync(store.requirement)
-    found = _verified(
+    found = open_stored(
         [] if heard is None else [heard], VerifiedRequirement, "the network's requirement"
     )
     if network.requirement is not None:
@@ -138,7 +138,7 @@ async def _frames(submit: Submit, store: Store, jobs: Container[JobId]) -> None:
     frames = store.frames()
     while page := await trio.to_thread.run_sync(lambda: list(islice(frames, FRAMES_AT_ONCE))):
         chunk = [frame for of, frame in page if of in jobs]
-        for frame in await trio.to_thread.run_sync(_verified, chunk, VerifiedFrame, "a frame"):
+        for frame in await trio.to_thread.run_sync(open_stored, chunk, VerifiedFrame, "a frame"):
             await submit(ev.FrameRestored(frame))
 
 
@@ -158,27 +158,16 @@ def restored_roster(network: NetworkFile, stored: Iterable[Sealed], wall_ms: int
     return roster
 
 
-def _verified[V: Verified](records: Iterable[Sealed], kind: type[V], what: str) -> list[V]:
-    """Verify stored records and return those of type ``kind``; log and skip damaged ones."""
-    found = []
-    for sealed in records:
-        try:
-            found.append(open_sealed(sealed))
-        except Malformed as error:
-            log.warning("%s in the store is damaged and is left out: %s", what, error)
-    return [each for each in found if isinstance(each, kind)]
-
-
 async def _load[V: Verified](
     read: Callable[[], Iterable[Sealed]], kind: type[V], what: str
 ) -> list[V]:
-    return await trio.to_thread.run_sync(lambda: _verified(read(), kind, what))
+    return await trio.to_thread.run_sync(lambda: open_stored(read(), kind, what))
 
 
 def _proofs(store: Store) -> list[ev.ProofRestored]:
     restored = []
     for peer, *frames in store.proofs():
-        pair = _verified(frames, VerifiedFrame, f"a proof against {peer.hex()[:8]}")
+        pair = open_stored(frames, VerifiedFrame, f"a proof against {peer.hex()[:8]}")
         if len(pair) == 2:
             restored.append(ev.ProofRestored(*pair))
     return restored
@@ -211,13 +200,13 @@ def _job(store: Store, stored: StoredJob, recalled: bool = False) -> ev.JobResto
         closure=closure if isinstance(closure, VerifiedClosure) else None,
         units=tuple(UnitRow(*row) for row in units),
         moves=tuple(store.moves(stored.job)),
-        visitors=tuple(_verified(store.visitors(stored.job), VerifiedVisitor, "a statement")),
+        visitors=tuple(open_stored(store.visitors(stored.job), VerifiedVisitor, "a statement")),
         snapshots=tuple(
-            _verified(store.snapshots(stored.job), VerifiedSnapshot, "a trust snapshot")
+            open_stored(store.snapshots(stored.job), VerifiedSnapshot, "a trust snapshot")
         ),
         seeds=tuple(store.seeds(stored.job)),
         earnings=tuple(store.earnings(stored.job)) if due else (),
-        receipts=tuple(_verified(receipts, VerifiedReceipt, "a receipt")),
+        receipts=tuple(open_stored(receipts, VerifiedReceipt, "a receipt")),
         audits=stored.audits,
         keys_given=tuple(store.keys_given(stored.job)) if due or delegation else (),
         delegation=None if delegation is None else delegation.box,

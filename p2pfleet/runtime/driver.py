@@ -47,7 +47,7 @@ from p2pfleet.ports.network import Network, PeerGone
 from p2pfleet.ports.replies.peers import Traffic
 from p2pfleet.ports.store import Store
 from p2pfleet.runtime.crypto.private_jobs import JobCipher, entrusting
-from p2pfleet.runtime.crypto.signing import Signer, open_sealed
+from p2pfleet.runtime.crypto.signing import Signer, open_stored
 from p2pfleet.runtime.crypto.visitor_keys import VisitorKey
 from p2pfleet.runtime.disk import DiskWatch
 from p2pfleet.runtime.executor.executor import Executor, ExecutorEffect
@@ -104,16 +104,6 @@ def together(events: Sequence[Event]) -> list[Event]:
 
 def _news_of(event: Event) -> JobId | None:
     return cast("UnitNews", event).job if type(event) in _NEWS else None
-
-
-def _intact_frames(stored: Iterable[Sealed]) -> tuple[VerifiedFrame, ...]:
-    found = []
-    for sealed in stored:
-        try:
-            found.append(open_sealed(sealed))
-        except Malformed as error:
-            log.warning("a frame in the store is damaged: %s", error)
-    return tuple(one for one in found if isinstance(one, VerifiedFrame))
 
 
 class Driver:
@@ -497,13 +487,9 @@ class Driver:
         stored = await self._stored_frames(effect, effect.sequence, effect.sequence + 1)
         if not stored:
             return
-        try:
-            first, second = open_sealed(stored[0]), open_sealed(effect.other)
-        except Malformed as error:
-            log.warning("a frame in the store is damaged: %s", error)
-            return
-        if isinstance(first, VerifiedFrame) and isinstance(second, VerifiedFrame):
-            await self.submit(ev.ProofReceived(self._signer.peer, first, second))
+        pair = open_stored((stored[0], effect.other), VerifiedFrame, "a frame")
+        if len(pair) == 2:
+            await self.submit(ev.ProofReceived(self._signer.peer, *pair))
 
     async def _publish_record(self, sealed: Sealed) -> None:
         """Put a jobs record into the DHT. It is republished, so one failure is harmless."""
@@ -531,11 +517,12 @@ class Driver:
         stored = await trio.to_thread.run_sync(self._store.job_frames, job)
         for start in range(0, max(1, len(stored)), LOADED_AT_ONCE):
             end = start + LOADED_AT_ONCE
-            frames = await trio.to_thread.run_sync(_intact_frames, stored[start:end])
+            page = stored[start:end]
+            frames = await trio.to_thread.run_sync(open_stored, page, VerifiedFrame, "a frame")
             if self.node.reloading is not copy:
                 return
             last = end >= len(stored)
-            await self.carry_out(ev.FramesLoaded(job, () if start else seeds, frames, last))
+            await self.carry_out(ev.FramesLoaded(job, () if start else seeds, tuple(frames), last))
 
     async def _send_receipts(self, effect: ef.SendReceipts) -> None:
         receipts = await trio.to_thread.run_sync(self._store.receipts_for, effect.peer, effect.most)

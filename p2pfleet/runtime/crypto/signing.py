@@ -5,18 +5,22 @@ body names its signer.
 """
 
 import hmac
+import logging
+from collections.abc import Iterable
 from typing import Any
 
 from nacl.exceptions import BadSignatureError
 from nacl.signing import SigningKey, VerifyKey
 
-from p2pfleet.core.errors import BadSignature
+from p2pfleet.core.errors import BadSignature, Malformed
 from p2pfleet.core.model.ids import JobId, PeerId, sha256
 from p2pfleet.core.wire.codec import decode, encode
 from p2pfleet.core.wire.messages import SIGNATURE_PREFIX, Manifest, Sealed, SignedBody
 from p2pfleet.core.wire.names import MAX_FRAME_BYTES, MAX_MESSAGE_BYTES
 from p2pfleet.core.wire.verified import Verified, VerifiedManifest, as_verified
 from p2pfleet.runtime.crypto.private_jobs import entrusted, secret_from
+
+log = logging.getLogger(__name__)
 
 JOBS_KEY = b"p2pfleet-jobs-key-1:"
 MEMBERS_KEY = b"p2pfleet-members-key-1:"
@@ -89,6 +93,17 @@ def signed_results(publisher: PeerId, job: JobId, report: bytes, signature: byte
 def open_sealed(sealed: Sealed) -> Verified:
     """Check the signature and decode the body. Raises :class:`Malformed`; safe in any thread."""
     return _open_as(sealed, SignedBody)
+
+
+def open_stored[V: Verified](records: Iterable[Sealed], kind: type[V], what: str) -> list[V]:
+    """Verify stored records and return those of type ``kind``; log and skip damaged ones."""
+    found = []
+    for sealed in records:
+        try:
+            found.append(open_sealed(sealed))
+        except Malformed as error:
+            log.warning("%s in the store is damaged and is left out: %s", what, error)
+    return [each for each in found if isinstance(each, kind)]
 
 
 def stored_manifest(sealed: Sealed) -> Manifest:
