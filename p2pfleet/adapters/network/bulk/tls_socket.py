@@ -227,25 +227,21 @@ class TlsSocket:
         """
         view = memoryview(bytearray(min(block, length)))
         until = time.monotonic() + SLOWEST_S + length / SLOWEST_BYTES_PER_S
-        receive = self._read_into
         while length:
             size = min(block, length)
             at = 0
             try:
                 while at < size:
-                    count = receive(view[at:size])
+                    count = self._read_into(view[at:size])
                     if not count:
                         raise StreamFailed("stopped sending")
                     at += count
                 if time.monotonic() > until:
                     raise StreamFailed("sends too slowly")
             except (OSError, ValueError) as error:
-                sink(view[:at])
                 raise StreamFailed(f"read failed: {_said(error)}") from error
-            except StreamFailed:
+            finally:
                 sink(view[:at])
-                raise
-            sink(view[:size])
             length -= size
 
     def receive_compressed(self, length: int, block: int, sink: Sink) -> int:
