@@ -32,31 +32,25 @@ def stacked[Command: Callable[..., Any]](
     return decorate
 
 
-def _set_json(context: click.Context, _: click.Parameter, value: bool) -> None:
-    if value:
-        context.ensure_object(Output).as_json = True
+def _output_flag(flag: str, attribute: str, help: str) -> Callable[[Any], Any]:
+    """Return a flag that turns on an ``attribute`` of the :class:`Output`."""
 
+    def turn_on(context: click.Context, _: click.Parameter, given: bool) -> None:
+        if given:
+            setattr(context.ensure_object(Output), attribute, True)
 
-def _set_debug(context: click.Context, _: click.Parameter, value: bool) -> None:
-    if value:
-        context.ensure_object(Output).debug = True
-
-
-def common[Command: Callable[..., Any]](command: Command) -> Command:
-    """Add ``--json`` and ``--debug``."""
-    command = click.option(
-        "--debug", is_flag=True, is_eager=True, expose_value=False, callback=_set_debug,
-        help="Show the traceback of an error.",
-    )(command)  # fmt: skip
     return click.option(
-        "--json", is_flag=True, is_eager=True, expose_value=False, callback=_set_json,
-        help="Print one JSON document on standard output and everything else on standard error.",
-    )(command)  # fmt: skip
+        flag, is_flag=True, is_eager=True, expose_value=False, callback=turn_on, help=help
+    )
 
 
 def with_output(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the :func:`common` options, and pass the :class:`Output` as the first argument."""
-    return common(click.pass_obj(command))
+    """Add ``--json`` and ``--debug``, and pass the :class:`Output` as the first argument."""
+    document = "Print one JSON document on standard output and everything else on standard error."
+    return stacked(
+        _output_flag("--json", "as_json", document),
+        _output_flag("--debug", "debug", "Show the traceback of an error."),
+    )(click.pass_obj(command))
 
 
 def _not_a_link(_: click.Context, __: click.Parameter, file: Path | None) -> Path | None:

@@ -8,6 +8,7 @@ import json
 import re
 import sys
 import threading
+import time
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -161,6 +162,11 @@ def _cell(value: Any) -> str:
     if isinstance(value, float):
         return f"{value:.3f}"
     return clean(str(value))[:140] if value not in (None, "") else "-"
+
+
+def date_text(wall_ms: int) -> str:
+    """Format a time by the wall clock, in the local time zone."""
+    return time.strftime("%Y-%m-%d %H:%M", time.localtime(wall_ms / 1000))
 
 
 def flop(operations: int) -> str:

@@ -1,11 +1,11 @@
 """Say what is at stake in an own job: its files, the results that others hold, and its expiry."""
 
 import os
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 
 from p2pfleet.cli.hints import command
+from p2pfleet.cli.output import date_text
 from p2pfleet.core.model.amounts import duration
 from p2pfleet.evidence.row_text import ROW, at_stake_text, counted
 from p2pfleet.node.data_dir import DataDir
@@ -55,12 +55,10 @@ def expiry_text(job: JobView, wall_ms: int) -> str:
     if (at_ms := job.get("expires_ms")) is None:
         return ""
     span = duration(abs(at_ms - wall_ms) / 1000)
-    kept = f"; finished results are kept until {_date(job['kept_ms'])}" if "kept_ms" in job else ""
-    return f"{_date(at_ms)}, {f'in {span}' if at_ms >= wall_ms else f'{span} ago'}{kept}"
-
-
-def _date(at_ms: int) -> str:
-    return time.strftime("%Y-%m-%d %H:%M", time.localtime(at_ms / 1000))
+    kept = (
+        f"; finished results are kept until {date_text(job['kept_ms'])}" if "kept_ms" in job else ""
+    )
+    return f"{date_text(at_ms)}, {f'in {span}' if at_ms >= wall_ms else f'{span} ago'}{kept}"
 
 
 def notice_lines(job: JobView, place: DataDir, wall_ms: int) -> list[str]:

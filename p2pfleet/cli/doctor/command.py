@@ -1,6 +1,6 @@
 """The ``doctor`` command: run all checks and print the findings with their remedies."""
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
 import click
@@ -21,6 +21,7 @@ from p2pfleet.ports.replies.sandbox import SandboxView
 from p2pfleet.ports.sandbox import BackendView
 
 ANSWER_S = 5.0
+Check = Callable[[CheckContext], Awaitable[list[Finding]]]
 
 
 @click.command(epilog=exit_codes())
@@ -121,20 +122,14 @@ async def _examine(context: CheckContext, frozen: bool) -> tuple[SandboxView, li
     further: list[Finding] = []
     hosted: list[Finding] = []
 
-    async def ask_hosts() -> None:
-        hosted.extend(await hosts.hosts(context))
-
-    async def ask_bootstrap() -> None:
-        answering.extend(await network.entry(context))
-
-    async def ask_further() -> None:
-        further.extend(await _further_projects(context))
+    async def collect(into: list[Finding], check: Check) -> None:
+        into.extend(await check(context))
 
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(ask_bootstrap)
-        nursery.start_soon(ask_hosts)
+        nursery.start_soon(collect, answering, network.entry)
+        nursery.start_soon(collect, hosted, hosts.hosts)
         if not frozen:
-            nursery.start_soon(ask_further)
+            nursery.start_soon(collect, further, _further_projects)
         # The running node's own word counts: a service may be denied what this shell is not.
         sandbox = await _look(context) if context.status is None else context.status["sandbox"]
     folder = installation.folder(context)

@@ -22,11 +22,6 @@ REFUSALS = {
 """Why a key delegate refuses the keys."""
 
 
-def date_text(wall_ms: int) -> str:
-    """Format a time by the wall clock, in the local time zone."""
-    return time.strftime("%Y-%m-%d %H:%M", time.localtime(wall_ms / 1000))
-
-
 def _kept_text(custody: CustodyView) -> str:
     by = f"{custody['copies']} volunteers"
     if custody.get("hosts"):

@@ -7,9 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from p2pfleet.cli.jobs.custody import date_text
 from p2pfleet.cli.jobs.session import with_job_node
-from p2pfleet.cli.output import Output
+from p2pfleet.cli.output import Output, date_text
 from p2pfleet.core.errors import ExitCode
 from p2pfleet.core.model.amounts import duration
 from p2pfleet.node.data_dir import DataDir

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from p2pfleet.cli.hints import command
 from p2pfleet.cli.jobs.collection import showing_collection
-from p2pfleet.cli.jobs.custody import CUSTODY_TIMEOUT_S, CustodyWait, date_text
+from p2pfleet.cli.jobs.custody import CUSTODY_TIMEOUT_S, CustodyWait
 from p2pfleet.cli.jobs.interrupt_prompt import InterruptPrompt
 from p2pfleet.cli.jobs.row_summary import row_summary
 from p2pfleet.cli.jobs.saving import (
@@ -24,7 +24,7 @@ from p2pfleet.cli.jobs.saving import (
 )
 from p2pfleet.cli.jobs.session import Stopped, is_embedded, with_job_node
 from p2pfleet.cli.jobs.waiting import outcome, poll, succeeded, wait_for_job
-from p2pfleet.cli.output import CommandFailed, Output
+from p2pfleet.cli.output import CommandFailed, Output, date_text
 from p2pfleet.core.errors import Advice, ExitCode, P2pfleetError
 from p2pfleet.core.model.notes import AT_STAKE, PACKING, REUSED, VOTING, Note
 from p2pfleet.evidence.folder import check_results_folder

@@ -8,14 +8,14 @@ import click
 from p2pfleet.cli.hints import command
 from p2pfleet.cli.jobs import reattach
 from p2pfleet.cli.jobs.collection import SKIPPED, Stake, collected, no_collect_option
-from p2pfleet.cli.jobs.custody import CUSTODY_TIMEOUT_S, CustodyWait, date_text
+from p2pfleet.cli.jobs.custody import CUSTODY_TIMEOUT_S, CustodyWait
 from p2pfleet.cli.jobs.row_summary import row_summary
 from p2pfleet.cli.jobs.saving import results_command
 from p2pfleet.cli.jobs.session import is_embedded, with_job_node
 from p2pfleet.cli.jobs.term_options import term_option
 from p2pfleet.cli.jobs.waiting import POLL_S, outcome, poll
 from p2pfleet.cli.options import located, parse_job_text
-from p2pfleet.cli.output import CommandFailed, Output, can_ask, exit_codes
+from p2pfleet.cli.output import CommandFailed, Output, can_ask, date_text, exit_codes
 from p2pfleet.core.errors import ExitCode, usage_error
 from p2pfleet.local.cache import is_local
 from p2pfleet.node.data_dir import DataDir

@@ -10,7 +10,7 @@ import click
 from p2pfleet.adapters.control.client import ControlClient
 from p2pfleet.cli.jobs.collection import count_unchecked
 from p2pfleet.cli.options import owners_folder
-from p2pfleet.cli.output import Output, exit_codes, table
+from p2pfleet.cli.output import Output, date_text, exit_codes, table
 from p2pfleet.cli.project.servers import DELIVER_S, with_owners_node
 from p2pfleet.core.errors import ExitCode, P2pfleetError, suggest, usage_error
 from p2pfleet.core.model.amounts import duration
@@ -57,7 +57,7 @@ def volunteers(output: Output, folder: Path) -> None:
             one["name"],
             one["connected"] if running else None,
             *_record(one),
-            _day(one.get("last_result_ms")),
+            date_text(last_ms) if (last_ms := one.get("last_result_ms")) else "",
         )
         for one in found["volunteers"]
     ]
@@ -144,7 +144,7 @@ def bans(output: Output, folder: Path) -> None:
         (
             one["peer"] or one["block"],
             one["name"],
-            _day(one["since_ms"]),
+            date_text(one["since_ms"]) if one["since_ms"] else "",
             "by the project's owner" if one.get("by_owner") else one["reason"],
         )
         for one in found
@@ -221,7 +221,3 @@ def _called(ban: ProjectBan) -> str:
     if ban["block"]:
         return f"the visitors from {ban['block']}"
     return f"{ban['name']} ({ban['peer']})" if ban["name"] else f"{ban['peer']}"
-
-
-def _day(wall_ms: int | None) -> str:
-    return time.strftime("%Y-%m-%d %H:%M", time.localtime(wall_ms // 1000)) if wall_ms else ""
