@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
 
@@ -94,6 +95,7 @@ class _RoundJob(Job):
         return {"full_optimization": False}
 
 
+@dataclass
 class Volunteers:
     """Compute rounds on volunteers, from files that it writes to ``folder``.
 
@@ -102,42 +104,32 @@ class Volunteers:
     ones that change between rounds.
     """
 
-    def __init__(
-        self,
-        folder: Path,
-        publish: Callable[[Job], Any],
-        name: str,
-        terms: Mapping[str, Any],
-        *,
-        kept: bool,
-        learned: Collection[str],
-    ) -> None:
-        self._folder = folder
-        self._publish = publish
-        self._name = name
-        self._terms = terms
-        self._kept = kept
-        self._learned = learned
-        self._begun = False
-        self._last: Any = None
+    folder: Path
+    publish: Callable[[Job], Any]
+    name: str
+    terms: Mapping[str, Any]
+    kept: bool
+    learned: Collection[str]
+    _begun: bool = False
+    _last: Any = None
 
     def __call__(self, model: bytes, units: Mapping[int, Arrays], number: int) -> list[Arrays]:
         """One round; see ``Compute``."""
-        path = self._folder / "model.onnx"
-        graph, weights = separated(model, self._learned)
+        path = self.folder / "model.onnx"
+        graph, weights = separated(model, self.learned)
         path.write_bytes(graph)
         if weights and not self._begun:
-            with (self._folder / LOCATION).open("wb") as side_file:
+            with (self.folder / LOCATION).open("wb") as side_file:
                 side_file.writelines(weights)
-        inputs = [self._folder / f"{unit:06d}.npz" for unit in units]
+        inputs = [self.folder / f"{unit:06d}.npz" for unit in units]
         for file, arrays in zip(inputs, units.values(), strict=True):
             if not file.exists():  # a unit's data are the same in every round
                 write_arrays(file, arrays)
         own = {
-            **merged({"audit": ROUND_AUDIT}, self._terms),
-            "resume": self._kept and not self._begun,
+            **merged({"audit": ROUND_AUDIT}, self.terms),
+            "resume": self.kept and not self._begun,
         }
-        job = self._publish(_RoundJob(path, inputs, name=f"{self._name}, round {number}", **own))
+        job = self.publish(_RoundJob(path, inputs, name=f"{self.name}, round {number}", **own))
         self._begun = True
         self.forget()  # not before: both rounds have the same blobs, which are on the disk once
         try:
@@ -150,7 +142,7 @@ class Volunteers:
                     "Call fit again; with a checkpoint it resumes from the previous round.",
                 )
         except BaseException as error:
-            if not self._kept or isinstance(error, UnitFailed):
+            if not self.kept or isinstance(error, UnitFailed):
                 with suppress(P2pfleetError):
                     job.cancel(collect=False)
             raise

@@ -166,7 +166,6 @@ class TrioJob:
         self.warnings: tuple[str, ...] = tuple(answer["warnings"])
         self.notes: tuple[str, ...] = tuple(map(str, answer["notes"]))
         self.terms: Mapping[str, Any] = answer["terms"]
-        self._resumed = answer["resumed"]
         self._link = link
         self._timeout = NoVolunteerTimeout(timeout_s)
         self._files = files

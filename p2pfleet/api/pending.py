@@ -141,9 +141,6 @@ class MapFutures(Generator[Future[Outputs]]):
         self._futures = futures
         self._bound = bound
 
-    def __next__(self) -> Future[Outputs]:
-        return next(self._futures)
-
     def send(self, value: None, /) -> Future[Outputs]:
         """Return the next future, as a generator does."""
         return self._futures.send(value)

@@ -15,7 +15,7 @@ from collections.abc import (
 from functools import wraps
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, Concatenate, Literal, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
+from typing import Any, Concatenate, Literal, Protocol, TypeVar, Unpack, cast, overload
 
 import msgspec
 
@@ -63,15 +63,12 @@ class Table(Protocol):
 
 
 Items = str | os.PathLike[str] | Table | Iterable[object]
-Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
-Usual = TypeVar("Usual", covariant=True)  # noqa: PLC0105
-Frame = TypeVar("Frame", covariant=True)  # noqa: PLC0105
 Reader = Callable[[Batches], Result] | None
 """Makes a method's result from the rows; with ``None``, the task's ``conclude`` does."""
 
 
-class TaskMethod(Protocol[Arguments, Usual, Frame]):
+class TaskMethod[**Arguments, Usual, Frame](Protocol):
     """Tells type checkers that ``as_frame=True`` changes the result."""
 
     @overload
