@@ -36,7 +36,7 @@ _EXIT_CODES = exit_codes(ExitCode.NO_NODE, ExitCode.NO_PEERS)
 _job_argument = click.argument("job_id", metavar="ID", type=parse_job_text)
 
 
-@click.group()
+@click.group(commands=[cancel, pause, remove, report, results, resume, retry, set_terms])
 def job() -> None:
     """Inspect and manage jobs.
 
@@ -223,7 +223,3 @@ def watch(output: Output, place: DataDir, job_id: str, wait_for_peers: bool) -> 
     found = with_job_node(output, place, body, kept, waits=True)
     output.result(found, row_summary(found) or outcome(found))
     return ExitCode.OK if succeeded(found) else ExitCode.FAILED
-
-
-for _command in (cancel, pause, remove, report, results, resume, retry, set_terms):
-    job.add_command(_command)

@@ -17,7 +17,7 @@ from p2pfleet.cli.options import (
     with_output,
 )
 from p2pfleet.cli.output import Output, exit_codes
-from p2pfleet.config.addresses import check_bootstrap, require_bootstrap
+from p2pfleet.config.addresses import require_bootstrap
 from p2pfleet.config.network_file import (
     MAX_BOOTSTRAP,
     check_network_name,
@@ -181,9 +181,7 @@ def add_bootstrap(
                 "The node has no address that other machines can dial.",
                 suggest("Give the address explicitly: {}", "network add-bootstrap FILE ADDR"),
             )
-    wrong = [problem for one in addresses if (problem := check_bootstrap(one)) is not None]
-    if wrong:
-        raise usage_error(wrong[0] + ".", "A node prints its addresses at startup.")
+    require_bootstrap(addresses)
     together = tuple(dict.fromkeys((*addresses, *found.bootstrap)))[:MAX_BOOTSTRAP]
     after = msgspec.structs.replace(found, bootstrap=together)
     save_network(file, after)

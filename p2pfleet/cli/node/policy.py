@@ -52,9 +52,8 @@ def programs(
 
     def in_node(client: ControlClient) -> tuple[list[str], list[str]]:
         view = SETTINGS.call_sync(client)
-        if (before := view["values"].get("pause_for_programs")) is None:
-            raise usage_error("the running node is too old to pause for programs.", "Restart it.")
-        after = changed_list(msgspec.convert(before, list[str]), added, removed)
+        before = msgspec.convert(view["values"]["pause_for_programs"], list[str])
+        after = changed_list(before, added, removed)
         if added or removed:
             view = CONFIGURE.call_sync(client, pause_for_programs=after)
         return after, view["warnings"]

@@ -27,7 +27,7 @@ def _peer(_: click.Context, __: click.Parameter, text: str | None) -> str | None
 _peer_argument = click.argument("peer", metavar="PEER", callback=_peer)
 
 
-@click.group(invoke_without_command=True, epilog=NEEDS_NODE)
+@click.group(commands=[trust, untrust, gpu, beside], invoke_without_command=True, epilog=NEEDS_NODE)
 @located
 def work(output: Output, place: DataDir) -> None:
     """Show or change which publishers and subjects the running node works for.
@@ -107,10 +107,6 @@ def reset(output: Output, place: DataDir, peer: str | None) -> None:
     That also ends what 'work trust' gave.
     """
     _change(output, place, peer=peer, reset=True)
-
-
-for _command in (trust, untrust, gpu, beside):
-    work.add_command(_command)
 
 
 def _change(output: Output, place: DataDir, **change: Any) -> None:
