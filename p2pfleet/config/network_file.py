@@ -192,8 +192,19 @@ def save_network(path: Path, network: NetworkFile) -> None:
         "bootstrap = [",
         *(f"    {quoted(address)}," for address in network.bootstrap),
         "]",
-        *_swarm_key_lines(network),
-        *_members_key_lines(network),
+    ]
+    if network.swarm_key is not None:
+        lines += [
+            "",
+            "# Secret: every connection is encrypted with this key. Share it only with members.",
+            f"swarm_key = {quoted(network.swarm_key.hex())}",
+        ]
+    if network.members_key is not None:
+        lines += [
+            "# Secret: this key opens the project's jobs. Do not give this file to a host.",
+            f"members_key = {quoted(network.members_key.hex())}",
+        ]
+    lines += [
         "",
         "[parameters]",
         f"testnet = {'true' if network.parameters.testnet else 'false'}",
@@ -239,25 +250,6 @@ def save_network(path: Path, network: NetworkFile) -> None:
             "]",
         ]
     write_file(path, "\n".join(lines) + "\n")
-
-
-def _swarm_key_lines(network: NetworkFile) -> list[str]:
-    if network.swarm_key is None:
-        return []
-    return [
-        "",
-        "# Secret: every connection is encrypted with this key. Share it only with members.",
-        f"swarm_key = {quoted(network.swarm_key.hex())}",
-    ]
-
-
-def _members_key_lines(network: NetworkFile) -> list[str]:
-    if network.members_key is None:
-        return []
-    return [
-        "# Secret: this key opens the project's jobs. Do not give this file to a host.",
-        f"members_key = {quoted(network.members_key.hex())}",
-    ]
 
 
 def _entry(peer: PeerId, name: str, admitted: bool) -> str:

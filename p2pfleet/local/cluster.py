@@ -90,7 +90,7 @@ class LocalNetwork:
         self._abandoned = threading.Event()
         self._children: dict[int, subprocess.Popen[bytes] | ForkedProcess] = {}
         self._commands: dict[int, list[str]] = {}
-        self.nodes: tuple[NodeRecord, ...] = self._load()
+        self.nodes = load_records(self.directory)
 
     @property
     def network_file(self) -> Path:
@@ -153,7 +153,7 @@ class LocalNetwork:
         """
         seats = seats or (HERE,) * nodes
         with self._locked():
-            self.nodes = self._load()
+            self.reload()
             if any(node.process is not None and is_alive(node.process) for node in self.nodes):
                 raise P2pfleetError(
                     f"a testnet is already running in {self.directory}.",
@@ -306,7 +306,7 @@ class LocalNetwork:
                 started = msgspec.structs.replace(record, process=name_process(child.pid))
                 others = [node for node in self.nodes if node.number != number]
                 self.nodes = tuple(sorted([*others, started], key=lambda node: node.number))
-                self._save()
+                save_records(self.directory, self.nodes)
         finally:
             os.close(log)
 
@@ -382,7 +382,7 @@ class LocalNetwork:
         )
         if updated != self.nodes:
             self.nodes = updated
-            self._save()
+            save_records(self.directory, self.nodes)
 
     def _tail(self, number: int) -> str:
         try:
@@ -470,7 +470,7 @@ class LocalNetwork:
 
     def reload(self) -> None:
         """Read the list of nodes again; another command may have changed it."""
-        self.nodes = self._load()
+        self.nodes = load_records(self.directory)
 
     # ---- status and down -----------------------------------------------------------------
 
@@ -491,7 +491,7 @@ class LocalNetwork:
         if not (self.directory / RECORD_FILE).exists():
             return 0
         with self._locked(), interruptions.held():
-            self.nodes = self._load()
+            self.reload()
             return self._stop()
 
     def _stop(self) -> int:
@@ -516,16 +516,8 @@ class LocalNetwork:
         self._children.clear()
         self._starter.close()
         self.nodes = tuple(msgspec.structs.replace(node, process=None) for node in self.nodes)
-        self._save()
-        return len(running)
-
-    # ---- the record ----------------------------------------------------------------------
-
-    def _save(self) -> None:
         save_records(self.directory, self.nodes)
-
-    def _load(self) -> tuple[NodeRecord, ...]:
-        return load_records(self.directory)
+        return len(running)
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
@@ -538,7 +530,8 @@ class LocalNetwork:
                     f"another command is starting or stopping the testnet in {self.directory}.",
                     "Wait for it, or stop it.",
                 ) from error
-            if any(node.runs_elsewhere(self.folder(node.number)) for node in self._load()):
+            recorded = load_records(self.directory)
+            if any(node.runs_elsewhere(self.folder(node.number)) for node in recorded):
                 raise P2pfleetError(
                     f"the testnet in {self.directory} runs in another container or PID namespace.",
                     "Run this command there.",

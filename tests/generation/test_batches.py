@@ -18,8 +18,7 @@ from p2pfleet.core.wire.generation import decode_drafts, draft_of, encode_drafts
 from p2pfleet.core.wire.tables import decode_table
 from p2pfleet.core.wire.tensors import decode_bundle
 from p2pfleet.ports.sandbox import Execution
-from p2pfleet.publishing.node.submit.batch_size import Audience
-from p2pfleet.publishing.node.submit.generation.prompt_batches import prompts_per_batch
+from p2pfleet.publishing.node.submit.batch_size import Audience, prompts_per_batch
 from p2pfleet.runtime.crypto.private_jobs import encrypted_length
 from tests.runtime.conftest import packs  # noqa: F401
 from tests.runtime.fake_sandbox import FakeChild

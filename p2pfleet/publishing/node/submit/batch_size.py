@@ -10,7 +10,7 @@ from p2pfleet.core.model.notes import PACKING, Note
 from p2pfleet.core.rules import terms
 from p2pfleet.core.rules.credibility import replicas_missing
 from p2pfleet.core.rules.shards import CROWD
-from p2pfleet.core.rules.terms import MAX_BATCH_BYTES, Load
+from p2pfleet.core.rules.terms import LEAST_PROMPTS, MAX_BATCH_BYTES, Load
 from p2pfleet.publishing.node.submit.submission import lease_ms, limits_of, stop_of, window_ms
 from p2pfleet.publishing.records.request import TERMS, SubmitRequest
 from p2pfleet.publishing.records.term_groups import JobLimits
@@ -55,6 +55,12 @@ def batch_size(request: SubmitRequest, load: Load, audience: Audience) -> tuple[
         return 1, ""
     size = _preferred(request, load, audience)
     return _within_budget(request.limits, load.items, size, stop_of(request.checking)), ""
+
+
+def prompts_per_batch(request: SubmitRequest, load: Load, audience: Audience) -> tuple[int, str]:
+    """Return the size as :func:`batch_size` does, or 1 where batches of prompts do not pay."""
+    size, note = batch_size(request, load, audience)
+    return (1, "") if request.schedule.batch is None and size < LEAST_PROMPTS else (size, note)
 
 
 def timed(request: SubmitRequest, size: int, item_us: int) -> SubmitRequest:

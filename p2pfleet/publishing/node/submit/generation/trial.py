@@ -32,12 +32,11 @@ from p2pfleet.core.wire.generation import (
 from p2pfleet.core.wire.tensors import Tensor, decode_bundle, encode_bundle
 from p2pfleet.installation.build import build_id
 from p2pfleet.ports.sandbox import Execution, ExecutionFault, SandboxJob
-from p2pfleet.publishing.node.submit.batch_size import Audience
+from p2pfleet.publishing.node.submit.batch_size import Audience, prompts_per_batch
 from p2pfleet.publishing.node.submit.fitting_bench import FittingBench
 from p2pfleet.publishing.node.submit.generation.findings import Findings, StoredTrial, StoredTrials
 from p2pfleet.publishing.node.submit.generation.memory import needed_memory
 from p2pfleet.publishing.node.submit.generation.pictures import Pictures
-from p2pfleet.publishing.node.submit.generation.prompt_batches import prompts_per_batch
 from p2pfleet.publishing.node.submit.generation.timing import Pace, trial_tokens, usual_rows
 from p2pfleet.publishing.node.submit.items import Sample, Samples
 from p2pfleet.publishing.node.submit.limits import CPU, MEMORY, Usage, shortfall
