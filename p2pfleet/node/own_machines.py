@@ -12,7 +12,7 @@ from p2pfleet import __version__
 from p2pfleet.adapters.network import OpenNetwork
 from p2pfleet.adapters.store.machine_file import MAX_MACHINES
 from p2pfleet.core.errors import Malformed, suggest, usage_error
-from p2pfleet.core.model.ids import PeerId, parse_peer, peer_text
+from p2pfleet.core.model.ids import PeerId, given_peer, peer_text
 from p2pfleet.core.rules.energy.metering import UJ_A_J
 from p2pfleet.core.state.node.node import Node
 from p2pfleet.core.wire.codec import decode, encode
@@ -36,13 +36,7 @@ def with_machine(
     known: Sequence[OwnMachine], name: str, peer: str, me: PeerId
 ) -> tuple[OwnMachine, ...]:
     """Return ``known`` with one more machine. Raises :class:`P2pfleetError` if it is invalid."""
-    try:
-        found = parse_peer(peer)
-    except Malformed as error:
-        raise usage_error(
-            f"{peer[:80]!r} is not a peer id: {error}.",
-            "Run 'p2pfleet identity show' on that machine.",
-        ) from error
+    found = given_peer(peer, "Run 'p2pfleet identity show' on that machine.")
     if not name.isprintable() or not 1 <= len(name.strip()) <= NAME_CHARS:
         raise usage_error(
             f"{name[:80]!r} is not a valid machine name.",

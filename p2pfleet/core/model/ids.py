@@ -14,7 +14,7 @@ from typing import Annotated, Any, NewType
 import base58
 from msgspec import Meta
 
-from p2pfleet.core.errors import Malformed
+from p2pfleet.core.errors import Advice, Malformed, suggest, usage_error
 
 PeerId = NewType("PeerId", bytes)
 NetworkId = NewType("NetworkId", bytes)
@@ -104,6 +104,15 @@ def parse_peer(text: str) -> PeerId:
     if peer_text(peer) != text:
         raise Malformed(f"not the one way to write a peer id: {text!r}")
     return peer
+
+
+def given_peer(text: str, advice: str | Advice = "") -> PeerId:
+    """Parse a peer id that a user gave. Raises :class:`P2pfleetError`, with ``advice`` if given."""
+    try:
+        return parse_peer(text)
+    except Malformed as error:
+        advice = advice or suggest("See `{}`.", "peers")
+        raise usage_error(f"{text[:80]!r} is not a peer id: {error}.", advice) from error
 
 
 def short_peer(peer: PeerId) -> str:

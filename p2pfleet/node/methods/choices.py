@@ -4,7 +4,7 @@ from typing import Any
 
 import trio
 
-from p2pfleet.node.methods.reputation import given_peer
+from p2pfleet.core.model.ids import given_peer
 from p2pfleet.node.project.trust import end_trust, give_trust
 from p2pfleet.node.rpc import rpc
 from p2pfleet.node.service import NodeService

@@ -8,9 +8,8 @@ import trio
 from p2pfleet.config.network_file import NETWORK_FILE, load_network
 from p2pfleet.core import events as ev
 from p2pfleet.core.errors import suggest, usage_error
-from p2pfleet.core.model.ids import PeerId, peer_text
+from p2pfleet.core.model.ids import PeerId, given_peer, peer_text
 from p2pfleet.core.rules.required import Required
-from p2pfleet.node.methods.reputation import given_peer
 from p2pfleet.node.project.owner.impact import ask_impact
 from p2pfleet.node.receipts import credit_view, export_receipts
 from p2pfleet.node.rpc import rpc

@@ -5,8 +5,8 @@ from functools import cache
 
 import trio
 
-from p2pfleet.core.errors import Malformed, P2pfleetError, suggest, usage_error
-from p2pfleet.core.model.ids import JobId, PeerId, parse_peer
+from p2pfleet.core.errors import P2pfleetError
+from p2pfleet.core.model.ids import JobId, given_peer
 from p2pfleet.node.jobs.job_views import JobViews
 from p2pfleet.node.rpc import rpc
 from p2pfleet.ports.replies.peers import (
@@ -61,13 +61,3 @@ class ReputationMethods:
     async def reputation_history(self) -> list[RecordView]:
         """List all reputations, each with its score over time."""
         return await trio.to_thread.run_sync(history_view, self.store, await self.reputation())
-
-
-def given_peer(text: str) -> PeerId:
-    """Parse a peer id that a caller gave. Raises :class:`P2pfleetError`."""
-    try:
-        return parse_peer(text)
-    except Malformed as error:
-        raise usage_error(
-            f"{text[:80]!r} is not a peer id: {error}.", suggest("See `{}`.", "peers")
-        ) from error

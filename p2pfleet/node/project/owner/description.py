@@ -8,8 +8,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from p2pfleet.config.addresses import require_bootstrap
-from p2pfleet.core.errors import Malformed, suggest, usage_error
-from p2pfleet.core.model.ids import PeerId, parse_peer
+from p2pfleet.core.errors import suggest, usage_error
+from p2pfleet.core.model.ids import PeerId, given_peer
 from p2pfleet.core.model.network import (
     NetworkFile,
     NetworkParameters,
@@ -65,12 +65,7 @@ def _keys() -> Iterator[tuple[bytes, PeerId]]:
 
 def peer_of(text: str) -> PeerId:
     """Parse a peer id that the owner gave. Raises :class:`P2pfleetError`."""
-    try:
-        return parse_peer(text.strip())
-    except Malformed as error:
-        raise usage_error(
-            f"{text[:80]!r} is not a peer id: {error}.", "'p2pfleet identity' shows a node's id."
-        ) from error
+    return given_peer(text.strip(), "'p2pfleet identity' shows a node's id.")
 
 
 def publishers_after(
