@@ -12,7 +12,8 @@ CHECKOUT = Path(__file__).parents[2]
 FOLDERS = "tests/bench", "testnet", "nodes", "p2pfleet/cli/dev"
 TASKS = {"embed", "classify", "entities", "train", "transcribe", "rerank", "generate"}
 EXEMPT = {
-    "model.generate(**given, max_new_tokens=TOKENS)",  # of transformers
+    "model.generate(**given, max_new_tokens=max_tokens)",  # of transformers
+    "model.generate(**given, language=language, return_timestamps=True)",
     "model.embed(texts)",  # fastembed
     "model.generate(**given, do_sample=False, max_new_tokens=len(answer))",  # transformers
     "['embed', rows, expected]",  # plain onnxruntime
