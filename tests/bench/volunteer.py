@@ -18,7 +18,9 @@ import json
 import os
 import shutil
 import sys
+import threading
 import time
+from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -33,6 +35,7 @@ from tests.bench.accounting import cpu_s
 from tests.bench.generation import LLAMA, gguf, rival
 from tests.bench.quantised import MODELS, converted, rate
 from tests.bench.sandboxed import work_of
+from tests.bench.slots import MB, memory_of
 from tests.e2e.small_network import small_network
 from tests.foreground import sitecustomize
 from tests.generation.classes import TOPICS
@@ -71,6 +74,23 @@ def compute(client, work, model):
     return rows, sum(map(len, rows)) if work == "text" else len(rows)
 
 
+@contextmanager
+def memory_samples(node):
+    """Yield a list that gets the memory of a node and its sandboxes every two seconds."""
+    samples, ended = [0], threading.Event()
+
+    def watch():
+        while not ended.wait(2):
+            samples.append(memory_of([node, *node.children(recursive=True)], node.pid))
+
+    (thread := threading.Thread(target=watch)).start()
+    try:
+        yield samples
+    finally:
+        ended.set()
+        thread.join()
+
+
 def on_volunteer(work, model, code, folder):
     """Return the figures of a volunteer that has ``code`` on its import path."""
     with small_network(folder) as net:
@@ -78,7 +98,10 @@ def on_volunteer(work, model, code, folder):
             volunteer = net.volunteer(**asdict(LAPTOP))
         pid, began = volunteer.process.pid, time.monotonic()
         before = sum(cpu_s(pid).values())
-        with Client(data_dir=net.owner.data_dir) as client:
+        with (
+            Client(data_dir=net.owner.data_dir) as client,
+            memory_samples(volunteer.process) as memory,
+        ):
             _, count = compute(client, work, model)
         spent = sum(cpu_s(pid).values()) - before
         units = sum(job["units"] for job in net.owner.client.call("jobs"))
@@ -89,7 +112,7 @@ def on_volunteer(work, model, code, folder):
         threads = [one.num_threads() for one in volunteer.children()]
     shutil.rmtree(folder)
     found = {"rate": count / spent, "count": count, "cpu_s": spent, "threads": threads}
-    found |= {"executed": executed, "units": units}
+    found |= {"executed": executed, "units": units, "peak_mb": max(memory) // MB}
     return found | {"wall_s": time.monotonic() - began}
 
 
