@@ -4,7 +4,7 @@
 
 This prints the rows of the table in ``tasks.md``, and fails if the results disagree. Each time is
 of a whole program with all its processes, which only Linux counts. A first run on other rows
-converts the model and is not counted. The inputs come from Debian's packages and gensim's wheel.
+converts and stores the model, and is not counted.
 """
 
 import argparse
@@ -248,7 +248,9 @@ def main() -> None:
         with TemporaryDirectory(prefix="p2pfleet-bench-") as folder, chdir(folder):
             os.environ["P2PFLEET_LOCAL_DIR"] = str(Path("local").resolve())
             few = CASES[name].rows[0]
-            run("command", name, CASES[name].write(few, 1), few)
+            others = CASES[name].write(few, 1)
+            for side in sorted({"command", "python"}.intersection(sides)):
+                run(side, name, others, few)
             for count in given.rows or CASES[name].rows:
                 agree &= compare(name, count, sides)
     raise SystemExit(None if agree else "The results disagree.")
