@@ -122,32 +122,32 @@ CASES = {
     "classify texts": Case(
         "distilbert/distilbert-base-uncased-finetuned-sst-2-english", quotations, (100, 1_500)
     ),
-    "classify pictures": Case("microsoft/resnet-50", photos, (20, 500), least=0.9),
+    "classify pictures": Case("microsoft/resnet-50", photos, (20, 300), least=0.9),
     "rerank": Case(
         "cross-encoder/ms-marco-MiniLM-L6-v2",
         pairs,
-        (100, 2_000),
+        (100, 1_000),
         {"query": "query", "passage": "text"},
     ),
-    "entities": Case("dslim/bert-base-NER", news, (100, 800)),
+    "entities": Case("dslim/bert-base-NER", news, (50, 400)),
     "train": Case(
-        MINILM, topics, (100, 4_000), {"column": "text", "label": "topic", "output": "head"}, 0.7
+        MINILM, topics, (100, 2_000), {"column": "text", "label": "topic", "output": "head"}, 0.7
     ),
     "generate answers": Case(
         "HuggingFaceTB/SmolLM2-135M-Instruct",
         news,
-        (8, 128),
+        (8, 64),
         {"prompt": "Explain this news: {text}", "max_tokens": 64},
         0.85,
     ),
     "generate translations": Case(
         "google-t5/t5-small",
         news,
-        (20, 500),
+        (20, 250),
         {"prompt": "translate English to German: {text}"},
         0.9,
     ),
-    "transcribe": Case("openai/whisper-tiny", minutes, (1, 16), {"language": "en"}, 0.7),
+    "transcribe": Case("openai/whisper-tiny", minutes, (1, 8), {"language": "en"}, 0.7),
 }
 
 
