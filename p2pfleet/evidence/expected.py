@@ -44,9 +44,9 @@ class ExpectedOutputs:
         read_model: Callable[[], bytes],
         settled: Callable[[], Settled],
         read_items: Callable[[int, Digest], list[Item]],
-        model: Cid | None = None,
+        model: Cid,
     ) -> None:
-        self._read_model, self._key = read_model, model or object()
+        self._read, self._model = lambda: _credible(read_model()), model
         self._settled = settled
         self._read_items = read_items
         self._lock = threading.Lock()
@@ -63,9 +63,7 @@ class ExpectedOutputs:
             if self._declared is None:
                 self._declared = ()
                 with suppress(KeyError, P2pfleetError):  # a recalled job may lack its model
-                    self._declared = cached(
-                        "outputs", self._key, lambda: _credible(self._read_model())
-                    )
+                    self._declared = cached("outputs", self._model, self._read, stored=Expected)
             wanted = not self._declared or any(spec.shape for spec in self._declared)
             if wanted and len(self._sampled) < SAMPLE_UNITS and (known := list(known)):
                 self._sample(known)

@@ -11,12 +11,13 @@ from p2pfleet import Job, JobWarning, UnitFailed
 from p2pfleet.adapters.store import SqliteStore
 from p2pfleet.core.effects import SaveUnits, UnitRow
 from p2pfleet.core.model.decoding import Decoding
-from p2pfleet.core.model.ids import JobId, sha256
+from p2pfleet.core.model.ids import JobId, cid_of, sha256
 from p2pfleet.core.model.job import PLAIN, RunOptions
 from p2pfleet.evidence.expected import ExpectedOutputs
 from p2pfleet.evidence.report.build import check_page, make_page
 from p2pfleet.evidence.screening import screened
 from p2pfleet.evidence.verify import examine, verify_results
+from p2pfleet.models.cache import caching_in
 from p2pfleet.publishing.records.output_names import FORMATS
 from tests.evidence.stored_job import bundle, resuming, store_job
 from tests.generation.tiny_model import tokenizer, write_model
@@ -24,7 +25,7 @@ from tests.support.jobs.results import BATCHED, F32, JUNK, doubled, doubler
 from tests.tasks.tiny import text_model
 
 
-def verdicts(model, items):
+def verdicts(model, items, name=b""):
     """Return which of a job's settled ``items`` fail."""
     settled = [(unit, sha256(item)) for unit, item in enumerate(items)]
 
@@ -33,7 +34,9 @@ def verdicts(model, items):
             raise KeyError
         return model
 
-    finder = ExpectedOutputs(read_model, lambda: settled, lambda unit, _: [items[unit]])
+    finder = ExpectedOutputs(
+        read_model, lambda: settled, lambda unit, _: [items[unit]], cid_of(name)
+    )
     found = screened(items, finder.get(settled[:1]))
     return [unit for unit, item in enumerate(found) if isinstance(item, str)]
 
@@ -49,6 +52,13 @@ def test_the_model_tells_which_of_two_items_is_malformed(kind, place):
 @pytest.mark.parametrize("kind", ["no bundle", "name", "dtype"])
 def test_without_the_model_the_other_items_tell(kind):
     assert verdicts(None, [JUNK[kind], doubled(1), doubled(2)]) == [0]
+
+
+def test_a_later_local_command_knows_the_outputs_without_reading_the_model(tmp_path):
+    items = [JUNK["dtype"], doubled(1)]
+    for model, name, failed in ((doubler(), b"a", [0]), (None, b"a", [0]), (None, b"b", [])):
+        with caching_in(tmp_path):
+            assert verdicts(model, items, name) == failed
 
 
 def test_an_empty_tensor_cannot_claim_endless_rows():
