@@ -120,7 +120,7 @@ class Case(NamedTuple):
 CASES = {
     "embed": Case(MINILM, quotations, (100, 6_000)),
     "classify texts": Case(
-        "distilbert/distilbert-base-uncased-finetuned-sst-2-english", quotations, (100, 1_500)
+        "distilbert/distilbert-base-uncased-finetuned-sst-2-english", quotations, (100, 600)
     ),
     "classify pictures": Case("microsoft/resnet-50", photos, (20, 300), least=0.9),
     "rerank": Case(

@@ -53,7 +53,7 @@ TASKS = (
     "What do people get wrong about {}?",
 )
 PROMPTS = [task.format(topic) for topic in TOPICS[:8] for task in TASKS]
-LABELS, SENTENCES = 16, 3_000
+LABELS, SENTENCES, MAX_TOKENS = 16, 3_000, 64
 TUNING = ({}, {"flash": False})
 """A cache for each sequence, in place of a unified one, takes over twice as long."""
 TERMS = {"quorum": 1, "audit": 0, "own_cores": 0}
@@ -66,10 +66,9 @@ def compute(client, work, model):
         rows = client.embed(f"hf:{embedders.MODEL}", texts, resume=False, **TERMS)
         return rows.argmax(1).tolist(), len(rows)
     form = {"schema": {"schema": SCHEMA}, "choices": {"choices": ["positive", "negative"]}}
+    form["text"] = {"max_tokens": MAX_TOKENS}
     texts = PROMPTS if work == "text" else [PROMPT.format(one) for one in reviews()[:LABELS]]
-    answers = client.generate(
-        model, texts, think=False, resume=False, **form.get(work, {}), **TERMS
-    )
+    answers = client.generate(model, texts, think=False, resume=False, **form[work], **TERMS)
     rows = [list(one.tokens) for one in answers]
     return rows, sum(map(len, rows)) if work == "text" else len(rows)
 
@@ -118,7 +117,8 @@ def on_volunteer(work, model, code, folder):
 
 def with_llama(name, model, scratch):
     """Return the figures of llama.cpp's best settings, with all prompts in one batch."""
-    work = work_of(prepare_task(Generate(think=False), model, PROMPTS, scratch))
+    task = Generate(think=False, max_tokens=MAX_TOKENS)
+    work = work_of(prepare_task(task, model, PROMPTS, scratch))
     given = tools("llama") / "python", "llama", gguf(MODELS[name], "Q4_0"), work
     runs = [rival(*given, together=len(PROMPTS), **LLAMA | change) for change in TUNING]
     return {"rate": max(map(rate, runs)), "rates": list(map(rate, runs))}
