@@ -217,7 +217,7 @@ def agreement(name: str, ours: list, theirs: list) -> float:
     both = zip(ours, theirs, strict=True)
     if name in {"embed", "rerank"}:
         return np.mean([np.allclose(one, two, rtol=0, atol=1e-3) for one, two in both])
-    if name.startswith("generate"):
+    if "generate" in name:
         return np.mean([one.strip() == two.strip() for one, two in both])
     return np.mean([one == two for one, two in both])
 
