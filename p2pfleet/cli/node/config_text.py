@@ -73,13 +73,14 @@ def config_lines(config: NodeConfig, sources: Sequence[str], agreed: bool) -> li
 def _volunteer_facts(config: NodeConfig, agreed: bool) -> dict[str, Sequence[str]]:
     work, total = config.work, config.total_memory_mb
     together = "" if total is None else f", {total:,} MiB together"
+    publishers = "the publishers that a project lists, or any in a network without a project"
     return {
         "agreement": ["accepted" if agreed else "not accepted yet"],
         "units at once": [f"{config.slots}, for {config.cpu_percent} % of the time"],
         "memory": [f"{config.memory_mb:,} MiB a unit{together}"],
         "processor time": [f"{config.unit_cpu_s:,} s a unit"],
         "GPU": [_gpu_text(config.devices)],
-        "works for": ["any publisher" if work.strangers else "only allowed publishers"],
+        "works for": [publishers if work.strangers else "only allowed publishers"],
         "allows": _peers(work.allow),
         "refuses": _peers(work.deny),
         "trusts": _peers(config.trusted_publishers),
