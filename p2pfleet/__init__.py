@@ -10,7 +10,7 @@ import os as _os
 # onnxruntime reads this on import; by default recent wheels send telemetry and start threads.
 _os.environ.setdefault("ORT_DISABLE_TELEMETRY", "1")
 
-__version__ = "0.8.0.dev0"
+__version__ = "0.8.0"
 
 _API = (
     "SGD", "Adam", "Classification", "Client", "Fitted", "Job", "JobWarning", "P2pfleetError",
