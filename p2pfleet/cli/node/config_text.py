@@ -3,10 +3,13 @@
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from p2pfleet.config.devices import DevicesConfig
 from p2pfleet.config.energy import energy_document
 from p2pfleet.config.node_file import NodeConfig
 from p2pfleet.core.model.ids import PeerId, peer_text
+from p2pfleet.node.agreement.agreement_text import heat_limit
 
 LABEL_WIDTH: Final = 16
 _MODES: Final = {"auto": "automatic", "on": "on", "off": "off"}
@@ -95,7 +98,7 @@ def _peers(peers: Sequence[PeerId]) -> list[str]:
 
 
 def _rules(config: NodeConfig) -> Iterator[str]:
-    policy = config.energy
+    policy = replace(config.energy, max_cpu_celsius=heat_limit(config))
     for key, text in RULES.items():
         if (value := getattr(policy, key)) is not None and value is not False:
             yield text.format(value)

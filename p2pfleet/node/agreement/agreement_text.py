@@ -46,7 +46,7 @@ def summary_rows(config: NodeConfig, trusts: bool = False) -> dict[str, str]:
     if trusts:
         needed = "only grade C" if keeps_a_sandbox(config) else "no sandbox"
         runs += f" Trusted publishers need {needed}."
-    heat, daily = _heat_limit(config), config.energy.daily_mb
+    heat, daily = heat_limit(config), config.energy.daily_mb
     watts = cpu_w(config.meter, os.cpu_count() or 1) * config.slots + config.meter.awake_w
     when = "plus the GPU's" if config.devices.any_gpu else "while computing"
     notes = (_ROUTER if config.upnp else "") + (_NAMED if config.worker else "")
@@ -157,7 +157,8 @@ def _tabs_text(config: NodeConfig, backend: Backend) -> str:
     return text
 
 
-def _heat_limit(config: NodeConfig) -> float | None:
+def heat_limit(config: NodeConfig) -> float | None:
+    """Return the processor's temperature at which this machine pauses, given its sensor."""
     limit, heat = config.energy.max_cpu_celsius, cpu_heat()
     if limit is None or (heat is None and config.energy.run_without_cpu_sensor):
         return None
@@ -165,7 +166,7 @@ def _heat_limit(config: NodeConfig) -> float | None:
 
 
 def _heat_text(config: NodeConfig) -> str:
-    most, blind = _heat_limit(config), cpu_heat() is None
+    most, blind = heat_limit(config), cpu_heat() is None
     if most is None and blind:
         return "The node can read no temperature sensor, so no heat limit applies."
     if most is None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from contextlib import closing
 from pathlib import Path
 
@@ -11,6 +12,7 @@ import pytest
 from p2pfleet.adapters.store import FilePacks
 from p2pfleet.adapters.telemetry.sensors.heat import Heat
 from p2pfleet.cli.node import agreement
+from p2pfleet.cli.node.config_text import config_lines
 from p2pfleet.config.editing import edited
 from p2pfleet.config.network_file import save_network
 from p2pfleet.config.node_file import NodeConfig, load_config
@@ -51,6 +53,15 @@ def test_the_heat_line(
     monkeypatch.setattr(terms, "cpu_heat", lambda: heat)
     lines = agreement.agreement_text(configured(tmp_path, text))
     assert said in " ".join(" ".join(lines).split())
+
+
+@pytest.mark.parametrize(
+    ("heat", "limits"), [(Heat(50, 100), ["85"]), (Heat(50, 80), ["75"]), (None, [])]
+)
+def test_config_check_names_the_heat_limit_that_applies(tmp_path, monkeypatch, heat, limits):
+    monkeypatch.setattr(terms, "cpu_heat", lambda: heat)
+    text = "\n".join(config_lines(configured(tmp_path, PROFILE), [], agreed=True))
+    assert re.findall(r"(\d+) °C in the processor", text) == limits
 
 
 def test_a_heat_limit_from_the_dashboard_needs_no_sensor(tmp_path: Path) -> None:
