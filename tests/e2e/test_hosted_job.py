@@ -75,8 +75,9 @@ def test_two_nodes_and_a_tab_embed_a_laptops_table_and_the_page_counts_it(tmp_pa
         expect(tab.locator("#state")).to_contain_text("Waiting", timeout=300_000)
 
         before = laptop.host.traffic().sent_bytes
-        embed = ("embed", model, tmp_path / "texts.csv", "--name", "Interviews", "--own-cores", "0")
-        job = laptop.spawn("p2pfleet", *embed, "--output", tmp_path / "fleet.parquet")
+        embed = ("embed", model, tmp_path / "texts.csv", "--pooling", "mean")
+        shared = ("--name", "Interviews", "--own-cores", "0")
+        job = laptop.spawn("p2pfleet", *embed, *shared, "--output", tmp_path / "fleet.parquet")
 
         def all_have_computed() -> bool:
             """Pause each node after its first unit, or it could finish the job alone."""
@@ -115,7 +116,7 @@ def test_two_nodes_and_a_tab_embed_a_laptops_table_and_the_page_counts_it(tmp_pa
         assert not any("Traceback" in one.log() for one in (laptop, server, *nodes))
 
     alone = ("--local", "--anew", "--output", tmp_path / "alone.parquet")
-    document("embed", model, tmp_path / "texts.csv", *alone)
+    document(*embed, *alone)
     fleet, local = (pd.read_parquet(tmp_path / f"{name}.parquet") for name in ("fleet", "alone"))
     assert list(fleet["text"]) == texts
     np.testing.assert_allclose(
