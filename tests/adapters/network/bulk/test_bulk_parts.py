@@ -57,12 +57,13 @@ def certificate_of(own: OwnCertificate) -> bytes:
 
     def serve() -> None:
         with own.context.wrap_socket(theirs, server_side=True) as tls:
-            tls.recv(1)
+            tls.sendall(b".")
 
     thread = threading.Thread(target=serve)
     thread.start()
     with dialling_context().wrap_socket(ours) as tls:
         shown = tls.getpeercert(binary_form=True)
+        tls.recv(1)  # closing earlier would break the server's last writes
     thread.join(10)
     assert shown is not None
     return shown
