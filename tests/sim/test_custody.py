@@ -14,8 +14,8 @@ from p2pfleet.sim.run import simulate
 from p2pfleet.sim.scenario import Scenario, load_scenario
 
 
-def scenario() -> Scenario:
-    return load_scenario(resource_path("testnet", "scenarios", "publisher-leaves.toml"))
+def scenario(name: str = "publisher-leaves") -> Scenario:
+    return load_scenario(resource_path("testnet", "scenarios", f"{name}.toml"))
 
 
 def test_a_publisher_that_left_collects_everything_though_four_volunteers_died() -> None:
@@ -33,11 +33,15 @@ def test_without_replica_repair_the_checker_reports_lost_blobs(
     assert {violation.checker for violation in outcome.violations} >= {"custody"}
 
 
+def test_a_pack_is_copied_though_a_false_keeper_ranks_first_for_it() -> None:
+    assert simulate(scenario("false-keepers"), 3).violations == ()
+
+
 @pytest.mark.long
 def test_false_keepers_cause_lost_blobs_if_their_trial_period_never_ends(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    attack = load_scenario(resource_path("testnet", "scenarios", "false-keepers.toml"))
+    attack = scenario("false-keepers")
     monkeypatch.setattr("p2pfleet.core.state.replication.repair.TRIAL_MS", 10**9)
     # The attack depends on which machines fail, and succeeds under most seeds.
     found = (one.checker for seed in range(4) for one in simulate(attack, seed).violations)

@@ -64,7 +64,7 @@ class Custody(Checker):
                 continue
             had = [m for m in lately if m.disk.has_blob(job, digest)]
             if len(had) <= DEATHS:
-                text = f"held the last copy of {digest.hex()[:12]}; {len(had)} holders were lost"
+                text = f"no volunteer has {digest.hex()[:12]}; {len(had)} holders were lost"
                 self.violated(machine.name, text, job)
 
     @staticmethod
